@@ -1,0 +1,311 @@
+//! What the kernel's requests cost by themselves: a directory served by `fuser` with Cairn's
+//! settings and no work of its own. `scripts/bench` measures beside it, and it knows only the
+//! calls of the rows `stream`, `small` and `synced`.
+//!
+//!     bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback]
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use fuser::{
+    BackingId, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyWrite, Request, TimeOrNow, WriteFlags,
+};
+use parking_lot::Mutex;
+
+const TTL: Duration = Duration::from_hours(1);
+const CACHED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
+
+struct Bare {
+    more: InitFlags,
+    /// By the inode's number below.
+    paths: Mutex<HashMap<INodeNo, PathBuf>>,
+    files: Mutex<HashMap<u64, Arc<Open>>>,
+    opened: AtomicU64,
+}
+
+struct Open {
+    file: File,
+    backing: Option<BackingId>,
+}
+
+/// The value, or the request is answered with its error.
+macro_rules! or_reply {
+    ($reply:ident, $result:expr) => {
+        match $result {
+            Ok(value) => value,
+            Err(error) => return $reply.error(error.into()),
+        }
+    };
+}
+
+fn kind(of: fs::FileType) -> FileType {
+    if of.is_dir() { FileType::Directory } else { FileType::RegularFile }
+}
+
+impl Bare {
+    fn path(&self, ino: INodeNo) -> PathBuf {
+        self.paths.lock().get(&ino).cloned().unwrap_or_default()
+    }
+
+    fn stat(&self, path: PathBuf) -> io::Result<FileAttr> {
+        let meta = fs::metadata(&path)?;
+        let (ino, time) = (INodeNo(meta.ino()), meta.modified()?);
+        self.paths.lock().insert(ino, path);
+        Ok(FileAttr {
+            ino,
+            size: meta.len(),
+            blocks: meta.blocks(),
+            atime: time,
+            mtime: time,
+            ctime: time,
+            crtime: time,
+            kind: kind(meta.file_type()),
+            perm: (meta.mode() & 0o777) as u16,
+            nlink: meta.nlink() as u32,
+            uid: meta.uid(),
+            gid: meta.gid(),
+            rdev: 0,
+            blksize: 4096,
+            flags: 0,
+        })
+    }
+
+    fn open_at(
+        &self,
+        path: &PathBuf,
+        back: impl FnOnce(&File) -> io::Result<BackingId>,
+    ) -> io::Result<(FileHandle, Arc<Open>)> {
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let backing =
+            (self.more == InitFlags::FUSE_PASSTHROUGH).then(|| back(&file)).transpose()?;
+        let (handle, open) =
+            (self.opened.fetch_add(1, Ordering::Relaxed), Arc::new(Open { file, backing }));
+        self.files.lock().insert(handle, Arc::clone(&open));
+        Ok((FileHandle(handle), open))
+    }
+
+    fn with<T>(
+        &self,
+        handle: FileHandle,
+        work: impl FnOnce(&File) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let open = self.files.lock().get(&handle.0).cloned();
+        work(&open.ok_or(rustix::io::Errno::BADF)?.file)
+    }
+}
+
+impl Filesystem for Bare {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        let wanted =
+            InitFlags::FUSE_PARALLEL_DIROPS | InitFlags::FUSE_HANDLE_KILLPRIV_V2 | self.more;
+        let agreed = config.add_capabilities(wanted).is_ok()
+            && config.set_max_write(1 << 20).is_ok()
+            && config.set_max_stack_depth(1).is_ok();
+        if agreed { Ok(()) } else { Err(rustix::io::Errno::OPNOTSUPP.into()) }
+    }
+
+    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let found = or_reply!(reply, self.stat(self.path(parent).join(name)));
+        reply.entry(&TTL, &found, Generation(0));
+    }
+
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let found = or_reply!(reply, self.stat(self.path(ino)));
+        reply.attr(&TTL, &found);
+    }
+
+    /// Changes nothing: with the writeback cache the kernel tells of times.
+    fn setattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: Option<u32>,
+        _: Option<u32>,
+        _: Option<u32>,
+        _: Option<u64>,
+        _: Option<TimeOrNow>,
+        _: Option<TimeOrNow>,
+        _: Option<SystemTime>,
+        _: Option<FileHandle>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<SystemTime>,
+        _: Option<BsdFileFlags>,
+        reply: ReplyAttr,
+    ) {
+        self.getattr(request, ino, None, reply);
+    }
+
+    fn mkdir(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: u32,
+        _: u32,
+        reply: ReplyEntry,
+    ) {
+        or_reply!(reply, fs::create_dir(self.path(parent).join(name)));
+        self.lookup(request, parent, name, reply);
+    }
+
+    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        or_reply!(reply, fs::remove_file(self.path(parent).join(name)));
+        reply.ok();
+    }
+
+    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        or_reply!(reply, fs::remove_dir(self.path(parent).join(name)));
+        reply.ok();
+    }
+
+    fn rename(
+        &self,
+        _: &Request,
+        from: INodeNo,
+        old: &OsStr,
+        to: INodeNo,
+        new: &OsStr,
+        _: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        let new = self.path(to).join(new);
+        or_reply!(reply, fs::rename(self.path(from).join(old), &new).and_then(|()| self.stat(new)));
+        reply.ok();
+    }
+
+    fn create(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        _: u32,
+        _: u32,
+        _: i32,
+        reply: ReplyCreate,
+    ) {
+        let path = self.path(parent).join(name);
+        let (handle, open) = or_reply!(reply, self.open_at(&path, |file| reply.open_backing(file)));
+        let (made, first) = (or_reply!(reply, self.stat(path)), Generation(0));
+        match &open.backing {
+            Some(id) => {
+                reply.created_passthrough(
+                    &TTL,
+                    &made,
+                    first,
+                    handle,
+                    FopenFlags::FOPEN_NOFLUSH,
+                    id,
+                );
+            }
+            None => reply.created(&TTL, &made, first, handle, CACHED),
+        }
+    }
+
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        let (handle, open) =
+            or_reply!(reply, self.open_at(&self.path(ino), |file| reply.open_backing(file)));
+        match &open.backing {
+            Some(id) => reply.opened_passthrough(handle, FopenFlags::FOPEN_NOFLUSH, id),
+            None => reply.opened(handle, CACHED),
+        }
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let mut bytes = vec![0; size as usize];
+        let read = or_reply!(reply, self.with(handle, |file| file.read_at(&mut bytes, offset)));
+        reply.data(&bytes[..read]);
+    }
+
+    fn write(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        data: &[u8],
+        _: WriteFlags,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        or_reply!(reply, self.with(handle, |file| file.write_all_at(data, offset)));
+        reply.written(data.len() as u32);
+    }
+
+    fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+        or_reply!(reply, self.with(handle, File::sync_all));
+        reply.ok();
+    }
+
+    fn release(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        handle: FileHandle,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        _: bool,
+        reply: ReplyEmpty,
+    ) {
+        self.files.lock().remove(&handle.0);
+        reply.ok();
+    }
+
+    fn readdir(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let entries = or_reply!(reply, fs::read_dir(self.path(ino)));
+        for (next, entry) in (1..).zip(entries).skip(offset as usize) {
+            let entry = or_reply!(reply, entry);
+            let of = kind(or_reply!(reply, entry.file_type()));
+            if reply.add(INodeNo(entry.ino()), next, of, entry.file_name()) {
+                break;
+            }
+        }
+        reply.ok();
+    }
+}
+
+fn main() -> anyhow::Result<()> {
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    let (directory, mountpoint, more) = match words.iter().map(String::as_str).collect::<Vec<_>>()[..]
+    {
+        [from, at] => (from, at, InitFlags::empty()),
+        [from, at, "passthrough"] => (from, at, InitFlags::FUSE_PASSTHROUGH),
+        [from, at, "writeback"] => (from, at, InitFlags::FUSE_WRITEBACK_CACHE),
+        _ => anyhow::bail!("usage: bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback]"),
+    };
+    let mut config = Config::default();
+    (config.n_threads, config.clone_fd) = (Some(4), true);
+    config.mount_options = vec![MountOption::DefaultPermissions];
+    let paths = Mutex::new([(INodeNo::ROOT, directory.into())].into());
+    let bare = Bare { more, paths, files: Mutex::default(), opened: AtomicU64::new(0) };
+    Ok(fuser::mount(bare, mountpoint, &config)?)
+}
