@@ -46,7 +46,10 @@ const ROOT: &[&str] = &[
 ];
 
 /// Files that may use `unsafe`, each with its reason.
-const UNSAFE: &[&str] = &[];
+const UNSAFE: &[&str] = &[
+    // sync_file_range(2), which neither rustix nor nix has.
+    "src/runtime/writeback.rs",
+];
 
 /// The folder of on-disk formats as older versions wrote them.
 const GOLDEN: &str = "tests/fixtures/golden/";

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Capacity of each, in bytes: a leaf of the usual profile.
-const CAPACITY: usize = 1 << 20;
+/// Capacity of each, in bytes: a leaf of the usual profile, with its CID as in a CAR.
+const CAPACITY: usize = (1 << 20) + 64;
 /// Kept for later at most.
 const KEPT: usize = 16;
 

@@ -1,0 +1,45 @@
+//! Two halves of a long work, on two processors.
+
+use std::sync::mpsc::sync_channel;
+
+/// Gives what `make` makes, until that is `None`, to `take` on another thread, in order. Two
+/// items are in memory at most.
+///
+/// # Errors
+/// The first of either, which ends both; when there is no thread to be had.
+pub fn pipeline<T: Send, E: Send>(
+    mut make: impl FnMut() -> Result<Option<T>, E>,
+    take: impl FnMut(T) -> Result<(), E> + Send,
+    of_thread: impl FnOnce(std::io::Error) -> E,
+) -> Result<(), E> {
+    std::thread::scope(|scope| {
+        let (sender, items) = sync_channel(0);
+        let thread = std::thread::Builder::new().name("cairn-pipeline".into());
+        let taker = thread.spawn_scoped(scope, || items.into_iter().try_for_each(take));
+        let taker = taker.map_err(of_thread)?;
+        while let Some(item) = make()?
+            && sender.send(item).is_ok()
+        {}
+        drop(sender);
+        taker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_come_in_order_until_either_half_fails() {
+        let run = |unmade: u8, untaken: u8| {
+            let (mut items, mut taken) = (0..4, Vec::new());
+            let make = || Some(items.next()).filter(|item| *item != Some(unmade)).ok_or("made");
+            let take = |item| (item != untaken).then(|| taken.push(item)).ok_or("taken");
+            (pipeline(make, take, |_| "thread"), taken)
+        };
+        assert_eq!(run(9, 9), (Ok(()), vec![0, 1, 2, 3]));
+        assert_eq!(run(2, 9), (Err("made"), vec![0, 1]));
+        assert_eq!(run(9, 1), (Err("taken"), vec![0]));
+        assert_eq!(run(9, 3), (Err("taken"), vec![0, 1, 2]));
+    }
+}

@@ -1,0 +1,92 @@
+//! Lets the disk write while a stream is still coming. Left alone, the kernel keeps a tenth of
+//! the memory dirty before it begins, and a sync at the end waits for all of it.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+
+/// Bytes that are handed to the disk at a time, from a multiple of it.
+const STRIDE: u64 = 8 << 20;
+
+/// Follows the writes to one file.
+#[derive(Debug, Default)]
+pub struct Writeback {
+    /// Written without a gap, and not handed on.
+    run: Range<u64>,
+}
+
+impl Writeback {
+    /// After a write. Makes nothing durable, and leaves errors to the next sync.
+    pub fn wrote(&mut self, file: &File, offset: u64, len: usize) {
+        if let Some(range) = self.due(offset..offset + len as u64) {
+            begin(file, range);
+        }
+    }
+
+    /// Only whole strides that came in order: scattered pages may well be written again.
+    fn due(&mut self, written: Range<u64>) -> Option<Range<u64>> {
+        let start = if written.start == self.run.end { self.run.start } else { written.start };
+        let whole = start.next_multiple_of(STRIDE)..written.end / STRIDE * STRIDE;
+        self.run = if whole.is_empty() { start } else { whole.end }..written.end;
+        (!whole.is_empty()).then_some(whole)
+    }
+}
+
+/// `sync_file_range(2)`. Without its flags that wait it takes no error from the descriptor
+/// (fs/sync.c). `POSIX_FADV_DONTNEED` begins the same, and drops pages that are still to be hashed.
+#[expect(unsafe_code, reason = "neither rustix nor nix has this call")]
+fn begin(file: &File, range: Range<u64>) {
+    let (offset, len) = (range.start.cast_signed(), (range.end - range.start).cast_signed());
+    // SAFETY: it takes no pointer, and the descriptor is open while `file` is borrowed.
+    let result = unsafe {
+        libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE)
+    };
+    if result != 0 {
+        let error = io::Error::last_os_error();
+        tracing::trace!(%error, "bytes are left to the next sync");
+    }
+}
+
+/// A file or a pipe that is written from its beginning on.
+#[derive(Debug)]
+pub struct Streamed<'f>(&'f File, Writeback);
+
+impl<'f> Streamed<'f> {
+    /// Nothing was written to it yet.
+    #[must_use]
+    pub fn new(file: &'f File) -> Self {
+        Self(file, Writeback::default())
+    }
+}
+
+impl Write for Streamed<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Self(file, writeback) = self;
+        let len = file.write(bytes)?;
+        writeback.wrote(file, writeback.run.end, len);
+        Ok(len)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_is_handed_on_once_in_whole_strides_and_scattered_writes_never() {
+        let handed = |from: u64, apart: u64, len: u64| -> Vec<Range<u64>> {
+            let mut writeback = Writeback::default();
+            let starts = (from..3 * STRIDE).step_by(apart as usize);
+            starts.filter_map(|at| writeback.due(at..at + len)).collect()
+        };
+        let strides = [0..STRIDE, STRIDE..2 * STRIDE, 2 * STRIDE..3 * STRIDE];
+        assert_eq!(handed(0, 1 << 20, 1 << 20), strides);
+        assert_eq!(handed(5, 70_001, 70_001), strides[1..]);
+        assert_eq!(handed(0, 8192, 4096), []);
+    }
+}
