@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | dirty | 1/8, `mount.dirty_bytes` | files being written go to the disk |
 //! | commits | 1/16 | smaller batches |
-//! | requests | 1/16 | threads, and a mebibyte each; of writes that wait for a backend a quarter of it is in memory, and the rest on the disk |
+//! | requests | 1/16 | threads, and a mebibyte each; eight leaves of streams; of writes that wait for a backend a quarter of it is in memory, and the rest on the disk |
 //! | rows | 1/16 | rows of inodes, CIDs of directories: a cache |
 //! | `node_cache` | 1/16, `store.node_cache_bytes` | a cache |
 //! | verified | 1/32 | places of blocks that were hashed: a cache |

@@ -1,6 +1,10 @@
 //! What was verified in this life, and the bytes of small blocks.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
@@ -10,6 +14,8 @@ use crate::types::{Cid, SegmentId};
 /// Larger blocks are left to the kernel's page cache: most are file leaves
 /// that a stream reads once.
 const CACHED_BLOCK_MAX: usize = 64 * 1024;
+/// Large blocks that are kept after their first use: as many as the kernel reads ahead.
+const STREAMED: usize = 8;
 /// What an entry takes beside its bytes, roughly.
 const ENTRY_BYTES: u64 = 160;
 
@@ -22,10 +28,14 @@ impl Weighter<Cid, Bytes> for ByBytes {
     }
 }
 
+/// A large block, locked while it is read and hashed.
+type Slot = Arc<Mutex<Option<Bytes>>>;
+
 pub(super) struct ReadCache {
     /// By place, not by CID: a block that moved must be verified again.
     verified: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByBytes>,
+    streamed: Mutex<VecDeque<(Cid, Slot)>>,
 }
 
 impl ReadCache {
@@ -34,6 +44,7 @@ impl ReadCache {
         Self {
             verified: Cache::new(options.verified_entries.max(16)),
             blocks: Cache::with_weighter(blocks, options.cache_bytes, ByBytes),
+            streamed: Mutex::default(),
         }
     }
 
@@ -54,6 +65,22 @@ impl ReadCache {
         self.blocks.get(cid)
     }
 
+    /// The slot of a large block at its first use, and shortly after. Requests of a stream do not
+    /// end where leaves do: two at a time want the same one, and would both read and hash it.
+    pub fn streamed(&self, cid: &Cid, location: &Location) -> Option<Slot> {
+        let mut streamed = self.streamed.lock();
+        if let Some((_, slot)) = streamed.iter().find(|(of, _)| of == cid) {
+            return Some(Arc::clone(slot));
+        }
+        if Self::takes(location.len as usize) || self.is_verified(location) {
+            return None;
+        }
+        let slot = Slot::default();
+        streamed.truncate(STREAMED - 1);
+        streamed.push_front((*cid, Arc::clone(&slot)));
+        Some(slot)
+    }
+
     /// Whether a block of so many bytes is kept.
     pub const fn takes(len: usize) -> bool {
         len <= CACHED_BLOCK_MAX
@@ -67,6 +94,7 @@ impl ReadCache {
 
     pub fn forget(&self, cid: &Cid, location: Option<&Location>) {
         self.blocks.remove(cid);
+        self.streamed.lock().retain(|(of, _)| of != cid);
         if let Some(location) = location {
             self.verified.remove(&(location.segment, location.offset));
         }

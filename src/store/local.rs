@@ -206,11 +206,15 @@ impl LocalStore {
         let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
         let inside =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
-        if inside && self.cache.is_verified(&location) {
-            self.files.read(cid, &location, offset, buf)?;
-        } else if inside && buf.len() == location.len as usize && !ReadCache::takes(buf.len()) {
+        if inside && buf.len() == location.len as usize && !ReadCache::takes(buf.len()) {
             // Hashed where it is wanted: a stream is copied once less.
             self.follow(cid, location, |place| self.fill(cid, place, buf))?;
+        } else if let Some(slot) = self.cache.streamed(cid, &location) {
+            let mut slot = slot.lock();
+            let data = slot.take().map_or_else(|| self.load(cid, location), Ok)?;
+            self.copy_part(cid, slot.insert(data), offset, buf)?;
+        } else if inside && self.cache.is_verified(&location) {
+            self.files.read(cid, &location, offset, buf)?;
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
         }

@@ -66,6 +66,24 @@ fn what_rotted_here_is_written_anew_when_a_file_has_it_again() {
 }
 
 #[test]
+fn both_halves_of_a_large_block_come_from_one_read_of_the_disk() {
+    let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
+    let block = Block::raw(Bytes::from(vec![7; 300_000]));
+    let store = open(dir.path(), &index);
+    store.sync(store.append(std::slice::from_ref(&block)).unwrap()).unwrap();
+    drop(store);
+    let store = open(dir.path(), &index);
+    let path = store.segment_path(index.get(&block.cid).unwrap().unwrap().segment);
+    for offset in [0, 150_000] {
+        let mut half = vec![0; 150_000];
+        assert!(store.read(&block.cid, offset, &mut half).unwrap());
+        assert_eq!(half, vec![7; 150_000]);
+        std::fs::write(&path, "").unwrap();
+    }
+    store.reread(&block.cid).expect_err("a proof asks the disk");
+}
+
+#[test]
 fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
     // One that is kept in memory, and one that is read anew each time.
     for block in [block(1), Block::raw(Bytes::from(vec![7; 300_000]))] {

@@ -83,6 +83,8 @@ struct State {
     pending: HashMap<Cid, Location>,
     /// The same in order; what the next group indexes.
     order: Vec<IndexChange>,
+    /// What the last append was framed in, for the next: 3 MiB at most are used of it.
+    frames: Vec<u8>,
     /// A leader is at work.
     committing: bool,
     /// Packs that the leader has taken from `full`.
@@ -194,7 +196,8 @@ impl PackWriter {
                 begun
             }
         };
-        let mut buf = Vec::new();
+        let mut buf = std::mem::take(&mut state.frames);
+        buf.clear();
         let mut fresh: HashMap<Cid, Location> = HashMap::new();
         let mut order = Vec::new();
         let mut count = 0;
@@ -228,6 +231,7 @@ impl PackWriter {
         metrics.store_bytes_written.inc_by(buf.len() as u64);
         state.order.append(&mut order);
         state.appended += buf.len() as u64;
+        state.frames = buf;
         Ok(count)
     }
 

@@ -3,12 +3,15 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::StoreError;
 use super::aside::Asides;
 use super::disk::{Disk, DiskFile, OpenHow};
 use super::file_pool::machine;
 use super::layout::{self, SegmentKind};
 use super::pages::{Generations, PAGE, PageMap};
+use crate::runtime::buffers;
 use crate::types::{Cid, Ino, SegmentId};
 
 /// What a block takes in a pack besides its bytes, and its share of the index.
@@ -579,8 +582,8 @@ impl Staging {
             }
             if !own {
                 self.thaw()?;
-                let mut bytes = vec![0; (stop - at) as usize];
-                self.read_base(at, &mut bytes, base)?;
+                let bytes =
+                    buffers::filled((stop - at) as usize, |buf| self.read_base(at, buf, base))?;
                 self.write_file(at, &bytes)?;
                 self.mark_valid(at..stop);
             }
@@ -749,10 +752,10 @@ impl LeafReader {
     ///
     /// # Errors
     /// `Io`, also when the file was cut meanwhile.
-    pub fn read(&self) -> Result<Vec<u8>, StoreError> {
-        let mut bytes = vec![0; self.len];
-        read_exact(&self.path, self.file.as_ref(), self.offset, &mut bytes)?;
-        Ok(bytes)
+    pub fn read(&self) -> Result<Bytes, StoreError> {
+        buffers::filled(self.len, |buf| {
+            read_exact(&self.path, self.file.as_ref(), self.offset, buf)
+        })
     }
 }
 

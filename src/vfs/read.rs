@@ -86,7 +86,8 @@ impl Vfs {
         let end = offset + buf.len() as u64;
         if let Some(listed) = listed {
             let first = listed.partition_point(|span| span.offset + span.len <= offset);
-            let listed = || listed[first..].iter().take_while(|span| span.offset < end);
+            let last = listed.partition_point(|span| span.offset < end);
+            let listed = || listed[first..last].iter();
             // What is not listed is a hole.
             let covered: u64 =
                 listed().map(|s| (s.offset + s.len).min(end) - s.offset.max(offset)).sum();
@@ -94,7 +95,8 @@ impl Vfs {
                 buf.fill(0);
             }
             let mut lacking = Ok(());
-            for span in listed() {
+            // From the end: the request before this one is just hashing the first.
+            for span in listed().rev() {
                 match self.read_span(span, offset, buf) {
                     Err(error) if Self::can_look_on(&error) => lacking = lacking.and(Err(error)),
                     read => read?,
