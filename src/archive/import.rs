@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{BufWriter, Read, Write};
+use std::io::{BufWriter, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +15,7 @@ use crate::content::car::{
     self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
 };
 use crate::content::{ContentError, inline_block, parse_node};
+use crate::runtime::buffers;
 use crate::types::{Cid, cid};
 
 /// An archive that was read whole: blocks hashed, DAG complete.
@@ -32,11 +33,14 @@ pub struct Archive {
     pub indexed: bool,
 }
 
-/// The sections as they came, in a file without a name: a crash leaves nothing.
+/// The sections as they came, in a file without a name: a crash leaves nothing. Or the archive
+/// itself, where that is a file.
 struct Spool {
     file: File,
     /// Offset in the archive of the file's first byte.
     first: u64,
+    /// Others may change it: what is read again is hashed again.
+    shared: bool,
 }
 
 impl Spool {
@@ -52,9 +56,14 @@ impl Spool {
     fn block(&self, id: &Cid, place: &Place) -> std::io::Result<Bytes> {
         let head = id.encoded_len() as u64;
         let data = place.offset + varint_len(head + u64::from(place.len)) + head;
-        let mut bytes = vec![0; place.len as usize];
-        self.file.read_exact_at(&mut bytes, data - self.first)?;
-        Ok(Bytes::from(bytes))
+        let read = |buf: &mut [u8]| self.file.read_exact_at(buf, data - self.first);
+        let bytes = buffers::filled(place.len as usize, read)?;
+        if self.shared && cid::verify(id, &bytes) != cid::Verdict::Match {
+            return Err(std::io::Error::other(format!(
+                "block {id} changed while the archive was read: try again when nobody writes to it"
+            )));
+        }
+        Ok(bytes)
     }
 
     /// The CID of the section that begins at `offset`, if one does.
@@ -77,7 +86,7 @@ pub fn verify(
     spool_dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Report, ArchiveError> {
-    Ok(Archive::scan(input, spool_dir, progress)?.report)
+    Ok(Archive::scan(input, None, spool_dir, progress)?.report)
 }
 
 impl Archive {
@@ -90,16 +99,34 @@ impl Archive {
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        let archive = Self::scan(input, spool_dir, progress)?;
-        if archive.report.is_whole() {
-            Ok(archive)
+        Self::scan(input, None, spool_dir, progress)?.whole()
+    }
+
+    /// As [`Archive::read`]; a regular file is not copied, but read a second time.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn read_file(
+        mut input: File,
+        spool_dir: &Path,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Self, ArchiveError> {
+        let stays = input.metadata()?.is_file() && input.stream_position()? == 0;
+        let itself = stays.then(|| input.try_clone()).transpose()?;
+        Self::scan(&mut input, itself, spool_dir, progress)?.whole()
+    }
+
+    fn whole(self) -> Result<Self, ArchiveError> {
+        if self.report.is_whole() {
+            Ok(self)
         } else {
-            Err(ArchiveError::Faulty(Box::new(archive.report)))
+            Err(ArchiveError::Faulty(Box::new(self.report)))
         }
     }
 
     fn scan(
         input: &mut dyn Read,
+        itself: Option<File>,
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
@@ -108,7 +135,8 @@ impl Archive {
         if header.roots.is_empty() {
             return Err(ArchiveError::Unusable("it has no root".into()));
         }
-        let file = Spool::create(spool_dir)?;
+        let shared = itself.is_some();
+        let file = itself.map_or_else(|| Spool::create(spool_dir), Ok)?;
         let mut spool = BufWriter::with_capacity(1 << 20, file);
         let mut places = Places::default();
         let mut report = Report::default();
@@ -126,9 +154,11 @@ impl Archive {
             };
             report.sections += 1;
             progress(report.sections);
-            let mut buffer = unsigned_varint::encode::u64_buffer();
-            spool.write_all(unsigned_varint::encode::u64(body.len() as u64, &mut buffer))?;
-            spool.write_all(&body)?;
+            if !shared {
+                let mut buffer = unsigned_varint::encode::u64_buffer();
+                spool.write_all(unsigned_varint::encode::u64(body.len() as u64, &mut buffer))?;
+                spool.write_all(&body)?;
+            }
             let (id, at) = (section.cid, Some(section.offset));
             match (verdict, Key::of(&id)) {
                 (cid::Verdict::Match, Some(key)) => {
@@ -153,7 +183,7 @@ impl Archive {
         }
         report.blocks = places.len();
         let file = spool.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-        let spool = Spool { file, first: reader.first_section() };
+        let spool = Spool { file, first: if shared { 0 } else { reader.first_section() }, shared };
         if header.version == 2 && report.fault.is_none() {
             if header.index_offset == 0 {
                 report.trailing_bytes = reader.drain()?;

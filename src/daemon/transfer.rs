@@ -1,7 +1,7 @@
 //! Export and import of CAR archives.
 
 use std::fs::File;
-use std::io::{BufReader, BufWriter, Write};
+use std::io::{BufWriter, Write};
 
 use serde_json::{Value, json};
 
@@ -13,13 +13,13 @@ use crate::archive::{self, ArchiveError, ExportReport, ImportNode, ImportPlan};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::metadata::{Change, NewNode, SetAttributes};
 use crate::replication::Wanted;
-use crate::runtime::failpoint;
+use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
 use crate::types::{Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
 
 /// Blocks appended to the store at a time while importing, in bytes.
-const IMPORT_BATCH: usize = 8 << 20;
+const IMPORT_BATCH: usize = 4 << 20;
 /// Rows of a page.
 const PAGE: usize = 1024;
 /// Contents of a folder, where a backend has more than these.
@@ -133,11 +133,11 @@ fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Fail
 fn write(
     volume: &Volume,
     roots: &[Cid],
-    out: File,
+    file: File,
     version: u8,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<ExportReport, Failure> {
-    let mut out = BufWriter::with_capacity(1 << 20, out);
+    let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
     let replicator = &volume.replicator;
     let mut soon = |id: &Cid, len: Option<u64>| {
         // What fails here fails where it is needed.
@@ -159,15 +159,12 @@ fn write(
     .map_err(of_archive)?;
     out.flush().map_err(failed)?;
     // A pipe cannot be synced; a file is.
-    if let Ok(file) = out.into_inner() {
-        match file.sync_all() {
-            Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
-                return Err(failed(e));
-            }
-            _ => {}
+    match file.sync_all() {
+        Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
+            Err(failed(e))
         }
+        _ => Ok(report),
     }
-    Ok(report)
 }
 
 /// The metadata rows of a subtree; its top is the inode that is exported.
@@ -270,8 +267,7 @@ pub(super) fn import(
     // Before all of it is read.
     new_place(volume, path)?;
     let spool = Spool::new(&volume.dir).map_err(failed)?;
-    let mut reader = BufReader::with_capacity(1 << 20, input);
-    let mut read = archive::Archive::read(&mut reader, spool.path(), &mut |done| {
+    let mut read = archive::Archive::read_file(input, spool.path(), &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     })
     .map_err(of_archive)?;
@@ -291,22 +287,26 @@ fn store_blocks(
     read: &mut archive::Archive,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<(), Failure> {
-    let (mut batch, mut bytes, mut done) = (Vec::new(), 0, 0);
-    let mut last = PackTicket::default();
-    let total = read.blocks();
-    for id in read.cids() {
-        let data = read.load(&id).map_err(of_archive)?;
-        bytes += data.len();
-        batch.push(Block { cid: id, data });
-        if bytes >= IMPORT_BATCH {
-            last = volume.store.append(&batch).map_err(failed)?;
-            done += batch.len() as u64;
-            progress(ProgressReport { what: "blocks stored".into(), done, total: Some(total) });
-            batch.clear();
-            bytes = 0;
+    let (mut ids, mut done, total) = (read.cids().into_iter(), 0, Some(read.blocks()));
+    let load = || {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < IMPORT_BATCH
+            && let Some(cid) = ids.next()
+        {
+            let data = read.load(&cid).map_err(of_archive)?;
+            bytes += data.len();
+            batch.push(Block { cid, data });
         }
-    }
-    last = last.max(volume.store.append(&batch).map_err(failed)?);
+        progress(ProgressReport { what: "blocks stored".into(), done, total });
+        done += batch.len() as u64;
+        Ok((!batch.is_empty()).then_some(batch))
+    };
+    let mut last = PackTicket::default();
+    let append = |batch: Vec<Block>| {
+        last = volume.store.append(&batch).map_err(failed)?.max(last);
+        Ok(())
+    };
+    pipeline(load, append, failed)?;
     volume.store.sync(last).map_err(failed)
 }
 

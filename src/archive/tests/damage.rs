@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::build::*;
-use crate::archive::{ArchiveError, IndexState};
+use crate::archive::{Archive, ArchiveError, IndexState};
 use crate::content::Profile;
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Cid, cid};
@@ -47,6 +47,25 @@ fn a_false_length_is_found_before_memory_is_taken() {
     let large = &large[1..];
     let id = cid::of_raw(large);
     assert!(read(&car_v1(&[id], &[(id, large)])).is_ok(), "2 MiB are taken");
+}
+
+#[test]
+fn a_file_that_changes_after_it_was_checked_gives_no_wrong_block() {
+    let blocks = Blocks::default();
+    let file = blocks.file(&V1, b"a small file");
+    for version in [1, 2] {
+        let (dir, mut car) = (tempfile::tempdir().unwrap(), blocks.car(version, &[file.cid]));
+        let path = dir.path().join("archive");
+        std::fs::write(&path, &car).unwrap();
+        let input = std::fs::File::open(&path).unwrap();
+        let archive = Archive::read_file(input, &dir.path().join("no spool"), &mut |_| {}).unwrap();
+        assert_eq!(archive.load(&file.cid).unwrap(), "a small file");
+        let at = car.windows(5).position(|bytes| bytes == b"small").unwrap();
+        car[at] ^= 1;
+        std::fs::write(&path, &car).unwrap();
+        let error = archive.load(&file.cid).unwrap_err().to_string();
+        assert!(error.contains("changed while the archive was read"), "{error}");
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, ErrorKind, Read};
 use bytes::Bytes;
 
 use super::{CarError, HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
+use crate::runtime::buffers;
 use crate::types::{Block, Cid, cid};
 
 /// Longest header that is read: some 800,000 roots (go-car's limit).
@@ -277,7 +278,7 @@ impl<R: Read> CarReader<R> {
         if self.end.is_some_and(|end| self.input.offset + len > end) {
             return Err(bad(format!("a section of {len} bytes goes beyond the data")));
         }
-        let body = Bytes::from(self.input.bytes(len, "a section")?);
+        let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
         let mut rest = &body[..];
         let id = Cid::read_bytes(&mut rest)
             .map_err(|e| bad(format!("a CID that does not decode: {e}")))?;
