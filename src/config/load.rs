@@ -31,6 +31,9 @@ policy = \"min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue\"
 [mount]
 # Threads that read the kernel's requests.
 threads = 4
+# While one program asks again and again, a thread stays awake for so many microseconds after
+# each answer: faster, for more processor time. 0: never.
+poll_us = 60
 # Memory of the daemon in all: data being written, caches, buffers. The sizes below and
 # in [store] are parts of it; larger ones need a larger budget.
 memory_bytes = \"512MiB\"
@@ -230,6 +233,8 @@ pub struct VolumeConfig {
 pub struct MountConfig {
     /// Request threads.
     pub threads: u32,
+    /// Microseconds for which one of them stays awake after an answer; 0: never.
+    pub poll_us: u16,
     /// Memory in all.
     pub memory_bytes: ByteSize,
     /// Dirty bytes in memory.
@@ -308,6 +313,7 @@ impl Default for MountConfig {
     fn default() -> Self {
         Self {
             threads: 4,
+            poll_us: 60,
             memory_bytes: ByteSize(512 << 20),
             dirty_bytes: ByteSize(64 << 20),
             memory_file_bytes: ByteSize(128 << 10),

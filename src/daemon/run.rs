@@ -151,6 +151,7 @@ pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
     if options.threads == 0 {
         options.threads = volume.config.mount.threads as usize;
     }
+    options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
     let session = fuse::mount(&volume.vfs, &request.mountpoint, &options).map_err(|error| {
         // Who answers over HTTP ends with it.
         drop(daemon.commands.volume.lock().take());

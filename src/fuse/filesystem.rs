@@ -14,12 +14,14 @@ use fuser::{
     ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 
+use super::caller::{keeps_privileges, supplementary_groups};
 use super::reply::{attributes, file_type, kind_of_mode, set_time};
 use super::requests::{Job, Requests, ended};
+use super::solo::Solo;
 use crate::metadata::{Created, InodeRecord, RenameMode};
 use crate::runtime::{Held, Step, buffers, failpoint};
 use crate::types::{Acl, FileKind, Ino, InvalidName, Name, acl};
-use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, SetAttr, Vfs, VfsError};
+use crate::vfs::{Brought, DirEntry, HIDDEN, HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
 /// We are the only writer: the kernel may keep what it knows, and is told of
 /// changes behind its back.
@@ -28,12 +30,13 @@ const TTL: Duration = Duration::from_hours(1);
 const GENERATION: Generation = Generation(0);
 /// Bytes of one write request.
 const MAX_WRITE: u32 = 1 << 20;
-/// Entries looked up for one readdir request.
-const PAGE: usize = 256;
+/// Reads of so many bytes are the kernel's own, ahead of a reader: several come at a time.
+const READ_AHEAD: u32 = 128 << 10;
 
 pub(super) struct CairnFs {
     pub vfs: Arc<Vfs>,
     pub requests: Arc<Requests>,
+    pub solo: Arc<Solo>,
 }
 
 fn name(name: &OsStr) -> Result<Name, Errno> {
@@ -83,25 +86,6 @@ fn open_options(flags: OpenFlags) -> OpenOptions {
         append: flags.0 & libc::O_APPEND != 0,
         no_access_time: flags.0 & libc::O_NOATIME != 0,
     }
-}
-
-/// A line of a process's status (proc(5)); empty for one that is gone.
-fn status_of(pid: u32, key: &str) -> String {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim().to_owned()
-}
-
-/// The groups of a process besides its own.
-fn supplementary_groups(pid: u32) -> Vec<u32> {
-    status_of(pid, "Groups:").split_whitespace().filter_map(|word| word.parse().ok()).collect()
-}
-
-/// Whether setuid and setgid outlive a change by this process (`CAP_FSETID` of
-/// capabilities(7)). Root of a container is another user here.
-fn keeps_privileges(request: &Request) -> bool {
-    const FSETID: u64 = 1 << 4;
-    let held = || u64::from_str_radix(&status_of(request.pid(), "CapEff:"), 16).unwrap_or(0);
-    request.uid() == 0 && held() & FSETID != 0
 }
 
 impl CairnFs {
@@ -195,7 +179,8 @@ impl Filesystem for CairnFs {
         Ok(())
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
+        let _turn = self.solo.turn(request.pid());
         let (ino, seen) = (Ino(parent.0), self.vfs.seen());
         let found = match wanted.as_bytes() {
             // open_by_handle_at and NFS servers: an inode by its number, and its
@@ -211,7 +196,8 @@ impl Filesystem for CairnFs {
         send_entry(reply, ttl(keep && is_kept(Ino(parent.0), wanted.as_bytes())), found);
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let _turn = self.solo.turn(request.pid());
         failpoint::reach("fuse.getattr.taken");
         let (ino, seen) = (Ino(ino.0), self.vfs.seen());
         match timed("getattr", || self.vfs.attributes(ino)) {
@@ -238,6 +224,7 @@ impl Filesystem for CairnFs {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let (atime, mtime) = (set_time(atime), set_time(mtime));
         let handle = handle.map(|handle| HandleId(handle.0));
         let (ino, seen) = (Ino(ino.0), self.vfs.seen());
@@ -257,7 +244,8 @@ impl Filesystem for CairnFs {
         });
     }
 
-    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
+        let _turn = self.solo.turn(request.pid());
         match timed("readlink", || self.vfs.read_link(Ino(ino.0))) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(error),
@@ -274,6 +262,7 @@ impl Filesystem for CairnFs {
         rdev: u32,
         reply: ReplyEntry,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let made = kind_of_mode(mode)
             .ok_or(Errno::EINVAL)
             .and_then(|kind| self.make(request, parent, wanted, kind, (mode, umask, rdev, &[])));
@@ -289,6 +278,7 @@ impl Filesystem for CairnFs {
         umask: u32,
         reply: ReplyEntry,
     ) {
+        let _turn = self.solo.turn(request.pid());
         send_entry(
             reply,
             &TTL,
@@ -304,6 +294,7 @@ impl Filesystem for CairnFs {
         target: &Path,
         reply: ReplyEntry,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let target = target.as_os_str().as_bytes();
         send_entry(
             reply,
@@ -313,6 +304,7 @@ impl Filesystem for CairnFs {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
+        let _turn = self.solo.turn(request.pid());
         let wanted = match name(wanted) {
             Ok(wanted) => wanted,
             Err(error) => return reply.error(error),
@@ -321,7 +313,8 @@ impl Filesystem for CairnFs {
         self.serve("unlink", request, work, |done| send_empty(reply, done));
     }
 
-    fn rmdir(&self, _: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
+        let _turn = self.solo.turn(request.pid());
         let done = name(wanted).and_then(|wanted| {
             timed("rmdir", || self.vfs.remove_directory(Ino(parent.0), &wanted))
         });
@@ -338,6 +331,7 @@ impl Filesystem for CairnFs {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let mode = match flags {
             f if f.is_empty() => RenameMode::Replace,
             f if f == RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
@@ -364,6 +358,7 @@ impl Filesystem for CairnFs {
         wanted: &OsStr,
         reply: ReplyEntry,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let (ino, parent, seen) = (Ino(ino.0), Ino(parent.0), self.vfs.seen());
         let wanted = match name(wanted) {
             Ok(wanted) => wanted,
@@ -379,7 +374,8 @@ impl Filesystem for CairnFs {
         });
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        let _turn = self.solo.turn(request.pid());
         match timed("open", || self.vfs.open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => reply.opened(FileHandle(id.0), self.open_flags(id)),
             Err(error) => reply.error(error),
@@ -396,10 +392,14 @@ impl Filesystem for CairnFs {
         flags: i32,
         reply: ReplyCreate,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let made = self.make(request, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
         let opened = made.and_then(|(ino, row)| {
             let options = OpenOptions { truncate: false, ..open_options(OpenFlags(flags)) };
-            timed("open", || self.vfs.open_file(ino, options)).map(|id| (ino, row, id))
+            // No request of its own: counted only when it fails.
+            let opened =
+                self.vfs.open_file(ino, options).or_else(|error| timed("open", || Err(error)));
+            opened.map(|id| (ino, row, id))
         });
         match opened {
             Ok((ino, row, id)) => {
@@ -421,6 +421,10 @@ impl Filesystem for CairnFs {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let turn = self.solo.turn(request.pid());
+        if size >= READ_AHEAD {
+            turn.share();
+        }
         let work = move |vfs: &Vfs| {
             let mut n = 0;
             let buffer = buffers::filled(size as usize, |buffer| {
@@ -447,6 +451,7 @@ impl Filesystem for CairnFs {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let start = Instant::now();
         let (vfs, brought, id) = (Arc::clone(&self.vfs), Brought::default(), HandleId(handle.0));
         let mapped = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
@@ -487,6 +492,7 @@ impl Filesystem for CairnFs {
         _: LockOwner,
         reply: ReplyEmpty,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
         let waits = vfs.flush_waits(id);
         let job = Job::new("flush", request, vfs.flush_steps(id), |done| send_empty(reply, done))
@@ -497,7 +503,7 @@ impl Filesystem for CairnFs {
 
     fn release(
         &self,
-        _: &Request,
+        request: &Request,
         _: INodeNo,
         handle: FileHandle,
         _: OpenFlags,
@@ -505,16 +511,23 @@ impl Filesystem for CairnFs {
         _: bool,
         reply: ReplyEmpty,
     ) {
+        let _turn = self.solo.turn(request.pid());
         send_empty(reply, timed("release", || self.vfs.release(HandleId(handle.0))));
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
+        let turn = self.solo.turn(request.pid());
         let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
         let job = Job::new("fsync", request, vfs.fsync_steps(id), |done| send_empty(reply, done));
-        self.requests.begin(job.when_cut(move || vfs.interrupted(id)));
+        let job = job.when_cut(move || vfs.interrupted(id));
+        match turn.may_flush() {
+            Some(_leave) => self.requests.run(job),
+            None => self.requests.begin(job),
+        }
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        let _turn = self.solo.turn(request.pid());
         let steps = self.vfs.sync_directory_steps(Ino(ino.0));
         self.requests.begin(Job::new("fsyncdir", request, steps, |done| send_empty(reply, done)));
     }
@@ -526,64 +539,49 @@ impl Filesystem for CairnFs {
 
     fn readdir(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         _: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        match timed("readdir", || self.vfs.read_directory(Ino(ino.0), offset, PAGE)) {
-            Ok(entries) => {
-                for entry in entries {
-                    let wanted = OsStr::from_bytes(&entry.name);
-                    if reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
-                    {
-                        break;
-                    }
-                }
-                reply.ok();
-            }
+        let _turn = self.solo.turn(request.pid());
+        let add = |entry: DirEntry| {
+            let wanted = OsStr::from_bytes(&entry.name);
+            reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
+        };
+        match timed("readdir", || self.vfs.list_until(Ino(ino.0), offset, add)) {
+            Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }
     }
 
     fn readdirplus(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         _: FileHandle,
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        match timed("readdirplus", || self.vfs.read_directory(Ino(ino.0), offset, PAGE)) {
-            Ok(entries) => {
-                for entry in entries {
-                    let seen = self.vfs.seen();
-                    // Removed since the page was read: the next lookup says so.
-                    let Ok(row) = self.vfs.attributes(entry.ino) else { continue };
-                    let wanted = OsStr::from_bytes(&entry.name);
-                    let attr = attributes(entry.ino, &row);
-                    let keep =
-                        is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen);
-                    if reply.add(
-                        INodeNo(entry.ino.0),
-                        entry.cookie,
-                        wanted,
-                        ttl(keep),
-                        &attr,
-                        GENERATION,
-                    ) {
-                        break;
-                    }
-                }
-                reply.ok();
-            }
+        let _turn = self.solo.turn(request.pid());
+        let add = |entry: DirEntry| {
+            let seen = self.vfs.seen();
+            // Removed since the page was read: the next lookup says so.
+            let Ok(row) = self.vfs.attributes(entry.ino) else { return false };
+            let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
+            let keep = is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen);
+            reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl(keep), &attr, GENERATION)
+        };
+        match timed("readdirplus", || self.vfs.list_until(Ino(ino.0), offset, add)) {
+            Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
         }
     }
 
-    fn statfs(&self, _: &Request, ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
+        let _turn = self.solo.turn(request.pid());
         match timed("statfs", || self.vfs.stat_fs(Ino(ino.0))) {
             Ok(stat) => {
                 reply.statfs(
@@ -611,6 +609,7 @@ impl Filesystem for CairnFs {
         _: u32,
         reply: ReplyEmpty,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         let modes = (flags & libc::XATTR_CREATE != 0, flags & libc::XATTR_REPLACE != 0);
         let (uid, gid, pid) = (request.uid(), request.gid(), request.pid());
@@ -629,6 +628,7 @@ impl Filesystem for CairnFs {
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
+        let _turn = self.solo.turn(request.pid());
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         if !key.starts_with(b"user.cairn.") {
             let value = timed("getxattr", || self.vfs.get_xattr(ino, key));
@@ -640,7 +640,8 @@ impl Filesystem for CairnFs {
         self.requests.begin(Job::new("getxattr", request, steps, send));
     }
 
-    fn listxattr(&self, _: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let _turn = self.solo.turn(request.pid());
         let listed = timed("listxattr", || self.vfs.list_xattrs(Ino(ino.0))).map(|names| {
             names
                 .into_iter()
@@ -654,6 +655,7 @@ impl Filesystem for CairnFs {
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {
+        let _turn = self.solo.turn(request.pid());
         let key = key.as_bytes().to_vec();
         let work = move |vfs: &Vfs| vfs.remove_xattr(Ino(ino.0), &key);
         self.serve("removexattr", request, work, |done| send_empty(reply, done));
@@ -674,6 +676,7 @@ impl Filesystem for CairnFs {
         mode: i32,
         reply: ReplyEmpty,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let range = offset..offset.saturating_add(length);
         let revoked = Some(Ino(ino.0)).filter(|ino| self.revokes(request, *ino));
         let work = move |vfs: &Vfs| {
@@ -692,6 +695,7 @@ impl Filesystem for CairnFs {
         whence: i32,
         reply: ReplyLseek,
     ) {
+        let _turn = self.solo.turn(request.pid());
         let hole = match whence {
             libc::SEEK_DATA => false,
             libc::SEEK_HOLE => true,
@@ -718,6 +722,7 @@ impl Filesystem for CairnFs {
         _: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        let _turn = self.solo.turn(request.pid());
         // The answer has 32 bits; the caller asks for the rest again.
         let len = len.min(u64::from(u32::MAX));
         let (from, to) = ((HandleId(from.0), from_offset), (HandleId(to.0), to_offset));

@@ -5,11 +5,13 @@
 //! a CID, a block that is not here) goes on without a thread, and ends with EINTR
 //! when its caller is signalled (decision 0005).
 
+mod caller;
 mod direct;
 mod filesystem;
 mod reply;
 mod requests;
 mod session;
+mod solo;
 mod workers;
 
 pub use self::direct::remount;

@@ -1,6 +1,8 @@
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, SessionACL};
 use rustix::io::Errno;
@@ -8,6 +10,7 @@ use rustix::mount::UnmountFlags;
 
 use super::filesystem::CairnFs;
 use super::requests::Requests;
+use super::solo::Solo;
 use crate::types::Ino;
 use crate::vfs::{KernelCache, Vfs};
 
@@ -27,6 +30,8 @@ pub struct MountOptions {
     pub kernel_options: Vec<String>,
     /// Threads that read requests.
     pub threads: usize,
+    /// How long one of them stays awake for the next request of a busy program; zero: never.
+    pub poll: Duration,
 }
 
 /// Why a mount or unmount failed, with what to do.
@@ -171,16 +176,23 @@ pub fn mount(
     config.clone_fd = true;
     let requests = Requests::start(vfs.bridge().clone());
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
-    let filesystem = CairnFs { vfs: Arc::clone(vfs), requests };
+    // On one processor the caller cannot ask while a thread looks out for it.
+    let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
+    let solo = Arc::new(Solo::new(if several { options.poll } else { Duration::ZERO }));
+    let filesystem = CairnFs { vfs: Arc::clone(vfs), requests, solo: Arc::clone(&solo) };
+    let spawn = move |session: fuser::Session<CairnFs>| {
+        solo.watch(session.as_fd().try_clone_to_owned()?);
+        session.spawn()
+    };
     let refused = |e| failed(mountpoint, format!("the kernel refuses the mount: {e}"));
     let background = if rustix::process::geteuid().is_root() {
         let device = super::direct::mount(mountpoint, options).map_err(refused)?;
-        fuser::Session::from_fd(filesystem, device, config.acl, config)
-            .and_then(fuser::Session::spawn)
-            .map_err(|error| {
+        fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn).map_err(
+            |error| {
                 // The device is closed: what is there is dead.
                 unmount(mountpoint, true).err().unwrap_or_else(|| refused(error))
-            })?
+            },
+        )?
     } else {
         config.mount_options = vec![
             MountOption::FSName(options.source.clone()),
@@ -191,7 +203,7 @@ pub fn mount(
             config.mount_options.push(MountOption::RO);
         }
         config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
-        fuser::spawn_mount(filesystem, mountpoint, &config).map_err(refused)?
+        fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
     };
     vfs.set_kernel_cache(Arc::new(Kernel(background.notifier())));
     // The kernel has agreed (INIT) and the threads read: requests are served. No

@@ -1,10 +1,10 @@
 //! Threads for what is more than a look into memory: the disk is waited for here,
 //! a backend never.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -13,35 +13,56 @@ const THREADS: usize = 32;
 
 /// Jobs that wait for a thread are as many as the kernel has requests: each is a
 /// thread of a program that waits for its answer.
-pub(super) struct Workers {
-    sender: Sender<Job>,
+pub(super) struct Workers(Arc<Mutex<Queue>>);
+
+#[derive(Default)]
+struct Queue {
+    jobs: VecDeque<Job>,
+    /// Threads without a job. The last is woken first: the processor's caches know it.
+    idle: Vec<Arc<Condvar>>,
+    closed: bool,
 }
 
 impl Workers {
     pub fn start() -> std::io::Result<Self> {
-        let (sender, receiver) = channel::<Job>();
-        let receiver = Arc::new(Mutex::new(receiver));
+        let workers = Self(Arc::default());
         for _ in 0..THREADS {
-            let receiver = Arc::clone(&receiver);
-            std::thread::Builder::new().name("cairn-wait".into()).spawn(move || run(&receiver))?;
+            let queue = Arc::clone(&workers.0);
+            std::thread::Builder::new().name("cairn-wait".into()).spawn(move || work(&queue))?;
         }
-        Ok(Self { sender })
+        Ok(workers)
     }
 
-    /// Runs a job on one of the threads; here when they are gone. Never waits.
+    /// Runs a job on one of the threads. Never waits.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) {
-        if let Err(error) = self.sender.send(Box::new(job)) {
-            error.0();
+        let mut queue = self.0.lock();
+        queue.jobs.push_back(Box::new(job));
+        if let Some(thread) = queue.idle.pop() {
+            thread.notify_one();
         }
     }
 }
 
-fn run(receiver: &Mutex<Receiver<Job>>) {
+impl Drop for Workers {
+    fn drop(&mut self) {
+        let mut queue = self.0.lock();
+        queue.closed = true;
+        for thread in queue.idle.drain(..) {
+            thread.notify_one();
+        }
+    }
+}
+
+fn work(queue: &Mutex<Queue>) {
+    let (mut queue, wake) = (queue.lock(), Arc::new(Condvar::new()));
     loop {
-        let job = receiver.lock().recv();
-        match job {
-            Ok(job) => job(),
-            Err(_) => return,
+        if let Some(job) = queue.jobs.pop_front() {
+            MutexGuard::unlocked(&mut queue, job);
+        } else if queue.closed {
+            return;
+        } else {
+            queue.idle.push(Arc::clone(&wake));
+            wake.wait(&mut queue);
         }
     }
 }

@@ -7,6 +7,9 @@ use crate::types::{FileKind, Ino, Name};
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
 const DOT_DOT: u64 = 2;
+/// Entries that a listing reads at a time: a few more than the 128 short names that fit into
+/// each page of the kernel's buffer.
+const LISTED: usize = 130;
 
 /// One entry that readdir gives.
 #[derive(Debug, Clone)]
@@ -207,6 +210,26 @@ impl Vfs {
         match removed {
             Some(removed) => self.lost_name(removed),
             None => Ok(()),
+        }
+    }
+
+    /// Gives entries after `cookie` to `is_full`, until it says so or there are no more.
+    ///
+    /// # Errors
+    /// `NotADirectory`.
+    pub fn list_until(
+        &self,
+        ino: Ino,
+        mut cookie: u64,
+        mut is_full: impl FnMut(DirEntry) -> bool,
+    ) -> Result<(), VfsError> {
+        loop {
+            let page = self.read_directory(ino, cookie, LISTED)?;
+            cookie = page.last().map_or(cookie, |entry| entry.cookie);
+            let last = page.len() < LISTED;
+            if page.into_iter().any(&mut is_full) || last {
+                return Ok(());
+            }
         }
     }
 
