@@ -18,6 +18,8 @@ use crate::backends::BackendError;
 const MOST: u64 = 1 << 20;
 /// What is kept at a time.
 const BUDGET: u64 = 16 << 20;
+/// And in so many pieces: each read looks through them, and tiny ones would be 80,000.
+const PIECES: usize = 512;
 /// A read that begins so far behind another one follows it.
 const NEAR: u64 = 64 << 10;
 /// After so many reads of a pack, here and there, more of it is wanted.
@@ -71,10 +73,11 @@ impl Pieces {
     fn piece(&self, pack: &str, wanted: &Range<u64>) -> (Range<u64>, Data) {
         let mut pieces = self.0.lock();
         let now = Instant::now();
-        pieces.retain(|piece| now.duration_since(piece.since) < FRESH);
+        let stale = pieces.partition_point(|piece| now.duration_since(piece.since) >= FRESH);
+        pieces.drain(..stale);
         let has = |piece: &&mut Piece| {
             let range = &piece.range;
-            piece.pack == pack && range.start <= wanted.start && wanted.end <= range.end
+            range.start <= wanted.start && wanted.end <= range.end && piece.pack == pack
         };
         let mut again = false;
         if let Some(piece) = pieces.iter_mut().rev().find(has) {
@@ -107,7 +110,7 @@ impl Pieces {
             data: Arc::clone(&data),
         });
         let mut kept: u64 = pieces.iter().map(|piece| piece.range.end - piece.range.start).sum();
-        while kept > BUDGET && pieces.len() > 1 {
+        while (kept > BUDGET || pieces.len() > PIECES) && pieces.len() > 1 {
             let oldest = pieces.pop_front().map_or(0, |piece| piece.range.end - piece.range.start);
             kept -= oldest;
         }
