@@ -9,7 +9,7 @@ use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchR
 
 use super::super::{Change, ContentRecord, EventRecord, MetadataError};
 use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
-use crate::types::{Cid, Ino, Name};
+use crate::types::{Cid, Ino, Name, cid};
 
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
@@ -38,13 +38,23 @@ fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'static>> {
     })
 }
 
-/// Reads a row by the columns' names, so that added columns do no harm.
-fn row_of(table: Table, column: &dyn Fn(&str) -> Option<ArrayRef>, row: usize) -> Option<Row> {
-    let one = |(name, kind): &(&str, Kind)| match column(name) {
-        Some(array) => cell(&array, *kind, row),
-        None => table.was_added(name).then_some(Cell::Null),
-    };
-    table.columns().iter().map(one).collect()
+/// A table's columns in a batch, by their names, so that added ones do no harm.
+fn columns_of<'b>(
+    table: Table,
+    column: impl Fn(&str) -> Option<&'b ArrayRef>,
+) -> Vec<Option<ArrayRef>> {
+    table.columns().iter().map(|(name, _)| column(name).cloned()).collect()
+}
+
+fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row> {
+    let mut cells = Vec::with_capacity(columns.len());
+    for ((name, kind), column) in table.columns().iter().zip(columns) {
+        cells.push(match column {
+            Some(array) => cell(array, *kind, row)?,
+            None => table.was_added(name).then_some(Cell::Null)?,
+        });
+    }
+    Some(cells)
 }
 
 /// Rows of one table's file.
@@ -58,10 +68,10 @@ fn table_rows(
             Ok(batch) => batch,
             Err(error) => return vec![Err(damaged(&path, error))],
         };
-        let column = |name: &str| batch.column_by_name(name).cloned();
+        let columns = columns_of(table, |name| batch.column_by_name(name));
         (0..batch.num_rows())
             .map(|row| {
-                row_of(table, &column, row).ok_or_else(|| damaged(&path, "a column is missing"))
+                row_of(table, &columns, row).ok_or_else(|| damaged(&path, "a column is missing"))
             })
             .collect()
     });
@@ -93,7 +103,7 @@ pub fn read_table(
         let joined = row.and_then(|row| {
             let change = change_of(Table::Contents, true, row)?;
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
-            let wanted = Cell::Text(root.to_string().into());
+            let wanted = Cell::Text(cid::text(&root).into());
             while let Some(next) = copies.next_if(|row| match row {
                 Ok(row) => row.first() == Some(&wanted),
                 Err(_) => true,
@@ -119,13 +129,16 @@ pub fn read_delta(path: &Path) -> Result<Vec<Change>, MetadataError> {
         let (Some(tables), Some(ops)) = (text("table"), text("op")) else {
             return Err(damaged(path, "column `table` or `op` is missing"));
         };
+        let parts = Table::ALL.map(|table| {
+            let part = batch.column_by_name(table.name())?.as_struct_opt()?;
+            Some(columns_of(table, |name| part.column_by_name(name)))
+        });
         for index in 0..batch.num_rows() {
             let table = Table::from_name(tables.value(index))
                 .ok_or_else(|| damaged(path, "unknown table"))?;
-            let parts = batch.column_by_name(table.name()).and_then(|c| c.as_struct_opt());
-            let parts = parts.ok_or_else(|| damaged(path, "a table's column is missing"))?;
-            let column = |name: &str| parts.column_by_name(name).cloned();
-            let row = row_of(table, &column, index)
+            let columns = parts[table as usize].as_ref();
+            let columns = columns.ok_or_else(|| damaged(path, "a table's column is missing"))?;
+            let row = row_of(table, columns, index)
                 .ok_or_else(|| damaged(path, "a column is missing"))?;
             if table == Table::Copies {
                 let (root, copy) = copy_of(row)?;

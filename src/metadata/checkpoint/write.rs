@@ -155,11 +155,17 @@ impl Held {
     }
 }
 
-/// Columns of which nearly every value is another one: a dictionary of them costs time and room.
-const UNIQUE: [&str; 10] = [
-    "ino", "cookie", "number", "cid", "content", "atime_ns", "mtime_ns", "ctime_ns", "btime_ns",
-    "at_ns",
-];
+/// How a column is packed; `None`: by a dictionary, which costs a hash for each value and is for
+/// words that come again. Numbers and names mostly differ little from those of the row before.
+fn encoding(name: &str, kind: Kind) -> Option<Encoding> {
+    match (name, kind) {
+        (_, Kind::U64 | Kind::U32 | Kind::I64) => Some(Encoding::DELTA_BINARY_PACKED),
+        ("cid" | "content" | "former" | "name" | "name_text", _) => {
+            Some(Encoding::DELTA_BYTE_ARRAY)
+        }
+        _ => None,
+    }
+}
 
 /// `prefix`: of the columns' names.
 fn tuned(
@@ -167,19 +173,13 @@ fn tuned(
     table: Table,
     prefix: &str,
 ) -> WriterPropertiesBuilder {
-    let unique = table.columns().iter().filter(|(name, _)| UNIQUE.contains(name));
-    unique.fold(properties, |properties, (name, kind)| {
-        let mut path: Vec<String> = vec![(*name).to_owned()];
-        if !prefix.is_empty() {
-            path.insert(0, prefix.to_owned());
-        }
-        let path = ColumnPath::new(path);
-        let properties = properties.set_column_dictionary_enabled(path.clone(), false);
-        match kind {
-            // They rise, or nearly.
-            Kind::U64 => properties.set_column_encoding(path, Encoding::DELTA_BINARY_PACKED),
-            _ => properties,
-        }
+    table.columns().iter().fold(properties, |properties, (name, kind)| {
+        let Some(encoding) = encoding(name, *kind) else { return properties };
+        let path = [prefix, name].into_iter().filter(|part| !part.is_empty());
+        let path = ColumnPath::new(path.map(str::to_owned).collect());
+        properties
+            .set_column_dictionary_enabled(path.clone(), false)
+            .set_column_encoding(path, encoding)
     })
 }
 
