@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use fjall::Slice;
 use parking_lot::Mutex;
 
 /// Bytes of keys that are kept for running transactions; one that is so slow that
@@ -28,9 +29,9 @@ const KEY_BYTES: usize = 48;
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Also those that were not there.
-    pub keys: Vec<Vec<u8>>,
+    pub keys: Vec<Slice>,
     /// First key, and the first key after it; whole, even if the scan ended early.
-    pub ranges: Vec<(Vec<u8>, Vec<u8>)>,
+    pub ranges: Vec<(Slice, Slice)>,
 }
 
 impl Reads {
@@ -40,11 +41,8 @@ impl Reads {
     }
 
     fn meet(&self, key: &[u8]) -> bool {
-        self.keys.binary_search_by(|read| read.as_slice().cmp(key)).is_ok()
-            || self
-                .ranges
-                .iter()
-                .any(|(start, end)| start.as_slice() <= key && key < end.as_slice())
+        self.keys.binary_search_by(|read| read[..].cmp(key)).is_ok()
+            || self.ranges.iter().any(|(start, end)| (&start[..]..&end[..]).contains(&key))
     }
 }
 
@@ -52,7 +50,7 @@ impl Reads {
 #[derive(Debug)]
 struct Written {
     number: u64,
-    keys: Vec<Vec<u8>>,
+    keys: Vec<Slice>,
     bytes: usize,
 }
 
@@ -109,7 +107,7 @@ impl State {
             || self.written.range(unseen..).flat_map(|w| &w.keys).any(|key| reads.meet(key))
     }
 
-    fn note(&mut self, keys: Vec<Vec<u8>>) {
+    fn note(&mut self, keys: Vec<Slice>) {
         self.commits += 1;
         // Nobody else runs: nobody will ask.
         if self.running.values().sum::<usize>() <= 1 {
@@ -146,7 +144,7 @@ impl Running<'_> {
     pub fn commit<E>(
         self,
         reads: &Reads,
-        keys: Vec<Vec<u8>>,
+        keys: Vec<Slice>,
         write: impl FnOnce() -> Result<(), E>,
     ) -> Result<Option<()>, E> {
         let mut state = self.conflicts.state.lock();
@@ -172,8 +170,8 @@ impl Drop for Running<'_> {
 mod tests {
     use super::*;
 
-    fn key(text: &str) -> Vec<u8> {
-        text.as_bytes().to_vec()
+    fn key(text: &str) -> Slice {
+        text.into()
     }
 
     fn commit(running: Running<'_>, reads: &[&str], writes: &[&str]) -> bool {

@@ -3,11 +3,13 @@ use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fjall::compaction::Leveled;
+use fjall::config::{BlockSizePolicy, CompressionPolicy};
 use fjall::{
-    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, Snapshot,
+    AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode,
+    Readable, Slice, Snapshot,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -15,6 +17,7 @@ use crate::runtime::{Room, descriptor_share, failpoint};
 use crate::telemetry::metrics;
 
 use super::conflicts::{Conflicts, Reads, Running};
+use super::expired::Expired;
 use super::journal::{self, PERSIST_KEY, Tail};
 use super::{Commit, Engine, MetadataError, Reader, Transaction, keys};
 
@@ -31,6 +34,8 @@ const FJALL_MEMTABLE_BYTES: u64 = 16 << 20;
 /// the next level's 256 MiB for each 32 MiB that are new. Kept since a keyspace's creation, too.
 const MERGED_TABLES: u8 = 8;
 const TABLE_BYTES: u64 = 16 << 20;
+/// What is compressed, read and cached together.
+const BLOCK_BYTES: u32 = 8 << 10;
 /// Memtables of a keyspace that wait to be written before writers wait. At four
 /// fjall lets a commit wait, and with it everybody who needs its lock.
 const MOST_SEALED: usize = 3;
@@ -41,6 +46,16 @@ const FAILED_LOOK: u32 = 500;
 const CACHED_FILES: usize = 128;
 /// Journals beyond this are folded into tables, so that opening replays little.
 const JOURNAL_BYTES: u64 = 128 << 20;
+/// A journal of so many bytes is folded at the end: fjall reads all of it at each opening, also
+/// what tables have, which takes seconds.
+const FOLDED_BYTES: u64 = 2 << 20;
+/// For so long the end waits for that.
+const FOLD_WAIT: Duration = Duration::from_secs(10);
+/// A commit of so many rows is written as a table, past journal and memtable.
+const TABLE_ROWS: usize = 32_768;
+/// A row of each such table that is never removed. Fjall replays what is newer than the newest
+/// row of its tables: after one of removals only, what they removed could come back.
+const TABLE_KEY: &[u8] = b"Ftable";
 /// Below this much free space nothing is added. A journal that a full disk cut
 /// takes no more commits until the volume is opened again (what was committed
 /// is safe): better to refuse while there is room.
@@ -62,8 +77,11 @@ pub struct EmbeddedEngine {
     blocks: Keyspace,
     memtable_bytes: u64,
     conflicts: Conflicts,
+    expired: Expired,
     flush: Mutex<Flush>,
     flushed: Condvar,
+    /// Taken by who flushes.
+    journal: Mutex<journal::Active>,
     space: Space,
 }
 
@@ -107,6 +125,13 @@ struct Flush {
     failed: Option<String>,
     /// The newest mark in the journal.
     mark: u64,
+}
+
+/// What a transaction writes; `None` removes. Short keys and values lie in their `Slice`.
+type Writes = BTreeMap<Slice, Option<Slice>>;
+
+fn is_of_blocks(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(keys::BLOCK | keys::PACK)))
 }
 
 fn storage(error: &fjall::Error) -> MetadataError {
@@ -202,9 +227,12 @@ impl EmbeddedEngine {
                 )));
             }
         }
+        let expired = Expired::default();
         let database = Database::builder(dir)
             .cache_size(cache_bytes)
             .max_journaling_size(JOURNAL_BYTES)
+            .journal_compression(CompressionType::None)
+            .with_compaction_filter_factories(expired.filters())
             .worker_threads(1)
             .max_cached_files(Some(descriptor_share(8, CACHED_FILES)))
             .open()
@@ -216,6 +244,8 @@ impl EmbeddedEngine {
         let options = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(FJALL_MEMTABLE_BYTES)
+                .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
+                .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
                 .compaction_strategy(levels.clone())
         };
         let rows = database.keyspace("rows", options).map_err(|e| opening(&e))?;
@@ -224,14 +254,88 @@ impl EmbeddedEngine {
         let mark = mark.and_then(|bytes| Some(u64::from_be_bytes(bytes.as_ref().try_into().ok()?)));
         let flush = Mutex::new(Flush { mark: mark.unwrap_or(0), ..Flush::default() });
         let (conflicts, flushed) = (Conflicts::default(), Condvar::new());
-        Ok(Self { database, rows, blocks, memtable_bytes, conflicts, flush, flushed, space })
+        let journal = Mutex::new(journal::Active::new(dir));
+        Ok(Self {
+            database,
+            rows,
+            blocks,
+            memtable_bytes,
+            conflicts,
+            expired,
+            flush,
+            flushed,
+            journal,
+            space,
+        })
+    }
+
+    /// Commits go on meanwhile.
+    fn sync_journal(&self) -> fjall::Result<()> {
+        self.database.persist(PersistMode::Buffer)?;
+        let synced = self.journal.lock().sync();
+        match synced {
+            Ok(true) => Ok(()),
+            Ok(false) => self.database.persist(PersistMode::SyncData),
+            // Fjall's descriptor is told of it, too; then it takes no more commits.
+            Err(error) => self.database.persist(PersistMode::SyncData).and(Err(error.into())),
+        }
+    }
+
+    /// Writes the memtables out and empties the journal. Nobody can commit any more, and fjall's
+    /// lock keeps other processes out; ended anywhere, the journal is whole or not needed.
+    #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
+    fn fold_journal(&mut self) -> fjall::Result<()> {
+        let (journal, keyspaces) = (self.journal.get_mut(), [&self.rows, &self.blocks]);
+        let has_sealed = || self.database.journal_count() > 1;
+        let is_sound = self.flush.get_mut().failed.is_none() && self.space.admit(false).is_ok();
+        if !is_sound || (!has_sealed() && journal.bytes()? < FOLDED_BYTES) {
+            return Ok(());
+        }
+        for keyspace in keyspaces {
+            keyspace.rotate_memtable()?;
+        }
+        let start = Instant::now();
+        while keyspaces.iter().any(|one| one.tree.sealed_memtable_count() > 0) || has_sealed() {
+            // It fails when the worker has.
+            self.database.persist(PersistMode::Buffer)?;
+            if start.elapsed() > FOLD_WAIT {
+                return Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into());
+            }
+            std::thread::sleep(SEALED_LOOK);
+        }
+        Ok(journal.empty()?)
+    }
+
+    /// Writes one commit, whole or not at all.
+    fn write(&self, mut writes: Writes) -> fjall::Result<()> {
+        if writes.len() >= TABLE_ROWS && !writes.keys().any(|key| is_of_blocks(key)) {
+            // A table is durable at once, and no commit may be before those that preceded it.
+            self.database.persist(PersistMode::SyncData)?;
+            writes.insert(TABLE_KEY.into(), Some(b"".into()));
+            let mut table = self.rows.start_ingestion()?;
+            for (key, value) in writes {
+                match value {
+                    Some(value) => table.write(key, value)?,
+                    None => table.write_tombstone(key)?,
+                }
+            }
+            return table.finish();
+        }
+        let mut batch = self.database.batch();
+        for (key, value) in writes {
+            let keyspace = self.keyspace(&key);
+            match value {
+                Some(value) => batch.insert(keyspace, key, value),
+                None => batch.remove(keyspace, key),
+            }
+        }
+        batch.commit()?;
+        self.rotate();
+        Ok(())
     }
 
     fn keyspace(&self, key: &[u8]) -> &Keyspace {
-        match key.first() {
-            Some(&(keys::BLOCK | keys::PACK)) => &self.blocks,
-            _ => &self.rows,
-        }
+        if is_of_blocks(key) { &self.blocks } else { &self.rows }
     }
 
     /// Gives memtables that are full to the worker, in a commit. Left to itself
@@ -245,6 +349,14 @@ impl EmbeddedEngine {
             {
                 tracing::warn!(error = %storage(&error), "a memtable of the metadata stays in memory");
             }
+        }
+    }
+}
+
+impl Drop for EmbeddedEngine {
+    fn drop(&mut self) {
+        if let Err(error) = self.fold_journal() {
+            tracing::warn!(error = %storage(&error), "the next opening reads the journal of the metadata");
         }
     }
 }
@@ -269,6 +381,11 @@ fn scan_in(
 }
 
 impl Engine for EmbeddedEngine {
+    fn expire(&self, start: &[u8], end: &[u8]) -> bool {
+        self.expired.set(start.into()..end.into());
+        true
+    }
+
     fn write_buffer_bytes(&self) -> u64 {
         self.database.write_buffer_size()
     }
@@ -333,7 +450,7 @@ impl Engine for EmbeddedEngine {
                 Some(mark) => self.rows.insert(PERSIST_KEY, mark.to_be_bytes()),
                 None => Ok(()),
             };
-            let result = marked.and_then(|()| self.database.persist(PersistMode::SyncData));
+            let result = marked.and_then(|()| self.sync_journal());
             failpoint::reach("metadata.persist.ended");
             flush = self.flush.lock();
             flush.running = false;
@@ -372,17 +489,16 @@ impl Reader for View<'_> {
 struct EmbeddedTransaction<'e> {
     running: Running<'e>,
     view: View<'e>,
-    /// `None` removes.
-    writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    writes: Writes,
     reads: Mutex<Reads>,
 }
 
 impl Reader for EmbeddedTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         if let Some(written) = self.writes.get(key) {
-            return Ok(written.clone());
+            return Ok(written.as_deref().map(<[u8]>::to_vec));
         }
-        self.reads.lock().keys.push(key.to_vec());
+        self.reads.lock().keys.push(key.into());
         self.view.get(key)
     }
 
@@ -395,12 +511,12 @@ impl Reader for EmbeddedTransaction<'_> {
         if start >= end {
             return Ok(());
         }
-        self.reads.lock().ranges.push((start.to_vec(), end.to_vec()));
+        self.reads.lock().ranges.push((start.into(), end.into()));
         let bounds = (Bound::Included(start), Bound::Excluded(end));
         let mut own = self.writes.range::<[u8], _>(bounds).peekable();
         let mut ended = false;
         self.view.scan(start, end, &mut |key, value| {
-            while let Some((mine, value)) = own.next_if(|(mine, _)| mine.as_slice() < key) {
+            while let Some((mine, value)) = own.next_if(|(mine, _)| &mine[..] < key) {
                 if let Some(value) = value
                     && visit(mine, value).is_break()
                 {
@@ -408,7 +524,7 @@ impl Reader for EmbeddedTransaction<'_> {
                     return ControlFlow::Break(());
                 }
             }
-            let flow = match own.next_if(|(mine, _)| mine.as_slice() == key) {
+            let flow = match own.next_if(|(mine, _)| &mine[..] == key) {
                 Some((_, Some(value))) => visit(key, value),
                 Some((_, None)) => ControlFlow::Continue(()),
                 None => visit(key, value),
@@ -427,11 +543,11 @@ impl Reader for EmbeddedTransaction<'_> {
 
 impl Transaction for EmbeddedTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.writes.insert(key.to_vec(), Some(value.to_vec()));
+        self.writes.insert(key.into(), Some(value.into()));
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.writes.insert(key.to_vec(), None);
+        self.writes.insert(key.into(), None);
     }
 
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
@@ -446,19 +562,7 @@ impl Transaction for EmbeddedTransaction<'_> {
         let mut reads = reads.into_inner();
         reads.sort();
         let keys = writes.keys().cloned().collect();
-        let mut batch = engine.database.batch();
-        for (key, value) in writes {
-            let keyspace = engine.keyspace(&key);
-            match value {
-                Some(value) => batch.insert(keyspace, key, value),
-                None => batch.remove(keyspace, key),
-            }
-        }
-        let done = running.commit(&reads, keys, || {
-            batch.commit()?;
-            engine.rotate();
-            Ok::<(), fjall::Error>(())
-        });
+        let done = running.commit(&reads, keys, || engine.write(writes));
         if done.map_err(|e| storage(&e))?.is_none() {
             metrics().metadata_conflicts.inc();
             return Ok(Commit::Conflict);
@@ -468,106 +572,4 @@ impl Transaction for EmbeddedTransaction<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use super::*;
-    use crate::metadata::tests;
-    use crate::types::{FileKind, Ino};
-
-    fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
-        let mut tx = engine.begin()?;
-        tx.put(key, b"value");
-        tx.commit()
-    }
-
-    #[test]
-    fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
-        let dir = tempfile::tempdir().unwrap();
-        let free = Arc::new(AtomicU64::new(u64::MAX));
-        let probe = Arc::clone(&free);
-        let space = Space::new(move || Ok(probe.load(Ordering::Relaxed)));
-        let engine = EmbeddedEngine::open_with(dir.path(), 1 << 20, MEMTABLE_BYTES, space).unwrap();
-        assert_eq!(put(&engine, b"a").unwrap(), Commit::Done);
-        free.store(RESERVE_BYTES - 1, Ordering::Relaxed);
-        let full = (0..=SPACE_EVERY).find_map(|_| put(&engine, b"b").err());
-        assert!(matches!(full, Some(MetadataError::NoSpace)), "{full:?}");
-        assert!(matches!(put(&engine, b"c"), Err(MetadataError::NoSpace)));
-        let mut tx = engine.begin().unwrap();
-        tx.delete(b"a");
-        assert_eq!(tx.commit().unwrap(), Commit::Done);
-        free.store(LAST_BYTES - 1, Ordering::Relaxed);
-        let mut tx = engine.begin().unwrap();
-        tx.delete(b"b");
-        assert!(matches!(tx.commit(), Err(MetadataError::NoSpace)));
-        assert_eq!(engine.get(b"c").unwrap(), None, "a refused commit is not visible");
-        free.store(u64::MAX, Ordering::Relaxed);
-        assert_eq!(put(&engine, b"c").unwrap(), Commit::Done);
-        engine.persist().unwrap();
-    }
-
-    #[test]
-    fn a_second_opening_says_that_the_metadata_is_in_use() {
-        let dir = tempfile::tempdir().unwrap();
-        let _first = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
-        let second = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap();
-        assert!(second.to_string().contains("in use"), "{second}");
-    }
-
-    #[test]
-    fn memtables_stay_within_their_bound_however_fast_rows_come() {
-        const MEMTABLE: u64 = 1 << 20;
-        let dir = tempfile::tempdir().unwrap();
-        let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, MEMTABLE).unwrap();
-        let most = AtomicU64::new(0);
-        std::thread::scope(|scope| {
-            for writer in 0..4u16 {
-                let (engine, most) = (&engine, &most);
-                scope.spawn(move || {
-                    for n in 0..12_000u16 {
-                        engine.admit().unwrap();
-                        let mut tx = engine.begin().unwrap();
-                        for prefix in [b'k', keys::BLOCK] {
-                            let number = u32::from(n.wrapping_mul(7919)) << 16 | u32::from(writer);
-                            let key = [&[prefix][..], &number.to_be_bytes()].concat();
-                            tx.put(&key, &[prefix; 600]);
-                        }
-                        assert_eq!(tx.commit().unwrap(), Commit::Done);
-                        most.fetch_max(engine.write_buffer_bytes(), Ordering::Relaxed);
-                    }
-                });
-            }
-        });
-        let most = most.into_inner();
-        assert!(most > MEMTABLE && most <= 11 * MEMTABLE, "{most} bytes of 57 MiB");
-    }
-
-    /// What is flushed stays in memory for as long as a snapshot may read it.
-    #[test]
-    fn a_base_holds_no_memtables_that_are_filled_meanwhile() {
-        const ROW: usize = 1000;
-        let dir = tempfile::tempdir().unwrap();
-        let engine = Arc::new(EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap());
-        let tree = tests::tree_over(Arc::clone(&engine) as Arc<dyn Engine>);
-        for n in 0..60 {
-            let name = tests::name(&n.to_string());
-            tree.create(Ino::ROOT, &name, &tests::node(FileKind::File)).unwrap();
-        }
-        let (mut written, mut most) = (0u32, 0);
-        let mut write = |_| {
-            for _ in 0..400 {
-                engine.admit()?;
-                let mut tx = engine.begin()?;
-                tx.put(&[&[keys::BLOCK][..], &written.to_be_bytes()].concat(), &[1; ROW]);
-                tx.commit()?;
-                written += 1;
-            }
-            most = most.max(engine.blocks.tree.version_memtable_size_sum());
-            Ok(())
-        };
-        tree.snapshot_rows(false, &mut write).unwrap();
-        let all = u64::from(written) * ROW as u64;
-        assert!(most < all / 2, "{most} bytes are held of {all}");
-    }
-}
+mod tests;

@@ -41,6 +41,12 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Nobody needs `start..end` any more, nor writes there: its rows may go at any time. Takes
+    /// the place of the range before. False: the engine cannot, the caller deletes them.
+    fn expire(&self, _start: &[u8], _end: &[u8]) -> bool {
+        false
+    }
+
     /// Bytes of changes that it holds in memory to write them out together.
     fn write_buffer_bytes(&self) -> u64 {
         0

@@ -22,6 +22,7 @@ use std::fs::{File, OpenOptions};
 use std::hash::Hasher as _;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
@@ -88,6 +89,46 @@ pub(super) fn trim(dir: &Path) -> io::Result<Option<Tail>> {
     failpoint::reach("metadata.journal.cut");
     file.sync_all()?;
     Ok(Some(Tail::Torn { bytes: length - whole, kept }))
+}
+
+/// The journal that is being written, by a descriptor of our own: fjall holds its journal's
+/// lock over a sync, so that nobody could commit meanwhile, and share the next one.
+pub(super) struct Active {
+    dir: PathBuf,
+    held: Option<(PathBuf, File)>,
+}
+
+impl Active {
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), held: None }
+    }
+
+    /// Syncs all that was written before the call: a journal was synced before the next one
+    /// began. False when fjall has to do it: a descriptor that is new is not told of a failure
+    /// that another one was told of (Documentation/filesystems/vfs.rst, "Handling errors during
+    /// writeback"), and there may be none to be had.
+    ///
+    /// # Errors
+    /// Of the sync.
+    pub fn sync(&mut self) -> io::Result<bool> {
+        let Ok(Some(path)) = newest(&self.dir) else { return Ok(false) };
+        if let Some((_, file)) = self.held.as_ref().filter(|(held, _)| *held == path) {
+            return file.sync_data().map(|()| true);
+        }
+        self.held = OpenOptions::new().write(true).open(&path).ok().map(|file| (path, file));
+        Ok(false)
+    }
+
+    /// What it takes on the disk; its length says nothing, as it begins as a hole.
+    pub fn bytes(&self) -> io::Result<u64> {
+        newest(&self.dir)?.map_or(Ok(0), |path| Ok(path.metadata()?.blocks() * 512))
+    }
+
+    /// Only when tables have all of it, and nothing is written to it before it is opened again.
+    /// It stays as a file: without one fjall would number its commits from 0.
+    pub fn empty(&self) -> io::Result<()> {
+        newest(&self.dir)?.map_or(Ok(()), |path| File::create(path)?.sync_all())
+    }
 }
 
 fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
@@ -249,4 +290,24 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<13>()? else { return Ok(None) };
     let good = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
     Ok(good.then_some(Batch { mark }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_journal_is_synced_beside_the_engine_only_when_it_was_open_at_the_sync_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut active = Active::new(dir.path());
+        assert!(!active.sync().unwrap(), "there is none");
+        for name in ["9.jnl", "10.jnl", "13.jnl"] {
+            File::create(dir.path().join(name)).unwrap();
+            assert_eq!([(); 3].map(|()| active.sync().unwrap()), [false, true, true], "{name}");
+        }
+        // A device that cannot be synced.
+        std::os::unix::fs::symlink("/dev/null", dir.path().join("14.jnl")).unwrap();
+        assert!(!active.sync().unwrap());
+        active.sync().unwrap_err();
+    }
 }

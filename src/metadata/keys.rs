@@ -26,6 +26,7 @@
 //! | `M` epoch:8 key | mark: the row of `key` changed in that epoch |
 //! | `B` cid, `P` segment:8 | the store's block index (a keyspace of its own) |
 //! | `Fpersist` | number of a sync of the embedded engine's journal |
+//! | `Ftable` | nothing: the embedded engine wrote a commit as a table |
 //! | `Fformat` | format of keys and records |
 //! | `Fnext` | first inode number that was never reserved |
 //! | `Fstats` | counters |
@@ -97,9 +98,7 @@ pub(crate) fn inode(ino: Ino) -> Vec<u8> {
 
 /// A table byte, an inode, and bytes.
 pub(crate) fn under(table: u8, ino: Ino, rest: &[u8]) -> Vec<u8> {
-    let mut key = number(table, ino.0);
-    key.extend_from_slice(rest);
-    key
+    [&[table][..], &ino.0.to_be_bytes(), rest].concat()
 }
 
 pub(crate) fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {

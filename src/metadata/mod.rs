@@ -16,6 +16,7 @@ mod embedded;
 mod engine;
 mod error;
 mod events;
+mod expired;
 mod history;
 mod journal;
 pub(crate) mod keys;

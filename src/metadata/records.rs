@@ -463,7 +463,9 @@ impl Stored for u64 {}
 pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
     // Postcard refuses only sequences of unknown length and formatted text, of
     // which no record has any. Should one come: no value decodes from no bytes.
-    postcard::to_extend(record, vec![T::VERSION]).unwrap_or_default()
+    let mut bytes = Vec::with_capacity(128);
+    bytes.push(T::VERSION);
+    postcard::to_extend(record, bytes).unwrap_or_default()
 }
 
 /// Reads what [`encode`] wrote, now or in an earlier version; bytes that are

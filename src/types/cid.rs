@@ -78,6 +78,14 @@ pub fn append(cid: &Cid, out: &mut Vec<u8>) {
     debug_assert!(written.is_ok(), "a vector takes all");
 }
 
+/// As `Cid::to_bytes`, by one allocation.
+#[must_use]
+pub fn bytes(cid: &Cid) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(40);
+    append(cid, &mut bytes);
+    bytes
+}
+
 /// As `Cid::to_string`, which makes six strings and vectors on its way (multibase: a `b`, then
 /// RFC 4648's base32 in lower case without padding).
 #[must_use]
@@ -85,11 +93,9 @@ pub fn text(cid: &Cid) -> String {
     if cid.version() == ::cid::Version::V0 {
         return cid.to_string();
     }
-    let mut bytes = Vec::with_capacity(40);
-    append(cid, &mut bytes);
     let mut text = String::with_capacity(64);
     text.push('b');
-    data_encoding::BASE32_NOPAD.encode_append(&bytes, &mut text);
+    data_encoding::BASE32_NOPAD.encode_append(&bytes(cid), &mut text);
     text.make_ascii_lowercase();
     text
 }

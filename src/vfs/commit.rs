@@ -331,10 +331,10 @@ impl Vfs {
         match committed {
             Ok(flags) => {
                 for ((ino, result), kept) in hashed.iter().zip(flags) {
-                    let Some((_, state)) = locked.iter_mut().find(|(node, _)| node.ino == *ino)
-                    else {
+                    let Ok(at) = locked.binary_search_by_key(ino, |(node, _)| node.ino) else {
                         continue;
                     };
+                    let state = &mut locked[at].1;
                     let kept = match kept {
                         Ok(kept) => kept,
                         Err(error) => {

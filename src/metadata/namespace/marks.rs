@@ -312,22 +312,8 @@ impl Namespace {
     pub fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError> {
         let taken = self.sequenced.lock().marks_taken;
         let end = keys::number(keys::MARK, token.epoch);
-        let mut start = keys::number(keys::MARK, taken);
-        loop {
-            let mut page: Vec<Vec<u8>> = Vec::new();
-            self.engine.snapshot()?.scan(&start, &end, &mut |mark, _| {
-                page.push(mark.to_vec());
-                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
-            // Nobody writes marks of a past epoch: these removals never conflict.
-            self.run(|tx| {
-                page.iter().for_each(|mark| tx.inner.delete(mark));
-                Ok(())
-            })?;
-            match page.pop() {
-                Some(last) if page.len() + 1 == PAGE => start = last,
-                _ => break,
-            }
+        if !self.engine.expire(&[keys::MARK], &end) {
+            self.delete_marks(keys::number(keys::MARK, taken), &end)?;
         }
         self.run(|tx| {
             tx.inner.put(keys::MARKS_TAKEN, &encode(&token.epoch));
@@ -338,6 +324,25 @@ impl Namespace {
         sequenced.marks_taken = sequenced.marks_taken.max(token.epoch);
         sequenced.events_taken = sequenced.events_taken.max(token.events);
         Ok(())
+    }
+
+    fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<(), MetadataError> {
+        loop {
+            let mut page: Vec<Vec<u8>> = Vec::new();
+            self.engine.snapshot()?.scan(&start, end, &mut |mark, _| {
+                page.push(mark.to_vec());
+                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            // Nobody writes marks of a past epoch: these removals never conflict.
+            self.run(|tx| {
+                page.iter().for_each(|mark| tx.inner.delete(mark));
+                Ok(())
+            })?;
+            match page.pop() {
+                Some(last) if page.len() + 1 == PAGE => start = last,
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Whether anything changed since the marks were cleared. O(1).

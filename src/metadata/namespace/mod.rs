@@ -74,6 +74,8 @@ use crate::types::{FileKind, Ino, Timestamp};
 const FORMAT: u32 = 11;
 /// Inode numbers are reserved in batches, so that a create writes no counter.
 const INO_BATCH: u64 = 4096;
+/// Inodes of which it is remembered that they are marked.
+const MARKED: usize = 4096;
 /// Tries of a transaction before it shuts the others out.
 const FREE_TRIES: usize = 8;
 /// Links to one inode (as ext4).
@@ -89,6 +91,9 @@ struct Sequenced {
     stats: Stats,
     /// Part of every mark's key; rises with each checkpoint's snapshot.
     epoch: u64,
+    /// Inodes that were marked lately, each with the epoch, at its number modulo the length: a
+    /// file is changed several times in a row, and its directory with each file.
+    marked: Vec<(u64, u64)>,
     /// The first epoch whose marks are not all taken.
     marks_taken: u64,
     /// Of the next event.
@@ -213,6 +218,7 @@ impl Namespace {
         let sequenced = Sequenced {
             stats,
             epoch: last_epoch + 1,
+            marked: vec![(0, 0); MARKED],
             marks_taken,
             event,
             events_taken,
@@ -358,7 +364,14 @@ impl Namespace {
             return Ok(Commit::Conflict);
         }
         let mut mark = keys::number(keys::MARK, sequenced.epoch);
+        let epoch = sequenced.epoch;
+        let ino_in = |key: &Vec<u8>| keys::number_in(key).filter(|_| key[0] == keys::INODE);
         for key in marked {
+            if ino_in(key)
+                .is_some_and(|ino| sequenced.marked[ino as usize % MARKED] == (ino, epoch))
+            {
+                continue;
+            }
             mark.truncate(9);
             mark.extend_from_slice(key);
             inner.put(&mark, &[]);
@@ -371,6 +384,9 @@ impl Namespace {
         }
         let commit = inner.commit()?;
         if commit == Commit::Done {
+            for ino in marked.iter().filter_map(ino_in) {
+                sequenced.marked[ino as usize % MARKED] = (ino, epoch);
+            }
             if let Some(stats) = stats {
                 sequenced.stats = stats;
                 sequenced.released += delta.released;

@@ -6,7 +6,7 @@ use crate::metadata::records::{damaged, decode};
 use crate::metadata::{
     ContentRecord, CopyState, MetadataError, PinState, QueueRecord, Reader, keys,
 };
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, Cid, cid};
 
 /// Rows that one transaction builds or clears at most.
 const PAGE: usize = 512;
@@ -190,7 +190,7 @@ fn risk_keys(root: &Cid, record: &ContentRecord, row: Option<&QueueRecord>) -> V
     if record.refs == 0 || (record.pin == PinState::AtTarget && row.is_none()) {
         return Vec::new();
     }
-    let (risk, root, state) = (Risk::of(record, row).bytes(), root.to_bytes(), record.pin as u8);
+    let (risk, root, state) = (Risk::of(record, row).bytes(), cid::bytes(root), record.pin as u8);
     let key = |first: &[u8]| [&[keys::AT_RISK], first, &risk, &root].concat();
     match row {
         Some(_) => vec![key(&[WAITS]), key(&[WAITS_IN_STATE, state])],
@@ -212,7 +212,7 @@ fn damage_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
     });
     bad.map(|copy| {
         let mut key = damage_prefix(copy.state, &copy.backend);
-        key.extend_from_slice(&root.to_bytes());
+        key.extend_from_slice(&cid::bytes(root));
         key
     })
     .collect()
@@ -227,7 +227,7 @@ fn held_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
     let held = record.copies.iter().filter(|copy| {
         record.refs > 0 && copy.state != CopyState::Released && !copy.backend.is_local()
     });
-    held.map(|copy| [held_prefix(&copy.backend), root.to_bytes()].concat()).collect()
+    held.map(|copy| [held_prefix(&copy.backend), cid::bytes(root)].concat()).collect()
 }
 
 fn sorted_prefix(by: u8, rank: u64) -> [u8; 10] {
@@ -248,7 +248,7 @@ fn sorted_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
         return Vec::new();
     }
     let ranks = [(BY_SIZE, u64::MAX - record.size), (BY_AGE, time_rank(record.created_s))];
-    let root = root.to_bytes();
+    let root = cid::bytes(root);
     ranks.map(|(by, rank)| [&sorted_prefix(by, rank)[..], &root].concat()).into()
 }
 

@@ -1,0 +1,177 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::*;
+use crate::metadata::tests;
+use crate::types::{FileKind, Ino};
+
+fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
+    let mut tx = engine.begin()?;
+    tx.put(key, b"value");
+    tx.commit()
+}
+
+#[test]
+fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let free = Arc::new(AtomicU64::new(u64::MAX));
+    let probe = Arc::clone(&free);
+    let space = Space::new(move || Ok(probe.load(Ordering::Relaxed)));
+    let engine = EmbeddedEngine::open_with(dir.path(), 1 << 20, MEMTABLE_BYTES, space).unwrap();
+    assert_eq!(put(&engine, b"a").unwrap(), Commit::Done);
+    free.store(RESERVE_BYTES - 1, Ordering::Relaxed);
+    let full = (0..=SPACE_EVERY).find_map(|_| put(&engine, b"b").err());
+    assert!(matches!(full, Some(MetadataError::NoSpace)), "{full:?}");
+    assert!(matches!(put(&engine, b"c"), Err(MetadataError::NoSpace)));
+    let mut tx = engine.begin().unwrap();
+    tx.delete(b"a");
+    assert_eq!(tx.commit().unwrap(), Commit::Done);
+    free.store(LAST_BYTES - 1, Ordering::Relaxed);
+    let mut tx = engine.begin().unwrap();
+    tx.delete(b"b");
+    assert!(matches!(tx.commit(), Err(MetadataError::NoSpace)));
+    assert_eq!(engine.get(b"c").unwrap(), None, "a refused commit is not visible");
+    free.store(u64::MAX, Ordering::Relaxed);
+    assert_eq!(put(&engine, b"c").unwrap(), Commit::Done);
+    engine.persist().unwrap();
+}
+
+/// Sets, or removes, numbered keys of a table in one commit.
+fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value: Option<&[u8]>) {
+    let mut tx = engine.begin().unwrap();
+    for key in numbers.map(|number| keys::number(table, number)) {
+        match value {
+            Some(value) => tx.put(&key, value),
+            None => tx.delete(&key),
+        }
+    }
+    assert_eq!(tx.commit().unwrap(), Commit::Done);
+}
+
+/// The first byte of each value of a table.
+fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
+    let mut found = Vec::new();
+    let mut visit = |_: &[u8], value: &[u8]| {
+        found.push(value[0]);
+        ControlFlow::Continue(())
+    };
+    reader.scan(&[table], &[table + 1], &mut visit).unwrap();
+    found
+}
+
+#[test]
+fn a_long_journal_is_folded_at_the_end_and_later_commits_still_win() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut before = Vec::new();
+    for (life, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
+        let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+        for table in [b'k', keys::BLOCK] {
+            assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), table), before);
+            set(&engine, table, 0..1000, Some(&vec![life; len]));
+            set(&engine, table, 0..life.into(), None);
+        }
+        before = vec![life; 1000 - usize::from(life)];
+        drop(engine);
+        let bytes = journal::Active::new(dir.path()).bytes().unwrap();
+        assert_eq!(bytes == 0, len > 1, "life {life} left {bytes} bytes");
+    }
+}
+
+#[test]
+fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
+    let (dir, many) = (tempfile::tempdir().unwrap(), TABLE_ROWS as u64);
+    let open = || EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
+    let engine = open();
+    set(&engine, b'k', 0..4, Some(&[1]));
+    let mut earlier = engine.begin().unwrap();
+    set(&engine, b'k', 1..many + 1, Some(&[2]));
+    assert_eq!(firsts(earlier.as_ref(), b'k'), [1; 4]);
+    earlier.put(b"x", b"");
+    assert_eq!(earlier.commit().unwrap(), Commit::Conflict);
+    set(&engine, b'k', 2..3, Some(&[3]));
+    set(&engine, b'k', 3..many + 3, None);
+    assert_eq!(now(&engine), [1, 2, 3]);
+    assert!(engine.journal.lock().bytes().unwrap() < many, "they passed the journal by");
+    drop(engine);
+    let engine = open();
+    set(&engine, b'k', 9..10, Some(&[4]));
+    assert_eq!(now(&engine), [1, 2, 3, 4]);
+}
+
+#[test]
+fn what_has_expired_goes_with_a_compaction_and_nothing_beside_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    for number in 0..6 {
+        set(&engine, b'k', number..6, Some(&[number as u8]));
+        engine.rows.rotate_memtable_and_wait().unwrap();
+    }
+    assert!(engine.expire(&keys::number(b'k', 1), &keys::number(b'k', 4)));
+    engine.rows.major_compact().unwrap();
+    assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [0, 4, 5]);
+}
+
+#[test]
+fn a_second_opening_says_that_the_metadata_is_in_use() {
+    let dir = tempfile::tempdir().unwrap();
+    let _first = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    let second = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap();
+    assert!(second.to_string().contains("in use"), "{second}");
+}
+
+#[test]
+fn memtables_stay_within_their_bound_however_fast_rows_come() {
+    const MEMTABLE: u64 = 1 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, MEMTABLE).unwrap();
+    let most = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        for writer in 0..4u16 {
+            let (engine, most) = (&engine, &most);
+            scope.spawn(move || {
+                for n in 0..12_000u16 {
+                    engine.admit().unwrap();
+                    let mut tx = engine.begin().unwrap();
+                    for prefix in [b'k', keys::BLOCK] {
+                        let number = u32::from(n.wrapping_mul(7919)) << 16 | u32::from(writer);
+                        let key = [&[prefix][..], &number.to_be_bytes()].concat();
+                        tx.put(&key, &[prefix; 600]);
+                    }
+                    assert_eq!(tx.commit().unwrap(), Commit::Done);
+                    most.fetch_max(engine.write_buffer_bytes(), Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    let most = most.into_inner();
+    assert!(most > MEMTABLE && most <= 11 * MEMTABLE, "{most} bytes of 57 MiB");
+}
+
+/// What is flushed stays in memory for as long as a snapshot may read it.
+#[test]
+fn a_base_holds_no_memtables_that_are_filled_meanwhile() {
+    const ROW: usize = 1000;
+    let dir = tempfile::tempdir().unwrap();
+    let engine = Arc::new(EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap());
+    let tree = tests::tree_over(Arc::clone(&engine) as Arc<dyn Engine>);
+    for n in 0..60 {
+        let name = tests::name(&n.to_string());
+        tree.create(Ino::ROOT, &name, &tests::node(FileKind::File)).unwrap();
+    }
+    let (mut written, mut most) = (0u32, 0);
+    let mut write = |_| {
+        for _ in 0..400 {
+            engine.admit()?;
+            let mut tx = engine.begin()?;
+            tx.put(&[&[keys::BLOCK][..], &written.to_be_bytes()].concat(), &[1; ROW]);
+            tx.commit()?;
+            written += 1;
+        }
+        most = most.max(engine.blocks.tree.version_memtable_size_sum());
+        Ok(())
+    };
+    tree.snapshot_rows(false, &mut write).unwrap();
+    let all = u64::from(written) * ROW as u64;
+    assert!(most < all / 2, "{most} bytes are held of {all}");
+}
