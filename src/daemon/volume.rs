@@ -571,8 +571,9 @@ impl Volume {
         // Policies are found again, all is judged anew (the local copies are gone), and
         // written as a new base by this life's writer.
         let volume = Self::open(dir, &VolumeMode::default())?;
-        volume.vfs.converge(Ino::ROOT, &mut |_| {}).map_err(failed)?;
-        volume.replicator.replan().map_err(failed)?;
+        // Copies are the mount's to make: here they would only keep it waiting.
+        volume.replicator.stop();
+        volume.vfs.converge_recovered().map_err(failed)?;
         failpoint::reach("recover.replanned");
         volume.checkpointer.checkpoint(true).map_err(failed)?;
         volume.close()?;

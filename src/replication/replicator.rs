@@ -356,4 +356,17 @@ impl Replicator {
         self.core.waiters.notify_all();
         Ok(count)
     }
+
+    /// As [`Replicator::replan`], of a tree that was just recovered, after [`Replicator::stop`]:
+    /// the next opening does what is queued.
+    ///
+    /// # Errors
+    /// Of the metadata.
+    pub fn plan_recovered(&self) -> Result<u64, ReplicationError> {
+        let places = self.core.registry.places();
+        let moment = self.core.machine.moment(&places);
+        Ok(self.core.namespace.update_loaded_contents(&mut |root, record, row| {
+            self.core.machine.settle(root, record, row, &moment, None);
+        })?)
+    }
 }

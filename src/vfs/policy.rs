@@ -45,6 +45,8 @@ struct Shared {
 #[derive(Default)]
 pub(super) struct Policies {
     shared: Arc<Shared>,
+    /// Held over the walks that are due.
+    walking: Mutex<()>,
     /// Some inode may have a policy of its own.
     ruled: AtomicBool,
     /// Rises when the policy of an inode may have become another.
@@ -417,7 +419,31 @@ impl Vfs {
         done.inspect_err(|_| self.policies.wake())
     }
 
+    /// Judges all contents of a tree that was just recovered, and is closed after this. They have
+    /// the volume's policy; the walk that is due is made only where an inode has another.
+    ///
+    /// # Errors
+    /// Of the metadata; the next opening walks then.
+    pub fn converge_recovered(&self) -> Result<(), VfsError> {
+        let mut ruled = false;
+        self.namespace.each_policy(&mut |_, _| {
+            ruled = true;
+            ControlFlow::Break(())
+        })?;
+        if ruled {
+            self.walk_due()?;
+        }
+        self.policies.stop();
+        let _alone = self.policies.walking.lock();
+        self.replicator.plan_recovered()?;
+        for (ino, token) in self.namespace.walks_due()? {
+            self.namespace.walk_done(ino, token)?;
+        }
+        Ok(())
+    }
+
     fn walk_due(&self) -> Result<(), VfsError> {
+        let _alone = self.policies.walking.lock();
         loop {
             let due = self.namespace.walks_due()?;
             if due.is_empty() {

@@ -183,6 +183,27 @@ impl Tx<'_> {
         Ok(())
     }
 
+    /// One of [`Namespace::update_contents`], from its rows as this transaction has read them.
+    pub(super) fn update_content(
+        &mut self,
+        root: &Cid,
+        (before, row): (&ContentRecord, Option<&QueueRecord>),
+        change: &mut ContentChange<'_>,
+    ) -> Result<(), MetadataError> {
+        let (mut after, mut new_row) = (before.clone(), row.cloned());
+        change(root, &mut after, &mut new_row);
+        after.refs = before.refs;
+        if after.refs == 0 {
+            new_row = None;
+        }
+        if after != *before {
+            self.put_content(root, Some(before), &after)?;
+        }
+        self.set_queue(root, row, new_row.as_ref());
+        self.index_pin(root, (Some(before), row), (Some(&after), new_row.as_ref()));
+        Ok(())
+    }
+
     fn commit_content(&mut self, commit: &ContentCommit) -> Result<bool, MetadataError> {
         let before: InodeRecord = match self.inode(commit.ino) {
             Ok(inode) if inode.version == commit.version => inode,
@@ -280,7 +301,7 @@ impl Namespace {
         after: Option<&Cid>,
         limit: usize,
     ) -> Result<Vec<(Cid, ContentRecord)>, MetadataError> {
-        self.cid_page(keys::CONTENT, after, limit)
+        cid_page(self.engine.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
     /// Queue rows in the order of their CIDs' bytes, after `after`.
@@ -292,40 +313,7 @@ impl Namespace {
         after: Option<&Cid>,
         limit: usize,
     ) -> Result<Vec<(Cid, QueueRecord)>, MetadataError> {
-        self.cid_page(keys::QUEUE, after, limit)
-    }
-
-    fn cid_page<T: Stored>(
-        &self,
-        table: u8,
-        after: Option<&Cid>,
-        limit: usize,
-    ) -> Result<Vec<(Cid, T)>, MetadataError> {
-        let start = after.map_or_else(
-            || vec![table],
-            |cid| {
-                let mut key = keys::of_cid(table, cid);
-                key.push(0);
-                key
-            },
-        );
-        let mut rows = Vec::new();
-        self.engine.snapshot()?.scan(&start, &[table + 1], &mut |key, value| {
-            if rows.len() == limit {
-                return ControlFlow::Break(());
-            }
-            rows.push((key.to_vec(), value.to_vec()));
-            ControlFlow::Continue(())
-        })?;
-        rows.iter()
-            .map(|(key, value)| {
-                let cid = Cid::try_from(&key[1..]).map_err(|e| MetadataError::Damaged {
-                    key: key.escape_ascii().to_string(),
-                    reason: e.to_string(),
-                })?;
-                Ok((cid, decode(key, value)?))
-            })
-            .collect()
+        cid_page(self.engine.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
 
     /// Changes contents' copies, pins or limits and their queue rows, many in
@@ -349,18 +337,7 @@ impl Namespace {
                         continue;
                     };
                     let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
-                    let (mut after, mut new_row) = (before.clone(), row.clone());
-                    change(root, &mut after, &mut new_row);
-                    after.refs = before.refs;
-                    if after.refs == 0 {
-                        new_row = None;
-                    }
-                    if after != before {
-                        tx.put_content(root, Some(&before), &after)?;
-                    }
-                    tx.set_queue(root, row.as_ref(), new_row.as_ref());
-                    let was = (Some(&before), row.as_ref());
-                    tx.index_pin(root, was, (Some(&after), new_row.as_ref()));
+                    tx.update_content(root, (&before, row.as_ref()), change)?;
                 }
                 Ok(())
             })?;
@@ -503,4 +480,24 @@ impl Namespace {
             }
         }
     }
+}
+
+/// Rows of a table whose keys are CIDs, after `after`.
+pub(super) fn cid_page<T: Stored>(
+    reader: &dyn Reader,
+    table: u8,
+    after: Option<&Cid>,
+    limit: usize,
+) -> Result<Vec<(Cid, T)>, MetadataError> {
+    let start = after.map_or(vec![table], |cid| [keys::of_cid(table, cid), vec![0]].concat());
+    let mut rows = Vec::new();
+    reader.scan(&start, &[table + 1], &mut |key, value| {
+        if rows.len() == limit {
+            return ControlFlow::Break(());
+        }
+        let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()));
+        rows.push(cid.and_then(|cid| Ok((cid, decode(key, value)?))));
+        ControlFlow::Continue(())
+    })?;
+    rows.into_iter().collect()
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::super::records::{decode, encode};
 use super::super::{
-    BackendRecord, Commit, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine,
+    BackendRecord, Change, Commit, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine,
     MemoryEngine, MetadataError, Namespace, PinOrder, PinState, QueueRecord, VerifyMethod, keys,
 };
-use super::{assert_sound, at, name, node, on_both, tree_over};
+use super::{assert_sound, at, embedded, name, node, on_both, tree_over};
 use crate::types::{BackendId, Cid, FileKind, Ino, cid};
 
 fn copy(backend: &str, state: CopyState) -> CopyRecord {
@@ -430,4 +430,30 @@ fn rows_of_the_indexes_that_are_wrong_are_found_and_set_right() {
         assert!(tree.check(true, &mut |_| ()).unwrap() > 0);
         assert_sound(&tree);
     }
+}
+
+#[test]
+fn more_loaded_contents_than_one_transaction_takes_are_each_judged_once_and_none_is_marked() {
+    const COUNT: u64 = 41_000;
+    let dir = tempfile::tempdir().unwrap();
+    let tree = tree_over(embedded(dir.path()));
+    let marks = tree.mark_count().unwrap();
+    let root = |number: u64| cid::of_raw(&number.to_be_bytes());
+    let loaded = ContentRecord { refs: 1, ..record(PinState::BelowTarget, Vec::new()) };
+    let mut rows = (0..COUNT).map(|n| Ok(Change::Content(root(n), Some(loaded.clone()))));
+    tree.load_rows(&mut rows).unwrap();
+    let early: Vec<Cid> = (0..500).map(root).collect();
+    tree.update_contents(&early, &mut |_, _, row| *row = Some(QueueRecord::new(at(1)))).unwrap();
+    let (mut judged, mut waited) = (0, 0);
+    let count = tree.update_loaded_contents(&mut |_, record, row| {
+        judged += 1;
+        waited += usize::from(row.replace(QueueRecord::new(at(2))).is_some());
+        record.pin = PinState::BelowMin;
+    });
+    assert_eq!((count.unwrap(), judged, waited), (COUNT, COUNT, early.len()));
+    drop(tree);
+    let tree = tree_over(embedded(dir.path()));
+    assert_eq!((tree.stats().queued, tree.stats().pins_by_state), (COUNT, [COUNT, 0, 0, 0]));
+    assert_eq!(tree.queue_page(None, usize::MAX).unwrap().len() as u64, COUNT);
+    assert_eq!(tree.mark_count().unwrap(), marks);
 }
