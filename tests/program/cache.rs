@@ -302,7 +302,10 @@ fn a_crash_amid_an_eviction_loses_nothing() {
         let mut more = 10_000 * (round as u64 + 1)..;
         wait_until("it is dead", || {
             let seed = more.next().unwrap();
-            fs::write(mount.path(&format!("more-{seed}")), bytes(seed, size)).unwrap_or(());
+            // With rests: while a newer file waits for its proof, older ones go whole.
+            if seed.is_multiple_of(10 * (size as u64 >> 20)) {
+                fs::write(mount.path(&format!("more-{seed}")), bytes(seed, size)).unwrap_or(());
+            }
             fs::metadata(mount.path("nothing")).is_err_and(|e| {
                 // ENOTCONN, ECONNABORTED
                 matches!(e.raw_os_error(), Some(107 | 103))

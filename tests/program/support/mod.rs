@@ -82,7 +82,11 @@ impl World {
     /// A new directory.
     pub fn make_dir(&self, name: &str) -> PathBuf {
         let path = self.path(name);
-        fs::create_dir_all(&path).unwrap();
+        match fs::create_dir_all(&path) {
+            // A dead mount is known as a directory only while the kernel has its attributes.
+            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            made => made.unwrap(),
+        }
         path
     }
 
