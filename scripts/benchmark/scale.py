@@ -4,7 +4,10 @@ import os
 import pathlib
 import shutil
 import statistics
+import subprocess
+import sys
 
+from .flames import flame
 from .places import Cairn, drop_caches, run, say
 from .steps import SMALL, Unique, make_files, numbered_paths, spread, timed
 
@@ -22,6 +25,13 @@ class Growing(Cairn):
 
     def cairn(self, *words):
         return timed(lambda: run(self.options.cairn, *words, "--volume", self.volume))
+
+    def recover(self, volume):
+        words = [self.options.cairn, "recover", "--from", self.backend, "--volume", volume]
+        process = subprocess.Popen(words, stdout=subprocess.DEVNULL)
+        with flame(self.options, "recover", process):
+            if process.wait() != 0:
+                sys.exit("scripts/bench: the recovery failed")
 
     def median(self, work):
         return statistics.median(work() for _ in range(self.options.rounds))
@@ -45,7 +55,8 @@ def with_files(place, have, count):
     yield "create, us a file", spread(make_files, paths[have:], 1) / (count - have) * 1e6, None
     place.settle()
     yield "resident while they are made, MiB", place.resident_mib(most=True), 512
-    yield "base checkpoint, s", place.median(lambda: place.cairn("checkpoint", "--base")), 5
+    with flame(place.options, "base checkpoint", place.process):
+        yield "base checkpoint, s", place.median(lambda: place.cairn("checkpoint", "--base")), 5
     yield "its Parquet, B a file", bytes_below(max(place.volume.glob("checkpoints/base-*"))) / count, 80
 
     def delta():
@@ -67,8 +78,7 @@ def with_files(place, have, count):
     backend.rename(place.home / "aside")
     run("cp", "-a", place.home / "aside", backend)
     os.sync()
-    recover = [place.options.cairn, "recover", "--from", place.backend, "--volume", with_copy]
-    yield "`recover`, s", timed(lambda: run(*recover)), 15
+    yield "`recover`, s", timed(lambda: place.recover(with_copy)), 15
     for folder in (with_copy, backend):
         shutil.rmtree(folder)
     (place.home / "aside").rename(backend)
