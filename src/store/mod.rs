@@ -33,6 +33,7 @@ mod segment;
 pub(crate) mod sim;
 mod staging;
 mod staging_file;
+mod staging_record;
 mod verify;
 
 pub use self::aside::Aside;
@@ -45,6 +46,7 @@ pub use self::mark_set::MarkSet;
 pub use self::staging::{
     BaseReader, LeafReader, SealedLeaf, StagedLeaves, Staging, StagingOptions,
 };
+pub use self::staging_record::StagedPages;
 
 #[cfg(test)]
 mod collect_tests;

@@ -11,6 +11,7 @@ use super::disk::{Disk, DiskFile, OpenHow};
 use super::file_pool::machine;
 use super::layout::{self, SegmentKind};
 use super::pages::{Generations, PAGE, PageMap};
+use super::staging_record::Record;
 use crate::runtime::buffers;
 use crate::types::{Cid, Ino, SegmentId};
 
@@ -118,6 +119,7 @@ pub struct Staging {
     pub(super) body: Body,
     pub(super) valid: PageMap,
     pub(super) generations: Generations,
+    pub(super) record: Record,
     /// The file's bytes are on stable storage.
     pub(super) synced: bool,
     /// The file's name is too.
@@ -169,6 +171,7 @@ impl Staging {
             body: Body::Nothing,
             valid: PageMap::new(options.leaf_size),
             generations: Generations::default(),
+            record: Record::default(),
             synced: false,
             named: false,
             poisoned: false,
@@ -217,7 +220,7 @@ impl Staging {
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         let body = if let Body::Memory(bytes) = &self.body { bytes.capacity() as u64 } else { 0 };
-        body + self.valid.memory_bytes()
+        body + self.valid.memory_bytes() + self.record.memory_bytes()
     }
 
     /// Bytes that a commit writes to the disk and that have no place there yet.
@@ -351,11 +354,11 @@ impl Staging {
             self.spill()?;
         }
         self.generations.touch_from(self.len.min(len) / self.options.leaf_size);
+        self.unsync();
         match &mut self.body {
             Body::Nothing => {}
             Body::Memory(bytes) => bytes.resize(len as usize, 0),
             Body::File { path, file } => {
-                self.synced = false;
                 file.set_len(len).map_err(|e| StoreError::io(path, e))?;
             }
         }
@@ -393,7 +396,7 @@ impl Staging {
             bytes[range.start as usize..range.end as usize].fill(0);
         } else {
             self.complete_edges(range.clone(), base)?;
-            self.synced = false;
+            self.unsync();
             if let Body::File { path, file } = &self.body {
                 file.punch(range.start, range.end - range.start)
                     .map_err(|e| StoreError::io(path, e))?;
@@ -420,8 +423,8 @@ impl Staging {
         }
         self.thaw()?;
         self.spill()?;
+        self.unsync();
         if let Body::File { path, file } = &self.body {
-            self.synced = false;
             match file.reserve(range.start, end - range.start) {
                 // No reservation on this filesystem: the length is all we can give.
                 Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {}

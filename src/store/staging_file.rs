@@ -10,12 +10,9 @@ use super::file_pool::machine;
 use super::layout::{self, Layout, SegmentKind};
 use super::pages::PAGE;
 use super::staging::{BaseReader, Body, Staging, StagingOptions, create};
+use super::staging_record::{APPEND_LEAVES, ROW_BYTES};
 use crate::runtime::failpoint;
 use crate::types::{Ino, SegmentId};
-
-/// Files up to so many bytes lie in their record: they are written twice, which costs less than
-/// a second flush.
-const ROW_BYTES: usize = 16 << 10;
 
 impl Staging {
     /// The leaf index under which [`Staging::pages`] keeps its own header: 8 bytes
@@ -73,13 +70,14 @@ impl Staging {
         let mut staging = Self::on(disk, dir, ino, base_size, options);
         staging.recorded = true;
         staging.original_size = original_size.max(base_size);
-        for (leaf, bits) in pages.iter().filter(|(leaf, _)| *leaf != Self::HEADER_LEAF) {
+        for (leaf, bits) in pages.iter().filter(|(leaf, _)| *leaf < APPEND_LEAVES.start) {
             if !staging.valid.import(*leaf, bits) {
                 return Err(StoreError::invalid(dir, "a staged bitmap does not fit the leaf size"));
             }
         }
         let path = dir.join(layout::staging_name(ino, id));
         staging.take_file(id, path)?;
+        staging.replay(pages)?;
         staging.cut_to_record(size)?;
         Ok(staging)
     }
@@ -128,7 +126,8 @@ impl Staging {
         let file = create(self.disk.as_ref(), &path)?;
         copy_sparse(from, file.as_ref()).map_err(|e| StoreError::io(&path, e))?;
         self.body = Body::File { path, file };
-        (self.synced, self.named) = (false, false);
+        self.unsync();
+        self.named = false;
         Ok(())
     }
 
@@ -151,7 +150,8 @@ impl Staging {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
-        (self.synced, self.named) = (false, false);
+        self.unsync();
+        self.named = false;
         (self.sealed, self.recorded) = (false, false);
         Ok(())
     }
@@ -383,12 +383,14 @@ impl Staging {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
         self.synced = false;
-        if let Err(error) = file.write_at(offset, data) {
+        let written = file.write_at(offset, data).or_else(|error| {
             if offset + data.len() as u64 > self.len {
-                file.set_len(self.len).map_err(|e| StoreError::io(path, e))?;
+                file.set_len(self.len)?;
             }
-            return Err(StoreError::io(path, error));
-        }
+            Err(error)
+        });
+        written.map_err(|error| StoreError::io(path, error)).inspect_err(|_| self.unsync())?;
+        self.record.wrote(offset, data);
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use crate::metadata::{
 };
 use crate::replication::{Policy, WaitOn};
 use crate::runtime::failpoint;
-use crate::store::{Staging, StagingOptions, StoreError};
+use crate::store::{StagedPages, Staging, StagingOptions, StoreError};
 use crate::types::{FileKind, Ino};
 
 /// Bytes that a copy between files holds.
@@ -570,8 +570,8 @@ impl Vfs {
         self.finish(self.fsync_steps(id))
     }
 
-    /// Records staged bytes without hashing them: those of a small file themselves, of
-    /// another one where they are durable. False when they are in memory and were not synced
+    /// Records staged bytes without hashing them: a small file or append itself, of
+    /// others where they are durable. False when they are in memory and were not synced
     /// before: most such files are written once, and a commit beside others is cheaper than a
     /// file of their own.
     pub(super) fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
@@ -579,7 +579,7 @@ impl Vfs {
         let mut state = node.state.write();
         let again = std::mem::replace(&mut state.synced, true);
         let is_row = state.staging.as_ref().is_some_and(Staging::is_row);
-        if !is_row {
+        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
             if state.staging.as_ref().is_none_or(|s| !again && s.is_in_memory()) {
                 return Ok(false);
             }
@@ -651,15 +651,14 @@ impl Vfs {
 
     /// Puts what is staged on record.
     pub(super) fn record_staged(&self, ino: Ino, state: &mut NodeState) -> Result<(), VfsError> {
-        let Some(staging) = &state.staging else { return Ok(()) };
-        let staged = StagedRecord {
-            size: staging.len(),
-            base: state.record.content,
-            base_size: if staging.is_row() { 0 } else { staging.base_size() },
-            mtime: state.record.mtime,
-            pages: staging.pages(),
-        };
-        self.namespace.put_staged(ino, &staged)?;
+        let Some(staging) = &mut state.staging else { return Ok(()) };
+        let (size, base, mtime) = (staging.len(), state.record.content, state.record.mtime);
+        let base_size = if staging.is_row() { 0 } else { staging.base_size() };
+        let with = |pages| StagedRecord { size, base, base_size, mtime, pages };
+        staging.record(|pages| match pages {
+            StagedPages::All(pages) => self.namespace.put_staged(ino, &with(pages)),
+            StagedPages::Changed(pages) => self.namespace.put_staged_pages(ino, &with(pages)),
+        })?;
         state.recorded = true;
         Ok(())
     }

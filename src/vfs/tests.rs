@@ -3,6 +3,7 @@
 
 mod access;
 mod ahead;
+mod appends;
 mod asides;
 mod errors;
 mod hashing;

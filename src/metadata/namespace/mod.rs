@@ -68,10 +68,10 @@ use crate::types::{FileKind, Ino, Timestamp};
 /// until a file has them. 5: indexes of pins. 6: what waits is ordered by verified
 /// copies. 7: copies are counted by state. 8: snapshots, and an index of pins by
 /// backend. 9: `former` in inodes. 10: indexes of pins by size and by age. 11: small files
-/// that were synced lie in their staged records. Indexes and
+/// that were synced lie in their staged records. 12: so do small appends. Indexes and
 /// counters are made when a tree of an earlier format is opened; rows of earlier formats
 /// are read as they are.
-const FORMAT: u32 = 11;
+const FORMAT: u32 = 12;
 /// Inode numbers are reserved in batches, so that a create writes no counter.
 const INO_BATCH: u64 = 4096;
 /// Inodes of which it is remembered that they are marked.

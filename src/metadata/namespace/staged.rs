@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::{Namespace, Tx};
-use crate::metadata::records::{decode, encode};
+use crate::metadata::records::{damaged, decode, encode};
 use crate::metadata::{MetadataError, StagedRecord, keys};
 use crate::types::Ino;
 
@@ -52,18 +52,24 @@ impl Namespace {
         })
     }
 
-    /// As [`Namespace::put_staged`], for the leaves in `staged.pages` only: the
-    /// bitmaps of others stay as they are. For a file that did not shrink since
-    /// it was last recorded; costs as much as changed, whatever the file's size.
+    /// As [`Namespace::put_staged`], for the leaves in `staged.pages` only: an empty one
+    /// goes, and the others stay as they are. Costs as much as changed, whatever the file's size.
     ///
     /// # Errors
-    /// `NotFound` when the inode is gone; `Storage`.
+    /// `NotFound` when the inode is gone; `Damaged` when its record is; `Storage`.
     pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.inode(ino)?;
-            tx.inner.put(&keys::number(keys::STAGED, ino.0), &encode(staged));
+            let header = keys::number(keys::STAGED, ino.0);
+            tx.inner.get(&header)?.ok_or_else(|| damaged(&header, "it is gone"))?;
+            tx.inner.put(&header, &encode(staged));
             for (leaf, pages) in &staged.pages {
-                tx.inner.put(&leaf_key(ino, *leaf), pages);
+                let key = leaf_key(ino, *leaf);
+                if pages.is_empty() {
+                    tx.inner.delete(&key);
+                } else {
+                    tx.inner.put(&key, pages);
+                }
             }
             Ok(())
         })

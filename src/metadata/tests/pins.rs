@@ -139,7 +139,7 @@ fn a_tree_of_format_4_gets_its_indexes_when_it_is_opened() {
         assert_eq!(keys_of(&tree, table), keys_of(&fresh, table));
     }
     let format = tree.engine().get(keys::FORMAT).unwrap().unwrap();
-    assert_eq!(decode::<u32>(keys::FORMAT, &format).unwrap(), 11);
+    assert_eq!(decode::<u32>(keys::FORMAT, &format).unwrap(), 12);
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn rows_of_the_indexes_that_are_wrong_are_found_and_set_right() {
 }
 
 #[test]
-fn more_loaded_contents_than_one_transaction_takes_are_each_judged_once_and_none_is_marked() {
+fn loaded_contents_are_each_judged_once_and_none_is_marked() {
     const COUNT: u64 = 41_000;
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));

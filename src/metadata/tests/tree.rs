@@ -250,10 +250,10 @@ fn directories_that_move_into_each_other_at_once_never_make_a_circle() {
 fn a_volume_of_a_newer_format_is_refused() {
     let engine: Arc<dyn super::super::Engine> = Arc::new(MemoryEngine::default());
     let mut tx = engine.begin().unwrap();
-    tx.put(b"Fformat", &super::super::records::encode(&12u32));
+    tx.put(b"Fformat", &super::super::records::encode(&13u32));
     tx.commit().unwrap();
     let error = Namespace::open(engine, at(0)).err().unwrap();
-    assert!(matches!(error, MetadataError::TooNew { found: 12, supported: 11 }), "{error}");
+    assert!(matches!(error, MetadataError::TooNew { found: 13, supported: 12 }), "{error}");
 }
 
 #[test]

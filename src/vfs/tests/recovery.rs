@@ -33,7 +33,7 @@ impl Model {
 }
 
 /// All of a file, by a handle of its own.
-fn contents(vfs: &Vfs, ino: Ino) -> Vec<u8> {
+pub fn contents(vfs: &Vfs, ino: Ino) -> Vec<u8> {
     let id = vfs.open_file(ino, OpenOptions::default()).unwrap();
     let mut data = vec![9; vfs.attributes(ino).unwrap().size as usize + 10];
     let count = vfs.read(id, 0, &mut data).unwrap();
