@@ -15,6 +15,7 @@ use fuser::{
 };
 
 use super::caller::{keeps_privileges, supplementary_groups};
+use super::interest::Interest;
 use super::reply::{attributes, file_type, kind_of_mode, set_time};
 use super::requests::{Job, Requests, ended};
 use super::solo::Solo;
@@ -37,6 +38,7 @@ pub(super) struct CairnFs {
     pub vfs: Arc<Vfs>,
     pub requests: Arc<Requests>,
     pub solo: Arc<Solo>,
+    pub interest: Interest,
 }
 
 fn name(name: &OsStr) -> Result<Name, Errno> {
@@ -192,6 +194,9 @@ impl Filesystem for CairnFs {
             }),
             _ => name(wanted).and_then(|wanted| timed("lookup", || self.vfs.lookup(ino, &wanted))),
         };
+        if found.as_ref().is_ok_and(|(_, row)| row.kind != FileKind::Directory) {
+            self.interest.shown();
+        }
         let keep = found.as_ref().is_ok_and(|(ino, _)| self.vfs.may_keep(*ino, seen));
         send_entry(reply, ttl(keep && is_kept(Ino(parent.0), wanted.as_bytes())), found);
     }
@@ -565,12 +570,19 @@ impl Filesystem for CairnFs {
         mut reply: ReplyDirectoryPlus,
     ) {
         let _turn = self.solo.turn(request.pid());
+        // An answer without an entry would end the listing.
+        let mut may_end = false;
         let add = |entry: DirEntry| {
+            if may_end && entry.kind != FileKind::Directory && !self.interest.grants(request.pid())
+            {
+                return true;
+            }
             let seen = self.vfs.seen();
             // Removed since the page was read: the next lookup says so.
             let Ok(row) = self.vfs.attributes(entry.ino) else { return false };
             let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
             let keep = is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen);
+            may_end = offset == 0;
             reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl(keep), &attr, GENERATION)
         };
         match timed("readdirplus", || self.vfs.list_until(Ino(ino.0), offset, add)) {

@@ -8,6 +8,7 @@
 mod caller;
 mod direct;
 mod filesystem;
+mod interest;
 mod reply;
 mod requests;
 mod session;

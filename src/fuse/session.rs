@@ -9,6 +9,7 @@ use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
 use super::filesystem::CairnFs;
+use super::interest::Interest;
 use super::requests::Requests;
 use super::solo::Solo;
 use crate::types::Ino;
@@ -179,7 +180,12 @@ pub fn mount(
     // On one processor the caller cannot ask while a thread looks out for it.
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let solo = Arc::new(Solo::new(if several { options.poll } else { Duration::ZERO }));
-    let filesystem = CairnFs { vfs: Arc::clone(vfs), requests, solo: Arc::clone(&solo) };
+    let filesystem = CairnFs {
+        vfs: Arc::clone(vfs),
+        requests,
+        solo: Arc::clone(&solo),
+        interest: Interest::default(),
+    };
     let spawn = move |session: fuser::Session<CairnFs>| {
         solo.watch(session.as_fd().try_clone_to_owned()?);
         session.spawn()

@@ -10,6 +10,8 @@ const DOT_DOT: u64 = 2;
 /// Entries that a listing reads at a time: a few more than the 128 short names that fit into
 /// each page of the kernel's buffer.
 const LISTED: usize = 130;
+/// At the beginning, where an answer may end early.
+const FIRST_LISTED: usize = 16;
 
 /// One entry that readdir gives.
 #[derive(Debug, Clone)]
@@ -224,9 +226,10 @@ impl Vfs {
         mut is_full: impl FnMut(DirEntry) -> bool,
     ) -> Result<(), VfsError> {
         loop {
-            let page = self.read_directory(ino, cookie, LISTED)?;
+            let limit = if cookie == 0 { FIRST_LISTED } else { LISTED };
+            let page = self.read_directory(ino, cookie, limit)?;
             cookie = page.last().map_or(cookie, |entry| entry.cookie);
-            let last = page.len() < LISTED;
+            let last = page.len() < limit;
             if page.into_iter().any(&mut is_full) || last {
                 return Ok(());
             }

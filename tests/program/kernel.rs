@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 
-use crate::support::{World, run, skip};
+use crate::support::{Volume, World, run, skip};
 
 #[test]
 fn inotify_tells_of_each_change_through_the_mount() {
@@ -133,24 +133,58 @@ fn the_map_of_extents_is_refused() {
     assert_eq!(run(python, Duration::from_mins(1)).ok().stdout, "True\n");
 }
 
+/// Requests so far, by operation.
+fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
+    let text = volume.cairn(&["stats"]).ok().stdout;
+    let rows = text.lines().filter_map(|l| l.strip_prefix("cairn_fuse_requests_total{"));
+    let mut sums = BTreeMap::new();
+    for row in rows {
+        let operation = row.split('"').nth(1).unwrap().to_owned();
+        *sums.entry(operation).or_default() +=
+            row.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+    }
+    sums
+}
+
+#[test]
+fn a_long_walk_gets_all_names_and_attributes_only_if_it_looks_at_them() {
+    const DIRECTORIES: usize = 400;
+    // With their attributes they fit into one page of the kernel's.
+    const FILES: usize = 20;
+    let Some(world) = World::mountable("kernel::walks") else { return };
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
+    for directory in 0..DIRECTORIES {
+        fs::create_dir(mount.path(&directory.to_string())).unwrap();
+        for file in 0..FILES {
+            fs::File::create(mount.path(&format!("{directory}/{file}"))).unwrap();
+        }
+    }
+    mount.umount().ok();
+    let lookups_of = |walks: &[[&str; 2]]| {
+        let mount = volume.mount();
+        for test in walks {
+            let mut find = world.command("find");
+            find.args(["-type", "f"]).args(test).current_dir(&mount.at);
+            let found = run(find, Duration::from_mins(2)).ok().stdout;
+            assert_eq!(found.lines().count(), DIRECTORIES * FILES, "{walks:?}");
+        }
+        let lookups = counted(&volume).get("lookup").copied().unwrap_or(0);
+        mount.umount().ok();
+        lookups
+    };
+    let (names, sizes) = (["-name", "*"], ["-size", "0"]);
+    assert!(lookups_of(&[sizes]) < 1000, "they come with the names");
+    assert!(lookups_of(&[names, sizes]) > 3000, "the first walk left half of them out");
+}
+
 /// Requests are what small files cost: each is two switches between processes.
 #[test]
 fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
     let Some(world) = World::mountable("kernel::requests") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
-    let counted = || -> BTreeMap<String, u64> {
-        let text = volume.cairn(&["stats"]).ok().stdout;
-        let rows = text.lines().filter_map(|l| l.strip_prefix("cairn_fuse_requests_total{"));
-        let mut sums = BTreeMap::new();
-        for row in rows {
-            let operation = row.split('"').nth(1).unwrap().to_owned();
-            *sums.entry(operation).or_default() +=
-                row.rsplit(' ').next().unwrap().parse::<u64>().unwrap();
-        }
-        sums
-    };
-    let before = counted();
+    let before = counted(&volume);
     // In a process of its own: what the others of this one inherit, they close.
     let script = "exec 3>file; for i in 1 2 3 4 5 6 7 8; do echo $i >&3; done; exec 3>&-; \
         read line <file; echo $line";
@@ -158,7 +192,7 @@ fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
     shell.args(["-c", script]).current_dir(&mount.at);
     let read = run(shell, Duration::from_mins(1)).ok();
     assert_eq!(read.stdout, "1\n");
-    let after = counted();
+    let after = counted(&volume);
     let more =
         |operation: &str| after.get(operation).unwrap_or(&0) - before.get(operation).unwrap_or(&0);
     let found = ["create", "write", "getxattr", "flush"].map(more);
