@@ -321,7 +321,7 @@ impl Machine {
         self.lanes.lock().planned();
         done?;
         self.sample(now)?;
-        turn.more = self.sweep_some()? || self.lanes.lock().has_incoming();
+        turn.more = self.sweep_some()? || self.search_proofs()? || self.lanes.lock().has_incoming();
         Ok(turn)
     }
 

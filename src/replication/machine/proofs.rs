@@ -13,8 +13,10 @@ use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
-/// Copies that are remembered; the next look finds more.
+/// Copies that are remembered; a search finds more.
 const REMEMBERED: usize = 16_384;
+/// Contents of one page of it.
+const SEARCH_PAGE: usize = 256;
 
 /// Every so long a sample of each place is proven.
 const SAMPLE_EVERY: Duration = Duration::from_hours(24);
@@ -51,6 +53,9 @@ pub(super) struct Proofs {
     known: HashSet<(BackendId, Cid)>,
     /// Some found no room.
     overflowed: bool,
+    /// Those are searched for, and after which content that goes on.
+    searching: bool,
+    after: Option<Cid>,
 }
 
 impl Proofs {
@@ -116,16 +121,31 @@ impl Machine {
     /// Copies to be read back, at most so many.
     #[must_use]
     pub fn take_proofs(&self, most: usize) -> Vec<(BackendId, Cid)> {
-        let (taken, again) = {
-            let mut proofs = self.proofs.lock();
-            let taken = proofs.take(most);
-            let again = proofs.due.is_empty() && std::mem::take(&mut proofs.overflowed);
-            (taken, again)
+        self.proofs.lock().take(most)
+    }
+
+    /// A page of the search for copies that found no room, when there is some again; true when
+    /// it goes on. It keeps its place: a look at all contents for each refill would be quadratic.
+    pub(super) fn search_proofs(&self) -> Result<bool, MetadataError> {
+        let after = {
+            let proofs = &mut *self.proofs.lock();
+            if !proofs.searching && proofs.due.is_empty() {
+                proofs.searching = std::mem::take(&mut proofs.overflowed);
+            }
+            if !proofs.searching || proofs.due.len() >= REMEMBERED / 2 {
+                return Ok(false);
+            }
+            proofs.after
         };
-        if again {
-            self.request_sweep();
+        let (page, places) =
+            (self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?, self.places());
+        for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+            self.note_proofs(root, record, &places);
         }
-        taken
+        let mut proofs = self.proofs.lock();
+        proofs.after = page.last().map(|(root, _)| *root);
+        proofs.searching = proofs.after.is_some();
+        Ok(proofs.searching)
     }
 
     /// What was taken and there was no time for.

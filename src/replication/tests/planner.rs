@@ -59,13 +59,8 @@ fn size_of(dir: &std::path::Path) -> u64 {
         .sum()
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures for people")]
-#[test]
-fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue() {
-    let count: u64 =
-        std::env::var("CAIRN_PLANNED").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000);
-    let dir = tempfile::tempdir().unwrap();
-    let engine = Arc::new(EmbeddedEngine::open(dir.path(), 64 << 20).unwrap());
+fn machine_in(dir: &std::path::Path) -> (Arc<Namespace>, Machine) {
+    let engine = Arc::new(EmbeddedEngine::open(dir, 64 << 20).unwrap());
     let namespace = Arc::new(Namespace::open(engine, NOW).unwrap());
     let mut fleet = Fleet::new("here".into(), Duration::from_mins(15));
     for n in 0..BACKENDS {
@@ -84,6 +79,34 @@ fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue()
         MachineOptions::default(),
         policies,
     );
+    (namespace, machine)
+}
+
+#[test]
+fn more_copies_than_are_remembered_all_get_their_proof_by_one_more_pass() {
+    const COUNT: u64 = 40_000;
+    let dir = tempfile::tempdir().unwrap();
+    let (namespace, machine) = machine_in(dir.path());
+    let mut claimed = record(0, 10);
+    claimed.copies[1].state = CopyState::Claimed;
+    let change = |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(claimed.clone())));
+    namespace.load_rows(&mut (0..COUNT).map(change)).unwrap();
+    // None is proven here: a search that began anew would find the first ones again and again.
+    let mut found = std::collections::HashSet::new();
+    for _ in 0..2 * COUNT / 1000 {
+        while machine.turn().unwrap().more {}
+        found.extend(machine.take_proofs(1000));
+    }
+    assert_eq!((found.len() as u64, machine.proofs_waiting()), (COUNT, 0));
+}
+
+#[expect(clippy::cast_precision_loss, reason = "figures for people")]
+#[test]
+fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue() {
+    let count: u64 =
+        std::env::var("CAIRN_PLANNED").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000);
+    let dir = tempfile::tempdir().unwrap();
+    let (namespace, machine) = machine_in(dir.path());
     // The decision alone: one in ten needs a place for a copy.
     let (mut took, mut short) = (Duration::ZERO, 0);
     let places = machine.places();
