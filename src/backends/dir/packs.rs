@@ -239,6 +239,11 @@ impl Shelf for Packs {
         self.run(move |folder| folder.length(&name)).await
     }
 
+    /// For each page all of the directory is read and sorted.
+    fn page(&self) -> usize {
+        1 << 16
+    }
+
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
         let after = after.to_owned();
         self.run(move |folder| folder.list(&after, limit)).await

@@ -25,7 +25,7 @@ const FORMAT: u32 = 1;
 /// Rows in memory before they are written to a run: some 6 MB.
 const FRESH_ROWS: usize = 1 << 16;
 /// A run is merged with the one before it unless that has so many times its rows.
-const RATIO: u64 = 4;
+const RATIO: u64 = 2;
 const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
 

@@ -54,8 +54,6 @@ const FEW: usize = 8;
 const TURNS: usize = 4;
 /// Requests for labels and lengths at a time.
 const AT_ONCE: usize = 16;
-/// Packs on a page of a listing.
-const PAGE: usize = 1000;
 /// Clocks of writers differ by less: a new pack's name is no further behind.
 const CLOCKS_S: i64 = 3600;
 /// How often a change is tried that others come before.
@@ -289,10 +287,10 @@ impl PackBackend {
         let mut after = newest.as_deref().map(before).unwrap_or_default();
         let mut seen = BTreeSet::new();
         loop {
-            let page = self.shelf.list(&after, PAGE).await?;
+            let page = self.shelf.list(&after, self.shelf.page()).await?;
             let Some((last, _)) = page.last() else { break };
             after.clone_from(last);
-            let ended = page.len() < PAGE;
+            let ended = page.len() < self.shelf.page();
             let new: Vec<_> = page
                 .iter()
                 .filter(|(name, _)| is_pack(name) && !self.index.is_known(name))
@@ -595,6 +593,13 @@ impl Backend for PackBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+        // On a disk a checkpoint is mostly single files: a recovery need not wait for the index.
+        if self.limits.least > 1
+            && !self.opened.initialized()
+            && let Ok(data) = self.inner.get(cid, range.clone()).await
+        {
+            return Ok(data);
+        }
         self.ready().await?;
         if let Some(data) = self.get_small(cid, range.as_ref()).await? {
             return Ok(data);

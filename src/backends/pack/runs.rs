@@ -4,7 +4,7 @@
 //! the xxh3-64 of what is before it, little-endian. It is a cache: what does not read is
 //! made anew from the packs.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -22,8 +22,22 @@ const ROW: usize = 47;
 const ROWS: usize = (PAGE - TAIL) / ROW;
 
 /// What a block is looked for by: its digest, then which kind of CID names it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key([u8; 33]);
+
+impl Ord for Key {
+    /// As bytes. The first eight nearly always decide, without a call of `memcmp`.
+    fn cmp(&self, other: &Self) -> Ordering {
+        let first = |key: &Self| key.0.first_chunk().copied().map(u64::from_be_bytes);
+        first(self).cmp(&first(other)).then_with(|| self.0.cmp(&other.0))
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Key {
     pub const FIRST: Self = Self([0; 33]);
@@ -34,10 +48,13 @@ impl Key {
         if id.hash().code() != cid::SHA2_256 {
             return None;
         }
-        let kind = [cid::v0(&digest), cid::v1(cid::RAW, &digest), cid::v1(cid::DAG_PB, &digest)]
-            .iter()
-            .position(|known| known == id)?;
-        let mut key = [kind as u8; 33];
+        let kind = match (id.version(), id.codec()) {
+            (::cid::Version::V0, _) => 0,
+            (_, cid::RAW) => 1,
+            (_, cid::DAG_PB) => 2,
+            _ => return None,
+        };
+        let mut key = [kind; 33];
         key[..32].copy_from_slice(&digest);
         Some(Self(key))
     }

@@ -61,6 +61,11 @@ pub(in crate::backends) trait Shelf: Send + Sync + 'static {
     /// Its length; `None` when it is not there.
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError>;
 
+    /// Packs that are best asked for by one [`Shelf::list`].
+    fn page(&self) -> usize {
+        1000
+    }
+
     /// Packs whose names come after this one, in their order, with their lengths; at most
     /// so many, and fewer at the end only.
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError>;
