@@ -1,8 +1,10 @@
 //! What the kernel's requests cost by themselves: a directory served by `fuser` with Cairn's
 //! settings and no work of its own. `scripts/bench` measures beside it, and it knows only the
-//! calls of the rows `stream`, `small` and `synced`.
+//! calls of the rows `stream`, `small`, `synced` and `walk`. With `xattr` it has extended
+//! attributes, which the kernel then asks for, though no file has any; with `xattr-direct` what is
+//! written to a new file passes the kernel's cache by.
 //!
-//!     bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback]
+//!     bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback | xattr | xattr-direct]
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -15,10 +17,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BackingId, BsdFileFlags, Config, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    BackingId, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags,
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyWrite, Request, TimeOrNow, WriteFlags,
+    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
 
@@ -27,6 +29,8 @@ const CACHED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_
 
 struct Bare {
     more: InitFlags,
+    /// Of a file that is made.
+    created: FopenFlags,
     /// By the inode's number below.
     paths: Mutex<HashMap<INodeNo, PathBuf>>,
     files: Mutex<HashMap<u64, Arc<Open>>>,
@@ -209,7 +213,7 @@ impl Filesystem for Bare {
                     id,
                 );
             }
-            None => reply.created(&TTL, &made, first, handle, CACHED),
+            None => reply.created(&TTL, &made, first, handle, self.created),
         }
     }
 
@@ -273,6 +277,16 @@ impl Filesystem for Bare {
         reply.ok();
     }
 
+    fn getxattr(&self, _: &Request, _: INodeNo, _: &OsStr, _: u32, reply: ReplyXattr) {
+        let has_them = self.more == InitFlags::FUSE_POSIX_ACL;
+        reply.error(if has_them { Errno::NO_XATTR } else { Errno::ENOSYS });
+    }
+
+    /// The kernel asks no more, and keeps listings.
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        reply.error(Errno::ENOSYS);
+    }
+
     fn readdir(
         &self,
         _: &Request,
@@ -300,12 +314,18 @@ fn main() -> anyhow::Result<()> {
         [from, at] => (from, at, InitFlags::empty()),
         [from, at, "passthrough"] => (from, at, InitFlags::FUSE_PASSTHROUGH),
         [from, at, "writeback"] => (from, at, InitFlags::FUSE_WRITEBACK_CACHE),
-        _ => anyhow::bail!("usage: bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback]"),
+        [from, at, "xattr" | "xattr-direct"] => (from, at, InitFlags::FUSE_POSIX_ACL),
+        _ => anyhow::bail!(
+            "usage: bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback | xattr | xattr-direct]"
+        ),
     };
     let mut config = Config::default();
     (config.n_threads, config.clone_fd) = (Some(4), true);
     config.mount_options = vec![MountOption::DefaultPermissions];
     let paths = Mutex::new([(INodeNo::ROOT, directory.into())].into());
-    let bare = Bare { more, paths, files: Mutex::default(), opened: AtomicU64::new(0) };
+    let mut created = CACHED;
+    created
+        .set(FopenFlags::FOPEN_DIRECT_IO, words.get(2).is_some_and(|word| word == "xattr-direct"));
+    let bare = Bare { more, created, paths, files: Mutex::default(), opened: AtomicU64::new(0) };
     Ok(fuser::mount(bare, mountpoint, &config)?)
 }

@@ -127,6 +127,15 @@ class Libfuse(Fuse):
         return [program, "-f", "-o", words, self.root]
 
 
+class LibfuseCopying(Fuse):
+    """passthrough_hp without splice(2)."""
+
+    name = "libfuse-nosplice"
+
+    def serve(self):
+        return ["passthrough_hp", "--foreground", "--nosplice", self.files, self.root]
+
+
 class Bare(Fuse):
     """examples/bare_loop.rs: `fuser` with Cairn's settings, and no work of its own."""
 
@@ -165,6 +174,20 @@ class BareInMemory(Bare):
         super().unmount()
         if self.options.over:
             shutil.rmtree(self.files)
+
+
+class BareXattr(BareInMemory):
+    """The same with extended attributes: it gets the requests that Cairn gets."""
+
+    name = "bare-xattr"
+    flags = ("xattr",)
+
+
+class BareDirect(BareInMemory):
+    """The same; what is written to a new file is not cached, which spares a request."""
+
+    name = "bare-direct"
+    flags = ("xattr-direct",)
 
 
 class Bindfs(Fuse):
@@ -303,7 +326,7 @@ class CairnQuorum(Cairn):
 PLACES = {
     place.name: place
     for place in [
-        Disk, Libfuse, Bare, BarePassthrough, BareWriteback, BareInMemory, Bindfs,
-        Gocryptfs, Rclone, JuiceFs, Kubo, Cairn, CairnQuorum,
+        Disk, Libfuse, LibfuseCopying, Bare, BarePassthrough, BareWriteback, BareInMemory, BareXattr, BareDirect,
+        Bindfs, Gocryptfs, Rclone, JuiceFs, Kubo, Cairn, CairnQuorum,
     ]
 }

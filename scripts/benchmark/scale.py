@@ -1,11 +1,13 @@
 """Cairn alone, with ever more files and ever larger ones: what has no counterpart on a bare disk."""
 
+import json
 import os
 import pathlib
 import shutil
 import statistics
 import subprocess
 import sys
+import time
 
 from .flames import flame
 from .places import Cairn, drop_caches, run, say
@@ -33,6 +35,14 @@ class Growing(Cairn):
             if process.wait() != 0:
                 sys.exit("scripts/bench: the recovery failed")
 
+    def prove(self):
+        """Waits until all copies were read back, which changes their rows; half an hour at most."""
+        for _ in range(3600):
+            if json.loads(run(self.options.cairn, "status", self.root, "--json"))["pins"]["unverified"] == 0:
+                return
+            time.sleep(0.5)
+        sys.exit("scripts/bench: copies are not read back")
+
     def median(self, work):
         return statistics.median(work() for _ in range(self.options.rounds))
 
@@ -53,6 +63,7 @@ def with_files(place, have, count):
     paths = numbered_paths(f"{place.root}/files", count)
     changed = paths[::max(1, count // 10_000)][:10_000]
     yield "create, us a file", spread(make_files, paths[have:], 1) / (count - have) * 1e6, None
+    yield "copies read back after that, us a file", timed(place.prove) / (count - have) * 1e6, None
     place.settle()
     yield "resident while they are made, MiB", place.resident_mib(most=True), 512
     with flame(place.options, "base checkpoint", place.process):
@@ -76,11 +87,17 @@ def with_files(place, have, count):
     with_copy = place.home / "recovered"
     backend = place.home / "backend-0"
     backend.rename(place.home / "aside")
-    run("cp", "-a", place.home / "aside", backend)
-    os.sync()
-    yield "`recover`, s", timed(lambda: place.recover(with_copy)), 15
-    for folder in (with_copy, backend):
-        shutil.rmtree(folder)
+
+    def recovery():
+        # Files of a backend are replaced, never changed.
+        run("cp", "-al", place.home / "aside", backend)
+        os.sync()
+        elapsed = timed(lambda: place.recover(with_copy))
+        for folder in (with_copy, backend):
+            shutil.rmtree(folder)
+        return elapsed
+
+    yield "`recover`, s", place.median(recovery), 15
     (place.home / "aside").rename(backend)
     place.mount()
 
