@@ -91,7 +91,15 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
     let level = arguments.log_level.as_deref();
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     if !matches!(arguments.verb, Verb::Mount(_)) {
-        let usual = if matches!(arguments.verb, Verb::Serve(_)) { "info" } else { "warn" };
+        let usual = match arguments.verb {
+            Verb::Serve(_) => "info",
+            // These call it an error that a compaction is left to the mount (decision 0027).
+            Verb::Recover(_) => {
+                "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
+                 fjall::worker_pool=off"
+            }
+            _ => "warn",
+        };
         init_logging(level.unwrap_or(usual), arguments.log_format.unwrap_or_default())
             .map_err(usage)?;
     }

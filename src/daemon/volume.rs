@@ -568,14 +568,14 @@ impl Volume {
         identity.store(dir)?;
         failpoint::reach("recover.identified");
         drop(lock);
-        // Policies are found again, all is judged anew (the local copies are gone), and
-        // written as a new base by this life's writer.
+        // Policies are found again, all is judged anew (the local copies are gone), and this
+        // life's writer takes the backends over with a checkpoint. Its first base is the mount's.
         let volume = Self::open(dir, &VolumeMode::default())?;
         // Copies are the mount's to make: here they would only keep it waiting.
         volume.replicator.stop();
-        volume.vfs.converge_recovered().map_err(failed)?;
+        volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
         failpoint::reach("recover.replanned");
-        volume.checkpointer.checkpoint(true).map_err(failed)?;
+        volume.checkpointer.checkpoint(false).map_err(failed)?;
         volume.close()?;
         Ok(recovered)
     }

@@ -93,6 +93,14 @@ impl Conflicts {
         (Running { conflicts: self, saw }, snapshot)
     }
 
+    /// Commits more than can be compared: all transactions that run begin again.
+    pub fn overrule<T>(&self, write: impl FnOnce() -> T) -> T {
+        let mut state = self.state.lock();
+        state.commits += 1;
+        state.forgotten = state.commits;
+        write()
+    }
+
     /// Takes a snapshot while nothing is being committed.
     pub fn between_commits<S>(&self, take: impl FnOnce() -> S) -> S {
         let _state = self.state.lock();
@@ -120,7 +128,7 @@ impl State {
             && let Some(oldest) = self.written.pop_front()
         {
             self.bytes -= oldest.bytes;
-            self.forgotten = oldest.number;
+            self.forgotten = self.forgotten.max(oldest.number);
         }
     }
 

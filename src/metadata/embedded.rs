@@ -1,8 +1,11 @@
+mod bulk;
+mod sort;
+
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use fjall::compaction::Leveled;
@@ -30,10 +33,11 @@ const MOST_MEMTABLE_BYTES: u64 = 12 << 20;
 /// Fjall's own limit; it is kept with a keyspace since its creation.
 const FJALL_MEMTABLE_BYTES: u64 = 16 << 20;
 /// Tables of the newest level that are merged at once, with all of the next: it then has
-/// 128 MiB at most. Fjall's own (4, and 64 MiB) are made for larger memtables, and write
+/// 64 MiB at most, mostly of rows whose older versions still take room below.
+/// Fjall's own (4, and 64 MiB) are made for larger memtables, and write
 /// the next level's 256 MiB for each 32 MiB that are new. Kept since a keyspace's creation, too.
 const MERGED_TABLES: u8 = 8;
-const TABLE_BYTES: u64 = 16 << 20;
+const TABLE_BYTES: u64 = 8 << 20;
 /// What is compressed, read and cached together.
 const BLOCK_BYTES: u32 = 8 << 10;
 /// Memtables of a keyspace that wait to be written before writers wait. At four
@@ -51,11 +55,6 @@ const JOURNAL_BYTES: u64 = 128 << 20;
 const FOLDED_BYTES: u64 = 2 << 20;
 /// For so long the end waits for that.
 const FOLD_WAIT: Duration = Duration::from_secs(10);
-/// A commit of so many rows is written as a table, past journal and memtable.
-const TABLE_ROWS: usize = 32_768;
-/// A row of each such table that is never removed. Fjall replays what is newer than the newest
-/// row of its tables: after one of removals only, what they removed could come back.
-const TABLE_KEY: &[u8] = b"Ftable";
 /// Below this much free space nothing is added. A journal that a full disk cut
 /// takes no more commits until the volume is opened again (what was committed
 /// is safe): better to refuse while there is room.
@@ -70,6 +69,7 @@ const SPACE_EVERY: u64 = 32;
 /// Commits reach the operating system at once (they survive the death of the
 /// process); [`Engine::persist`] makes them survive the machine's.
 pub struct EmbeddedEngine {
+    dir: PathBuf,
     database: Database,
     /// Everything but the block index.
     rows: Keyspace,
@@ -78,6 +78,8 @@ pub struct EmbeddedEngine {
     memtable_bytes: u64,
     conflicts: Conflicts,
     expired: Expired,
+    /// Rows came in bulk.
+    loaded: AtomicBool,
     flush: Mutex<Flush>,
     flushed: Condvar,
     /// Taken by who flushes.
@@ -135,7 +137,7 @@ fn is_of_blocks(key: &[u8]) -> bool {
 }
 
 fn storage(error: &fjall::Error) -> MetadataError {
-    if let fjall::Error::Io(io) = error
+    if let fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) = error
         && io.kind() == std::io::ErrorKind::StorageFull
     {
         return MetadataError::NoSpace;
@@ -256,12 +258,14 @@ impl EmbeddedEngine {
         let (conflicts, flushed) = (Conflicts::default(), Condvar::new());
         let journal = Mutex::new(journal::Active::new(dir));
         Ok(Self {
+            dir: dir.to_owned(),
             database,
             rows,
             blocks,
             memtable_bytes,
             conflicts,
             expired,
+            loaded: AtomicBool::new(false),
             flush,
             flushed,
             journal,
@@ -307,20 +311,7 @@ impl EmbeddedEngine {
     }
 
     /// Writes one commit, whole or not at all.
-    fn write(&self, mut writes: Writes) -> fjall::Result<()> {
-        if writes.len() >= TABLE_ROWS && !writes.keys().any(|key| is_of_blocks(key)) {
-            // A table is durable at once, and no commit may be before those that preceded it.
-            self.database.persist(PersistMode::SyncData)?;
-            writes.insert(TABLE_KEY.into(), Some(b"".into()));
-            let mut table = self.rows.start_ingestion()?;
-            for (key, value) in writes {
-                match value {
-                    Some(value) => table.write(key, value)?,
-                    None => table.write_tombstone(key)?,
-                }
-            }
-            return table.finish();
-        }
+    fn write(&self, writes: Writes) -> fjall::Result<()> {
         let mut batch = self.database.batch();
         for (key, value) in writes {
             let keyspace = self.keyspace(&key);
@@ -357,6 +348,11 @@ impl Drop for EmbeddedEngine {
     fn drop(&mut self) {
         if let Err(error) = self.fold_journal() {
             tracing::warn!(error = %storage(&error), "the next opening reads the journal of the metadata");
+        }
+        // All that was loaded may be in one compaction. The next opening begins it anew, and
+        // nobody waits for it there.
+        if *self.loaded.get_mut() {
+            self.expired.end_compactions();
         }
     }
 }
@@ -420,6 +416,11 @@ impl Engine for EmbeddedEngine {
         let view = View { engine: self, snapshot };
         let (writes, reads) = (BTreeMap::new(), Mutex::default());
         Ok(Box::new(EmbeddedTransaction { running, view, writes, reads }))
+    }
+
+    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+        let snapshot = self.conflicts.between_commits(|| self.database.snapshot());
+        Ok(Box::new(bulk::Bulk::new(View { engine: self, snapshot })))
     }
 
     fn persist(&self) -> Result<(), MetadataError> {

@@ -23,6 +23,15 @@ pub trait Engine: Send + Sync + 'static {
     /// `Storage` when the engine fails.
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError>;
 
+    /// A transaction of any size, outside the block index. It need not see its own writes, nor
+    /// find conflicts: the caller sees to it that nobody else changes its rows.
+    ///
+    /// # Errors
+    /// `Storage` when the engine fails.
+    fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
+        self.begin()
+    }
+
     /// Returns when everything committed before the call is on stable storage.
     /// Calls at the same time share one flush. A failure poisons the engine:
     /// no later persist succeeds (a failed fsync tells once; `PostgreSQL`'s

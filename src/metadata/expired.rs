@@ -2,6 +2,7 @@
 //! would cost as much as the row did.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use fjall::Slice;
@@ -11,11 +12,20 @@ use fjall::compaction::filter::{
 
 /// Their keys. Not kept over a restart. (Fjall wants a lock that is safe to unwind through.)
 #[derive(Clone, Default)]
-pub(super) struct Expired(Arc<Mutex<Option<Range<Slice>>>>);
+pub(super) struct Expired {
+    keys: Arc<Mutex<Option<Range<Slice>>>>,
+    ended: Arc<AtomicBool>,
+}
 
 impl Expired {
     pub fn set(&self, keys: Range<Slice>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
+        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
+    }
+
+    /// Lets the compaction that runs fail, which fjall has no other way for. Its tables stay as
+    /// they were; the engine takes nothing more.
+    pub fn end_compactions(&self) {
+        self.ended.store(true, Ordering::Relaxed);
     }
 
     /// The same for each keyspace.
@@ -31,15 +41,22 @@ impl Factory for Expired {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()))
+        let keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::new(Filter { keys, ended: Arc::clone(&self.ended) })
     }
 }
 
-struct Filter(Option<Range<Slice>>);
+struct Filter {
+    keys: Option<Range<Slice>>,
+    ended: Arc<AtomicBool>,
+}
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        let expired = self.0.as_ref().is_some_and(|keys| keys.contains(item.key()));
+        if self.ended.load(Ordering::Relaxed) {
+            return Err(std::io::Error::other("no fault: left to the next opening").into());
+        }
+        let expired = self.keys.as_ref().is_some_and(|keys| keys.contains(item.key()));
         Ok(if expired { Verdict::Destroy } else { Verdict::Keep })
     }
 }

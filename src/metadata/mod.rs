@@ -23,6 +23,7 @@ pub(crate) mod keys;
 mod memory;
 mod namespace;
 mod records;
+mod run;
 #[cfg(test)]
 mod tests;
 

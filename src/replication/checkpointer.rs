@@ -89,6 +89,8 @@ struct State {
     manifest: Option<Arc<Manifest>>,
     manifest_cid: Option<Cid>,
     base_written: Option<Instant>,
+    /// The base is from before a recovery that has ended: it tells of copies on the lost disk.
+    inherited: bool,
     /// Newest sequence that each backend holds whole.
     complete: BTreeMap<BackendId, u64>,
     /// Backends that no metadata is written to, and why.
@@ -159,6 +161,7 @@ impl Checkpointer {
         let definitions = options.definitions.clone();
         let mut state = State { policy, definitions, floor, ..State::default() };
         if let Some((manifest, id)) = newest_local(&options.dir)? {
+            state.inherited = manifest.writer == options.writer && manifest.has_inherited_base();
             state.manifest = Some(Arc::new(manifest));
             state.manifest_cid = Some(id);
         }
@@ -196,9 +199,10 @@ impl Checkpointer {
                 return;
             }
             self.serve_backends();
-            match self.namespace.has_marks() {
+            let base = self.state.lock().inherited;
+            match self.namespace.has_marks().map(|marks| marks || base) {
                 Ok(true) => {
-                    if let Err(error) = self.write_shared(false) {
+                    if let Err(error) = self.write_shared(base) {
                         tracing::error!(%error, "a checkpoint failed; it is tried again");
                     }
                 }
@@ -582,7 +586,7 @@ impl Checkpointer {
                     state.ended = number;
                     if let Some((manifest, id)) = written {
                         if manifest.base.sequence == manifest.sequence {
-                            state.base_written = Some(Instant::now());
+                            (state.base_written, state.inherited) = (Some(Instant::now()), false);
                         }
                         state.manifest = Some(Arc::new(manifest));
                         state.manifest_cid = Some(id);

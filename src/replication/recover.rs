@@ -10,9 +10,9 @@ use super::earlier::{Unsent, bring_back};
 use super::files::Source;
 use super::{Policy, ReplicationError};
 use crate::backends::{Backend, BackendSpec};
-use crate::metadata::checkpoint::{Manifest, load_checkpoint};
+use crate::metadata::checkpoint::{Manifest, Table, load_tables};
 use crate::metadata::{Change, Namespace};
-use crate::runtime::{Bridge, failpoint};
+use crate::runtime::{Bridge, failpoint, side_by_side};
 use crate::types::{Cid, VolumeId};
 
 /// Where to recover from.
@@ -38,6 +38,8 @@ pub struct Recovered {
     pub backends: Vec<BackendSpec>,
     /// Rows loaded.
     pub rows: u64,
+    /// Whether an inode has a policy of its own.
+    pub ruled: bool,
     /// Newer manifests that were incomplete, with the reason.
     pub skipped: Vec<String>,
     /// Files whose last content had not left the lost disk.
@@ -148,18 +150,27 @@ fn load(
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    let mut rows = load_checkpoint(&base, &deltas)?.map(|change| match change? {
-        Change::Content(root, Some(mut record)) => {
-            record.copies.retain(|copy| !copy.backend.is_local());
-            if record.refs > 0 && record.good_copies().next().is_none() {
-                unseen.push(root);
+    let mut ruled = false;
+    let tree = || {
+        let rows = load_tables(&base, &deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs])?;
+        namespace.load_rows(&mut rows.inspect(|row| {
+            ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
+        }))
+    };
+    let contents = || {
+        let rows = load_tables(&base, &deltas, &[Table::Contents])?;
+        namespace.load_in_bulk(&mut rows.map(|mut row| {
+            if let Ok(Change::Content(root, Some(record))) = &mut row {
+                record.copies.retain(|copy| !copy.backend.is_local());
+                if record.refs > 0 && record.good_copies().next().is_none() {
+                    unseen.push(*root);
+                }
             }
-            Ok(Change::Content(root, Some(record)))
-        }
-        other => Ok(other),
-    });
-    let count = namespace.load_rows(&mut rows)?;
-    drop(rows);
+            row
+        }))
+    };
+    let loaded = side_by_side(tree, contents)?;
+    let count = loaded.0? + loaded.1?;
     failpoint::reach("recover.loaded");
     namespace.note_checkpoint(manifest.sequence)?;
     let policy =
@@ -177,6 +188,7 @@ fn load(
         definitions,
         backends,
         rows: count,
+        ruled,
         skipped,
         manifest,
         unsent: Unsent::default(),

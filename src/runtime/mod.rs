@@ -31,7 +31,7 @@ pub use self::cancel::Cancel;
 pub use self::clock::{Clock, ManualClock, SystemClock};
 pub use self::descriptors::{descriptor_share, raise_descriptor_limit};
 pub use self::late::within;
-pub use self::pipeline::pipeline;
+pub use self::pipeline::{pipeline, side_by_side};
 pub use self::replace::replace_file;
 pub use self::room::Room;
 pub use self::secret::{SecretSource, is_secret_name};

@@ -12,16 +12,30 @@ pub fn pipeline<T: Send, E: Send>(
     take: impl FnMut(T) -> Result<(), E> + Send,
     of_thread: impl FnOnce(std::io::Error) -> E,
 ) -> Result<(), E> {
-    std::thread::scope(|scope| {
-        let (sender, items) = sync_channel(0);
-        let thread = std::thread::Builder::new().name("cairn-pipeline".into());
-        let taker = thread.spawn_scoped(scope, || items.into_iter().try_for_each(take));
-        let taker = taker.map_err(of_thread)?;
+    let (sender, items) = sync_channel(0);
+    let make_all = move || {
         while let Some(item) = make()?
             && sender.send(item).is_ok()
         {}
-        drop(sender);
-        taker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        Ok(())
+    };
+    let take_all = || items.into_iter().try_for_each(take);
+    let (made, taken) = side_by_side(make_all, take_all).map_err(of_thread)?;
+    made.and(taken)
+}
+
+/// Runs one `here` and one `beside` it on another thread, both to their end.
+///
+/// # Errors
+/// When there is no thread to be had; neither has begun.
+pub fn side_by_side<A, B: Send>(
+    here: impl FnOnce() -> A,
+    beside: impl FnOnce() -> B + Send,
+) -> std::io::Result<(A, B)> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("cairn-beside".into());
+        let thread = thread.spawn_scoped(scope, beside)?;
+        Ok((here(), thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))))
     })
 }
 

@@ -100,6 +100,17 @@ pub fn text(cid: &Cid) -> String {
     text
 }
 
+/// As `str::parse`, and without allocations for the usual 59 characters.
+#[must_use]
+pub fn parse(text: &str) -> Option<Cid> {
+    let usual = text.strip_prefix('b').and_then(|rest| <[u8; 58]>::try_from(rest.as_bytes()).ok());
+    let Some(mut digits) = usual else { return text.parse().ok() };
+    digits.make_ascii_uppercase();
+    let mut bytes = [0; 36];
+    data_encoding::BASE32_NOPAD.decode_mut(&digits, &mut bytes).ok()?;
+    Cid::try_from(&bytes[..]).ok()
+}
+
 /// Compares `data` with the digest in `cid`.
 #[must_use]
 pub fn verify(cid: &Cid, data: &[u8]) -> Verdict {
@@ -121,6 +132,8 @@ mod tests {
         let inline = Cid::new_v1(RAW, Multihash::wrap(IDENTITY, b"inline").unwrap());
         for id in [of_raw(b"a"), of_dag_pb(b"b"), v1(DAG_CBOR, &digest), v0(&digest), inline] {
             assert_eq!(text(&id), id.to_string());
+            assert_eq!(parse(&text(&id)), Some(id));
+            assert_eq!(parse(&text(&id).replace(char::is_numeric, "0")), None);
         }
     }
 }

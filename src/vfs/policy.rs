@@ -420,16 +420,11 @@ impl Vfs {
     }
 
     /// Judges all contents of a tree that was just recovered, and is closed after this. They have
-    /// the volume's policy; the walk that is due is made only where an inode has another.
+    /// the volume's policy; the walk that is due is made only where an inode has another (`ruled`).
     ///
     /// # Errors
     /// Of the metadata; the next opening walks then.
-    pub fn converge_recovered(&self) -> Result<(), VfsError> {
-        let mut ruled = false;
-        self.namespace.each_policy(&mut |_, _| {
-            ruled = true;
-            ControlFlow::Break(())
-        })?;
+    pub fn converge_recovered(&self, ruled: bool) -> Result<(), VfsError> {
         if ruled {
             self.walk_due()?;
         }

@@ -62,6 +62,32 @@ fn what_fsync_acknowledged_is_on_the_backend_without_an_unmount() {
 }
 
 #[test]
+fn a_recovered_volume_can_be_lost_again_at_once_and_its_mount_writes_a_base_of_its_own() {
+    let Some(world) = World::mountable("recovery::again") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2,max=2");
+    let mount = volume.mount();
+    fs::write(mount.path("file"), b"twice").unwrap();
+    mount.umount().ok();
+    for _ in 0..2 {
+        fs::remove_dir_all(&volume.dir).unwrap();
+        volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
+    }
+    let bases = || {
+        let entries = fs::read_dir(volume.dir.join("checkpoints")).unwrap();
+        entries
+            .filter(|entry| entry.as_ref().unwrap().path().join("copies.parquet").exists())
+            .count()
+    };
+    assert_eq!(bases(), 1);
+    let settings = volume.dir.join("cairn.toml");
+    let text = fs::read_to_string(&settings).unwrap();
+    fs::write(settings, text.replace("delta_interval_s = 30", "delta_interval_s = 1")).unwrap();
+    let mount = volume.mount();
+    assert_eq!(fs::read(mount.path("file")).unwrap(), b"twice");
+    wait_until("there is a new base", || bases() == 2);
+}
+
+#[test]
 fn recovery_refuses_a_full_folder_an_empty_backend_and_a_missing_one() {
     let world = World::new();
     let volume = world.volume(&["b"], "");

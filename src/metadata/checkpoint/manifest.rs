@@ -112,6 +112,13 @@ impl Manifest {
         serde_json::from_slice(bytes).map_err(bad)
     }
 
+    /// Whether another writer than its own wrote its base.
+    #[must_use]
+    pub fn has_inherited_base(&self) -> bool {
+        let own = self.writer.to_string();
+        self.versions.iter().any(|(writer, last)| *writer != own && *last >= self.base.sequence)
+    }
+
     /// All files: the base's and the deltas.
     pub fn files(&self) -> impl Iterator<Item = &FileEntry> {
         self.base.files.iter().chain(&self.deltas)

@@ -13,7 +13,7 @@ mod tables;
 mod write;
 
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
-pub use self::read::{load_checkpoint, load_events, read_delta, read_table};
+pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
 pub use self::sql::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};
 pub use self::tables::Table;
 pub use self::write::{BaseWriter, DeltaWriter, WrittenFile};

@@ -5,11 +5,15 @@ use std::path::{Path, PathBuf};
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Int64Type, UInt32Type, UInt64Type};
 use arrow_array::{Array, ArrayRef};
+use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
 use super::super::{Change, ContentRecord, EventRecord, MetadataError};
 use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
-use crate::types::{Cid, Ino, Name, cid};
+use crate::types::{Cid, Ino, Name};
+
+/// Rows as they are read.
+pub type Rows = Box<dyn Iterator<Item = Result<Change, MetadataError>>>;
 
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
@@ -18,13 +22,20 @@ fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     ))
 }
 
-fn open(path: &Path) -> Result<ParquetRecordBatchReader, MetadataError> {
+/// With the columns that are `wanted`, by their names.
+fn open(
+    path: &Path,
+    wanted: &dyn Fn(&str) -> bool,
+) -> Result<ParquetRecordBatchReader, MetadataError> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
-    builder.build().map_err(|e| damaged(path, e))
+    let fields = builder.schema().fields().iter().enumerate();
+    let columns = fields.filter(|(_, field)| wanted(field.name())).map(|(number, _)| number);
+    let mask = ProjectionMask::roots(builder.parquet_schema(), columns);
+    builder.with_projection(mask).build().map_err(|e| damaged(path, e))
 }
 
-fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'static>> {
+fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
     if array.is_null(row) {
         return Some(Cell::Null);
     }
@@ -32,8 +43,8 @@ fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'static>> {
         Kind::U64 => Cell::U64(array.as_primitive_opt::<UInt64Type>()?.value(row)),
         Kind::U32 => Cell::U32(array.as_primitive_opt::<UInt32Type>()?.value(row)),
         Kind::I64 => Cell::I64(array.as_primitive_opt::<Int64Type>()?.value(row)),
-        Kind::Text => Cell::Text(array.as_string_opt::<i32>()?.value(row).to_owned().into()),
-        Kind::Bytes => Cell::Bytes(array.as_binary_opt::<i32>()?.value(row).to_vec().into()),
+        Kind::Text => Cell::Text(array.as_string_opt::<i32>()?.value(row).into()),
+        Kind::Bytes => Cell::Bytes(array.as_binary_opt::<i32>()?.value(row).into()),
         Kind::Bool => Cell::Bool(array.as_boolean_opt()?.value(row)),
     })
 }
@@ -46,7 +57,7 @@ fn columns_of<'b>(
     table.columns().iter().map(|(name, _)| column(name).cloned()).collect()
 }
 
-fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row> {
+fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<'_>> {
     let mut cells = Vec::with_capacity(columns.len());
     for ((name, kind), column) in table.columns().iter().zip(columns) {
         cells.push(match column {
@@ -58,12 +69,13 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row>
 }
 
 /// Rows of one table's file.
-fn table_rows(
+fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
     path: &Path,
     table: Table,
-) -> Result<impl Iterator<Item = Result<Row, MetadataError>> + use<>, MetadataError> {
+    decode: F,
+) -> Result<impl Iterator<Item = Result<T, MetadataError>> + use<T, F>, MetadataError> {
     let path = path.to_owned();
-    let rows = open(&path)?.flat_map(move |batch| {
+    let rows = open(&path, &|_| true)?.flat_map(move |batch| {
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => return vec![Err(damaged(&path, error))],
@@ -71,7 +83,8 @@ fn table_rows(
         let columns = columns_of(table, |name| batch.column_by_name(name));
         (0..batch.num_rows())
             .map(|row| {
-                row_of(table, &columns, row).ok_or_else(|| damaged(&path, "a column is missing"))
+                let row = row_of(table, &columns, row);
+                decode(row.ok_or_else(|| damaged(&path, "a column is missing"))?)
             })
             .collect()
     });
@@ -82,33 +95,26 @@ fn table_rows(
 ///
 /// # Errors
 /// `Io`, `Checkpoint`.
-pub fn read_table(
-    dir: &Path,
-    table: Table,
-) -> Result<Box<dyn Iterator<Item = Result<Change, MetadataError>>>, MetadataError> {
-    let rows = table_rows(&dir.join(format!("{}.parquet", table.name())), table)?;
+pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
+    let path = dir.join(format!("{}.parquet", table.name()));
+    let mut rows = table_rows(&path, table, move |row| change_of(table, true, row))?;
     if table != Table::Contents {
-        return Ok(Box::new(rows.map(move |row| change_of(table, true, row?))));
+        return Ok(Box::new(rows));
     }
     // Both files are in the order of the CIDs: a merge join holds one content.
     let path = dir.join("copies.parquet");
-    let mut copies = table_rows(&path, Table::Copies)?.peekable();
-    let mut rows = rows;
+    let mut copies = table_rows(&path, Table::Copies, copy_of)?.peekable();
     Ok(Box::new(std::iter::from_fn(move || {
         let Some(row) = rows.next() else {
             // A copy that no content took: the files do not belong together.
             let left = copies.next()?;
             return Some(left.and_then(|_| Err(damaged(&path, "a copy without its content"))));
         };
-        let joined = row.and_then(|row| {
-            let change = change_of(Table::Contents, true, row)?;
+        let joined = row.and_then(|change| {
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
-            let wanted = Cell::Text(cid::text(&root).into());
-            while let Some(next) = copies.next_if(|row| match row {
-                Ok(row) => row.first() == Some(&wanted),
-                Err(_) => true,
-            }) {
-                record.copies.push(copy_of(next?)?.1);
+            while let Some(next) = copies.next_if(|row| !matches!(row, Ok((of, _)) if *of != root))
+            {
+                record.copies.push(next?.1);
             }
             Ok(Change::Content(root, Some(record)))
         });
@@ -121,8 +127,14 @@ pub fn read_table(
 /// # Errors
 /// `Io`, `Checkpoint`.
 pub fn read_delta(path: &Path) -> Result<Vec<Change>, MetadataError> {
+    read_delta_of(path, &Table::ALL)
+}
+
+fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataError> {
+    let wants =
+        |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
     let mut changes: Vec<Change> = Vec::new();
-    for batch in open(path)? {
+    for batch in open(path, &|column| Table::from_name(column).is_none_or(wants))? {
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text =
             |name: &str| batch.column_by_name(name).and_then(|c| c.as_string_opt::<i32>().cloned());
@@ -136,6 +148,9 @@ pub fn read_delta(path: &Path) -> Result<Vec<Change>, MetadataError> {
         for index in 0..batch.num_rows() {
             let table = Table::from_name(tables.value(index))
                 .ok_or_else(|| damaged(path, "unknown table"))?;
+            if !wants(table) {
+                continue;
+            }
             let columns = parts[table as usize].as_ref();
             let columns = columns.ok_or_else(|| damaged(path, "a table's column is missing"))?;
             let row = row_of(table, columns, index)
@@ -170,7 +185,7 @@ pub fn load_events(
         Ok(_) => None,
         Err(error) => Some(Err(error)),
     };
-    let later = deltas.into_iter().flat_map(|path| match read_delta(&path) {
+    let later = deltas.into_iter().flat_map(|path| match read_delta_of(&path, &[Table::Events]) {
         Ok(changes) => changes.into_iter().map(Ok).collect(),
         Err(error) => vec![Err(error)],
     });
@@ -201,22 +216,26 @@ fn key_of(change: &Change) -> Option<Key> {
 ///
 /// # Errors
 /// `Io`, `Checkpoint`.
-pub fn load_checkpoint(
+pub fn load_checkpoint(base: &Path, deltas: &[PathBuf]) -> Result<Rows, MetadataError> {
+    load_tables(base, deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents])
+}
+
+/// As [`load_checkpoint`], of some tables; `copies` comes with `contents`.
+///
+/// # Errors
+/// `Io`, `Checkpoint`.
+pub fn load_tables(
     base: &Path,
     deltas: &[PathBuf],
-) -> Result<Box<dyn Iterator<Item = Result<Change, MetadataError>>>, MetadataError> {
-    let mut newer: HashMap<Key, Change> = HashMap::new();
+    tables: &[Table],
+) -> Result<Rows, MetadataError> {
+    let mut newer = HashMap::new();
     for path in deltas {
-        for change in read_delta(path)? {
-            if let Some(key) = key_of(&change) {
-                newer.insert(key, change);
-            }
-        }
+        let changes = read_delta_of(path, tables)?.into_iter();
+        newer.extend(changes.filter_map(|change| Some((key_of(&change)?, change))));
     }
-    let mut tables = Vec::new();
-    for table in [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents] {
-        tables.push(read_table(base, table)?);
-    }
+    let tables = tables.iter().map(|table| read_table(base, *table));
+    let tables = tables.collect::<Result<Vec<_>, _>>()?;
     // Rows of the base that a delta replaced are given in their place; what is
     // left comes at the end, inodes first (names refer to them).
     let mut stream = tables.into_iter().flatten();
@@ -227,6 +246,7 @@ pub fn load_checkpoint(
                 return rest.next().map(Ok);
             }
             match stream.next() {
+                Some(Ok(change)) if newer.is_empty() => return Some(Ok(change)),
                 Some(Ok(change)) => {
                     let replaced = key_of(&change).and_then(|key| newer.remove(&key));
                     match replaced.unwrap_or(change) {

@@ -5,6 +5,8 @@
 
 use std::borrow::Cow;
 
+use serde::de::value::{self, StrDeserializer};
+
 use super::super::{
     Change, ContentRecord, CopyRecord, CopyState, DentryRecord, EventRecord, InodeRecord,
     MetadataError, PinState, Severity, VerifyMethod,
@@ -39,7 +41,7 @@ pub(super) enum Kind {
     Bool,
 }
 
-/// One cell. What is written is borrowed from its record.
+/// One cell, borrowed from its record or its column.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Cell<'r> {
     U64(u64),
@@ -52,7 +54,7 @@ pub(super) enum Cell<'r> {
 }
 
 /// A row that was read.
-pub(super) type Row = Vec<Cell<'static>>;
+pub(super) type Row<'r> = Vec<Cell<'r>>;
 
 use Kind::{Bool, Bytes, I64, Text, U32, U64};
 
@@ -304,12 +306,12 @@ fn content_row(root: &str, record: &ContentRecord, each: &mut dyn FnMut(Table, b
 }
 
 /// Takes the cells of a row one after the other.
-struct Cells {
+struct Cells<'r> {
     table: Table,
-    row: std::vec::IntoIter<Cell<'static>>,
+    row: std::vec::IntoIter<Cell<'r>>,
 }
 
-impl Cells {
+impl<'r> Cells<'r> {
     fn bad(&self) -> MetadataError {
         MetadataError::Checkpoint(format!(
             "table {} has a row that does not decode",
@@ -347,15 +349,18 @@ impl Cells {
         self.u32()?.try_into().map_err(|_| self.bad())
     }
     fn text(&mut self) -> Result<String, MetadataError> {
+        self.str().map(Cow::into_owned)
+    }
+    fn str(&mut self) -> Result<Cow<'r, str>, MetadataError> {
         match self.row.next() {
-            Some(Cell::Text(value)) => Ok(value.into_owned()),
+            Some(Cell::Text(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
     fn root(&mut self) -> Result<Option<Cid>, MetadataError> {
         match self.row.next() {
             Some(Cell::Null) => Ok(None),
-            Some(Cell::Text(root)) => Ok(Some(root.parse().map_err(|_| self.bad())?)),
+            Some(Cell::Text(root)) => Ok(Some(cid::parse(&root).ok_or_else(|| self.bad())?)),
             _ => Err(self.bad()),
         }
     }
@@ -374,23 +379,23 @@ impl Cells {
         }
     }
     fn cid(&mut self) -> Result<Cid, MetadataError> {
-        self.text()?.parse().map_err(|_| self.bad())
+        self.root()?.ok_or_else(|| self.bad())
     }
     fn kind(&mut self) -> Result<FileKind, MetadataError> {
-        let name = self.text()?;
+        let name = self.str()?;
         FileKind::from_name(&name).ok_or_else(|| self.bad())
     }
     fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T, MetadataError> {
-        let name = self.text()?;
-        serde_json::from_value(serde_json::Value::String(name)).map_err(|_| self.bad())
+        let name = self.str()?;
+        T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.bad())
     }
 }
 
 /// A row of table `copies`: the content and one copy.
-pub(super) fn copy_of(row: Row) -> Result<(Cid, CopyRecord), MetadataError> {
+pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord), MetadataError> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
-    let backend = cells.text()?.parse().map_err(|_| cells.bad())?;
+    let backend = cells.str()?.parse().map_err(|_| cells.bad())?;
     let state: CopyState = cells.word()?;
     let at = cells.time()?;
     let method: VerifyMethod = cells.word()?;
@@ -398,7 +403,7 @@ pub(super) fn copy_of(row: Row) -> Result<(Cid, CopyRecord), MetadataError> {
 }
 
 /// A row of any other table. A content comes without its copies.
-pub(super) fn change_of(table: Table, put: bool, row: Row) -> Result<Change, MetadataError> {
+pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change, MetadataError> {
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
         Table::Inodes => {
@@ -459,7 +464,7 @@ pub(super) fn change_of(table: Table, put: bool, row: Row) -> Result<Change, Met
     })
 }
 
-fn inode_of(cells: &mut Cells) -> Result<InodeRecord, MetadataError> {
+fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord, MetadataError> {
     Ok(InodeRecord {
         kind: cells.kind()?,
         mode: cells.u32()?,
@@ -489,7 +494,7 @@ fn inode_of(cells: &mut Cells) -> Result<InodeRecord, MetadataError> {
     })
 }
 
-fn content_of(cells: &mut Cells) -> Result<ContentRecord, MetadataError> {
+fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord, MetadataError> {
     Ok(ContentRecord {
         size: cells.u64()?,
         tsize: cells.u64()?,

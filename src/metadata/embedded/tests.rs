@@ -36,9 +36,13 @@ fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
     engine.persist().unwrap();
 }
 
+/// So many rows are set in bulk.
+const MANY: u64 = 32_768;
+
 /// Sets, or removes, numbered keys of a table in one commit.
 fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value: Option<&[u8]>) {
-    let mut tx = engine.begin().unwrap();
+    let is_bulk = numbers.end - numbers.start >= MANY;
+    let mut tx = if is_bulk { engine.begin_bulk() } else { engine.begin() }.unwrap();
     for key in numbers.map(|number| keys::number(table, number)) {
         match value {
             Some(value) => tx.put(&key, value),
@@ -79,7 +83,7 @@ fn a_long_journal_is_folded_at_the_end_and_later_commits_still_win() {
 
 #[test]
 fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
-    let (dir, many) = (tempfile::tempdir().unwrap(), TABLE_ROWS as u64);
+    let (dir, many) = (tempfile::tempdir().unwrap(), MANY);
     let open = || EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
     let engine = open();
@@ -97,6 +101,21 @@ fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
     let engine = open();
     set(&engine, b'k', 9..10, Some(&[4]));
     assert_eq!(now(&engine), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_compaction_that_is_ended_loses_nothing_and_the_next_opening_makes_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    set(&engine, b'k', 0..MANY + 2, Some(&[1]));
+    set(&engine, b'k', 2..MANY + 2, None);
+    set(&engine, b'k', 1..2, Some(&[2]));
+    engine.expired.end_compactions();
+    engine.rows.major_compact().unwrap_err();
+    drop(engine);
+    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    engine.rows.major_compact().unwrap();
+    assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [1, 2]);
 }
 
 #[test]

@@ -483,7 +483,7 @@ impl Namespace {
 }
 
 /// Rows of a table whose keys are CIDs, after `after`.
-pub(super) fn cid_page<T: Stored>(
+fn cid_page<T: Stored>(
     reader: &dyn Reader,
     table: u8,
     after: Option<&Cid>,

@@ -1,17 +1,13 @@
-use std::collections::HashMap;
 use std::ops::ControlFlow;
 
-use super::contents::{ContentChange, cid_page};
+use super::contents::ContentChange;
 use super::stats::Delta;
-use super::{Change, Namespace, Tx};
-use crate::metadata::records::{OrderRecord, decode, encode};
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, QueueRecord, keys};
-use crate::runtime::pipeline;
+use super::{Begun, Change, Namespace, Tx};
+use crate::metadata::records::{OrderRecord, damaged, decode, encode};
+use crate::metadata::run::scan_ahead;
+use crate::metadata::{Commit, DentryRecord, InodeRecord, MetadataError, keys};
 use crate::types::{Cid, FileKind, Ino};
 
-/// Rows that one transaction loads at most: enough for an engine to write them
-/// out as they are.
-const LOADED: usize = 40_000;
 /// Names whose links one transaction counts.
 const PAGE: usize = 1024;
 /// Numbers passed over after a recovery: what was made and removed again, or made
@@ -29,26 +25,15 @@ impl Namespace {
         &self,
         rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
     ) -> Result<u64, MetadataError> {
-        let (mut count, mut highest, mut linked) = (0, Ino::ROOT.0, false);
-        let read = || {
-            let page = next_page(rows)?;
-            count += page.len() as u64;
-            for change in &page {
-                if let Change::Inode(_, Some(inode)) = change {
-                    linked |= inode.kind != FileKind::Directory && inode.nlink > 1;
-                }
-                if let Change::Inode(ino, _) = change
-                    && !ino.is_frozen()
-                {
+        let (mut highest, mut linked) = (Ino::ROOT.0, false);
+        let count = self.load_in_bulk(&mut rows.inspect(|change| {
+            if let Ok(Change::Inode(ino, inode)) = change {
+                linked |= inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
+                if !ino.is_frozen() {
                     highest = highest.max(ino.0);
                 }
             }
-            Ok((!page.is_empty()).then_some(page))
-        };
-        let write = |page: Vec<Change>| {
-            self.run(|tx| page.iter().try_for_each(|row| load(tx, row).map(|()| tx.marked.clear())))
-        };
-        pipeline(read, write, MetadataError::from)?;
+        }))?;
         let next = highest.saturating_add(GAP);
         self.run(|tx| {
             tx.inner.put(keys::NEXT_INO, &encode(&next));
@@ -62,8 +47,35 @@ impl Namespace {
         Ok(count)
     }
 
+    /// The part of [`Namespace::load_rows`] that is all there is to do for contents: they may be
+    /// loaded by another thread than the other rows.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn load_in_bulk(
+        &self,
+        rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
+    ) -> Result<u64, MetadataError> {
+        let (mut begun, mut count) = (self.begin_bulk()?, 0);
+        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+            for row in &mut *rows {
+                load(tx, &row?)?;
+                tx.marked.clear();
+                count += 1;
+            }
+            Ok(())
+        })?;
+        // The counters follow: their lock would keep the other thread waiting.
+        alone(begun.inner.commit()?)?;
+        self.run(|tx| {
+            tx.delta.clone_from(&changes.delta);
+            Ok(count)
+        })
+    }
+
     /// As [`Namespace::update_all_contents`], in a tree that was loaded and that nobody uses yet:
-    /// many at a time, and none is marked. For what each recovery works out anew.
+    /// all in one commit, which all others wait for, and none is marked. For what each recovery
+    /// works out anew.
     ///
     /// # Errors
     /// `Storage`, `Contended`.
@@ -71,24 +83,24 @@ impl Namespace {
         &self,
         change: &mut ContentChange<'_>,
     ) -> Result<u64, MetadataError> {
-        let (mut after, mut count) = (None, 0);
-        loop {
-            let (last, len) = self.run(|tx| {
-                // Each row of the queue has a content: as many of them reach at least as far.
-                let page = cid_page(tx.inner, keys::CONTENT, after.as_ref(), LOADED)?;
-                let queue = cid_page(tx.inner, keys::QUEUE, after.as_ref(), LOADED)?;
-                let queue: HashMap<Cid, QueueRecord> = queue.into_iter().collect();
-                for (root, record) in &page {
-                    tx.update_content(root, (record, queue.get(root)), change)?;
-                    tx.marked.clear();
-                }
-                Ok((page.last().map(|(root, _)| *root), page.len()))
-            })?;
-            (after, count) = (last, count + len as u64);
-            if len < LOADED {
-                return Ok(count);
-            }
-        }
+        let mut sequenced = self.sequenced.lock();
+        let (mut begun, mut count) = (self.begin_bulk()?, 0);
+        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+            let any_waits = tx.first_below(&[keys::QUEUE])?.is_some();
+            scan_ahead(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
+                let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+                let row = if any_waits { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
+                tx.update_content(&root, (&decode(key, value)?, row.as_ref()), change)?;
+                tx.marked.clear();
+                count += 1;
+                Ok(())
+            })
+        })?;
+        alone(self.commit(&mut sequenced, begun, &changes)?).map(|()| count)
+    }
+
+    fn begin_bulk(&self) -> Result<Begun<'_>, MetadataError> {
+        Ok(Begun { generation: self.quotas.generation(), inner: self.engine.begin_bulk()? })
     }
 
     /// Counts the names per parent of every inode with several links.
@@ -125,22 +137,12 @@ impl Namespace {
     }
 }
 
-/// A long attribute or target counts as a row for each 256 bytes.
-fn next_page(
-    rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
-) -> Result<Vec<Change>, MetadataError> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
-    while page.len() + bytes / 256 < LOADED
-        && let Some(change) = rows.next().transpose()?
-    {
-        bytes += match &change {
-            Change::Xattr(_, _, Some(value)) => value.len(),
-            Change::Inode(_, Some(inode)) => inode.target.len(),
-            _ => 0,
-        };
-        page.push(change);
+/// Of a commit that nobody was to come between.
+fn alone(commit: Commit) -> Result<(), MetadataError> {
+    match commit {
+        Commit::Done => Ok(()),
+        Commit::Conflict => Err(MetadataError::Contended),
     }
-    Ok(page)
 }
 
 fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {

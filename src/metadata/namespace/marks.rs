@@ -3,6 +3,7 @@ use std::ops::ControlFlow;
 use super::{EventRecord, Namespace};
 use crate::metadata::checkpoint::Table;
 use crate::metadata::records::{Stored, damaged, decode, encode};
+use crate::metadata::run::scan_ahead;
 use crate::metadata::{
     ContentRecord, DentryRecord, Engine, InodeRecord, MetadataError, Reader, keys,
 };
@@ -10,8 +11,6 @@ use crate::types::{Cid, Ino, Name};
 
 /// Marks that are held, or removed in one transaction, at most.
 const PAGE: usize = 1024;
-/// Rows that one snapshot of the engine gives to a base.
-const ROWS_AT_ONCE: usize = if cfg!(test) { 7 } else { 16_384 };
 
 /// One row of a checkpoint; `None` means that it is gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,35 +85,6 @@ fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
 /// The highest epoch that was ever used, as far as marks tell.
 pub(super) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64, MetadataError> {
     Ok(epochs(engine.snapshot()?.as_ref(), taken)?.last().copied().unwrap_or(taken))
-}
-
-/// Visits every row that checkpoints record. A snapshot of its own for each part: for as
-/// long as one is open the engine keeps in memory all that is written meanwhile.
-fn visit_all(
-    engine: &dyn Engine,
-    visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
-) -> Result<(), MetadataError> {
-    for table in [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT] {
-        let mut start = Some(vec![table]);
-        while let Some(from) = start.take() {
-            let (mut left, mut outcome) = (ROWS_AT_ONCE, Ok(()));
-            engine.snapshot()?.scan(&from, &[table + 1], &mut |key, value| {
-                outcome = change_of(key, Some(value))
-                    .and_then(|change| change.map_or(Ok(()), &mut *visit));
-                left -= 1;
-                if left == 0 {
-                    start = Some([key, &[0]].concat());
-                }
-                if outcome.is_ok() && left > 0 {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            })?;
-            outcome?;
-        }
-    }
-    Ok(())
 }
 
 /// Visits, once each, the rows that are marked in `epochs`.
@@ -267,7 +237,10 @@ impl Namespace {
             visit_marked(reader, &epochs(reader, since.epoch)?, &mut count)?;
         } else {
             drop(snapshot);
-            visit_all(self.engine.as_ref(), &mut count)?;
+            let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
+            scan_ahead(self.engine.as_ref(), &tables, &mut |key, value| {
+                change_of(key, Some(value))?.map_or(Ok(()), &mut count)
+            })?;
             snapshot = self.engine.snapshot()?;
         }
         let reader = snapshot.as_ref();

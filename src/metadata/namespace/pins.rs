@@ -155,12 +155,12 @@ impl PinOrder {
     /// Where a pin is in a list by size or by age; `None` for what is none, and for others.
     #[must_use]
     pub fn key_of(&self, root: &Cid, record: &ContentRecord) -> Option<Vec<u8>> {
-        let number = match self {
-            Self::BySize(_) => BY_SIZE,
-            Self::ByAge(_) => BY_AGE,
+        let place = match self {
+            Self::BySize(_) => Place::by_size(record),
+            Self::ByAge(_) => Place::by_age(record),
             _ => return None,
         };
-        sorted_keys(root, record).into_iter().nth(usize::from(number))
+        (record.refs > 0).then(|| place.key(&cid::bytes(root)))
     }
 
     /// The CID at the end of a key.
@@ -185,19 +185,6 @@ impl PinOrder {
     }
 }
 
-/// Keys of table `K`: none for a pin that is as it should be, and for what is none.
-fn risk_keys(root: &Cid, record: &ContentRecord, row: Option<&QueueRecord>) -> Vec<Vec<u8>> {
-    if record.refs == 0 || (record.pin == PinState::AtTarget && row.is_none()) {
-        return Vec::new();
-    }
-    let (risk, root, state) = (Risk::of(record, row).bytes(), cid::bytes(root), record.pin as u8);
-    let key = |first: &[u8]| [&[keys::AT_RISK], first, &risk, &root].concat();
-    match row {
-        Some(_) => vec![key(&[WAITS]), key(&[WAITS_IN_STATE, state])],
-        None => vec![key(&[WAITS_FOR_NOTHING, state])],
-    }
-}
-
 fn damage_prefix(state: CopyState, id: &BackendId) -> Vec<u8> {
     let mut key = vec![keys::DAMAGED, state as u8];
     key.extend_from_slice(id.as_str().as_bytes());
@@ -205,29 +192,8 @@ fn damage_prefix(state: CopyState, id: &BackendId) -> Vec<u8> {
     key
 }
 
-/// Keys of table `L`.
-fn damage_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
-    let bad = record.copies.iter().filter(|copy| {
-        record.refs > 0 && matches!(copy.state, CopyState::Corrupt | CopyState::Lost)
-    });
-    bad.map(|copy| {
-        let mut key = damage_prefix(copy.state, &copy.backend);
-        key.extend_from_slice(&cid::bytes(root));
-        key
-    })
-    .collect()
-}
-
 fn held_prefix(id: &BackendId) -> Vec<u8> {
     [&[keys::HELD], id.as_str().as_bytes(), &[0]].concat()
-}
-
-/// Keys of table `A`.
-fn held_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
-    let held = record.copies.iter().filter(|copy| {
-        record.refs > 0 && copy.state != CopyState::Released && !copy.backend.is_local()
-    });
-    held.map(|copy| [held_prefix(&copy.backend), cid::bytes(root)].concat()).collect()
 }
 
 fn sorted_prefix(by: u8, rank: u64) -> [u8; 10] {
@@ -242,14 +208,60 @@ fn sorted_range(by: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
     (sorted_prefix(by, first).into(), keys::end_of(&sorted_prefix(by, last)))
 }
 
-/// Keys of table `S`.
-fn sorted_keys(root: &Cid, record: &ContentRecord) -> Vec<Vec<u8>> {
-    if record.refs == 0 {
-        return Vec::new();
+/// Where a pin is in one index: its key there, but for the CID at the end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place<'r> {
+    Damaged(CopyState, &'r BackendId),
+    AtRisk(u8, Option<PinState>, Risk),
+    Held(&'r BackendId),
+    Sorted(u8, u64),
+}
+
+impl<'r> Place<'r> {
+    /// In all indexes; nowhere for what is no pin, and not at risk when it is as it should be.
+    fn all(record: &'r ContentRecord, row: Option<&QueueRecord>) -> Vec<Self> {
+        if record.refs == 0 {
+            return Vec::new();
+        }
+        let mut places = Vec::with_capacity(4 + record.copies.len());
+        places.extend([Self::by_size(record), Self::by_age(record)]);
+        let at_risk = |waits, state| Self::AtRisk(waits, state, Risk::of(record, row));
+        if row.is_some() {
+            places.extend([at_risk(WAITS, None), at_risk(WAITS_IN_STATE, Some(record.pin))]);
+        } else if record.pin != PinState::AtTarget {
+            places.push(at_risk(WAITS_FOR_NOTHING, Some(record.pin)));
+        }
+        for copy in &record.copies {
+            if matches!(copy.state, CopyState::Corrupt | CopyState::Lost) {
+                places.push(Self::Damaged(copy.state, &copy.backend));
+            }
+            if copy.state != CopyState::Released && !copy.backend.is_local() {
+                places.push(Self::Held(&copy.backend));
+            }
+        }
+        places
     }
-    let ranks = [(BY_SIZE, u64::MAX - record.size), (BY_AGE, time_rank(record.created_s))];
-    let root = cid::bytes(root);
-    ranks.map(|(by, rank)| [&sorted_prefix(by, rank)[..], &root].concat()).into()
+
+    fn by_size(record: &ContentRecord) -> Self {
+        Self::Sorted(BY_SIZE, u64::MAX - record.size)
+    }
+
+    fn by_age(record: &ContentRecord) -> Self {
+        Self::Sorted(BY_AGE, time_rank(record.created_s))
+    }
+
+    /// `root`: the bytes of the pin's CID.
+    fn key(self, root: &[u8]) -> Vec<u8> {
+        match self {
+            Self::Damaged(state, id) => [&damage_prefix(state, id), root].concat(),
+            Self::AtRisk(waits, state, risk) => {
+                let state = state.map(|state| state as u8);
+                [&[keys::AT_RISK, waits], state.as_slice(), &risk.bytes(), root].concat()
+            }
+            Self::Held(id) => [&held_prefix(id), root].concat(),
+            Self::Sorted(by, rank) => [&sorted_prefix(by, rank), root].concat(),
+        }
+    }
 }
 
 /// Keys of all indexes of a pin.
@@ -258,11 +270,8 @@ pub(super) fn all_keys(
     record: &ContentRecord,
     row: Option<&QueueRecord>,
 ) -> Vec<Vec<u8>> {
-    let mut keys = damage_keys(root, record);
-    keys.extend(risk_keys(root, record, row));
-    keys.extend(held_keys(root, record));
-    keys.extend(sorted_keys(root, record));
-    keys
+    let root = cid::bytes(root);
+    Place::all(record, row).into_iter().map(|place| place.key(&root)).collect()
 }
 
 /// A content and its row of the queue.
@@ -272,15 +281,14 @@ impl Tx<'_> {
     /// Brings the indexes of a pin in line with its change. A content that goes the
     /// usual way has a row for as long as it waits in the queue.
     pub(super) fn index_pin(&mut self, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
-        let keys = |(record, row): Indexed<'_>| {
-            record.map_or_else(Vec::new, |record| all_keys(root, record, row))
-        };
-        let (old, new) = (keys(before), keys(after));
-        for key in old.iter().filter(|key| !new.contains(key)) {
-            self.inner.delete(key);
+        let [old, new] = [before, after]
+            .map(|(record, row)| record.map_or_else(Vec::new, |record| Place::all(record, row)));
+        let root = cid::bytes(root);
+        for place in old.iter().filter(|place| !new.contains(place)) {
+            self.inner.delete(&place.key(&root));
         }
-        for key in new.iter().filter(|key| !old.contains(key)) {
-            self.inner.put(key, &[]);
+        for place in new.iter().filter(|place| !old.contains(place)) {
+            self.inner.put(&place.key(&root), &[]);
         }
     }
 }

@@ -48,7 +48,7 @@ pub struct Stats {
 }
 
 /// What one transaction adds to the counters.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Delta {
     files: i64,
     directories: i64,

@@ -53,6 +53,32 @@ fn a_transaction_sees_its_own_writes_and_nobody_else_does_before_the_commit() {
 }
 
 #[test]
+fn in_bulk_the_last_word_on_each_key_holds_and_none_before_the_commit() {
+    engines(|engine| {
+        let (mut random, mut model) = (fastrand::Rng::with_seed(27), BTreeMap::new());
+        for count in [0, 1, 20_000, 300, 5000] {
+            let now = || rows(engine.snapshot().unwrap().as_ref(), b"a", b"z");
+            let (before, mut tx) = (now(), engine.begin_bulk().unwrap());
+            for _ in 0..count {
+                let mut key = vec![random.u8(b'a'..b'd')];
+                key.extend((0..random.u8(..6)).map(|_| random.u8(..4)));
+                if random.u8(..4) == 0 {
+                    tx.delete(&key);
+                    model.remove(&key);
+                } else {
+                    let value = vec![random.u8(..); random.usize(..8).pow(3)];
+                    tx.put(&key, &value);
+                    model.insert(key, value);
+                }
+            }
+            assert!(now() == before, "{count} rows");
+            assert_eq!(tx.commit().unwrap(), Commit::Done);
+            assert!(now() == Vec::from_iter(model.clone()), "{count} rows");
+        }
+    });
+}
+
+#[test]
 fn a_dropped_transaction_leaves_nothing() {
     engines(|engine| {
         let mut tx = engine.begin().unwrap();
