@@ -59,6 +59,9 @@ pub(super) fn upload(
     }
 }
 
+/// So often a block comes wrong before it counts as bad.
+const READS: usize = 3;
+
 /// A backend to read from.
 pub(super) struct Source<'s> {
     pub backend: &'s Arc<dyn Backend>,
@@ -76,8 +79,19 @@ impl Source<'_> {
         }
     }
 
-    /// A block that matches its CID.
+    /// A block that matches its CID. One wrong answer may be the network's: on `Corrupt` a
+    /// recovery takes an older checkpoint, and a proof deletes the block.
     pub fn block(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
+        for _ in 1..READS {
+            match self.read(id) {
+                Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {}
+                answer => return answer,
+            }
+        }
+        self.read(id)
+    }
+
+    fn read(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
         let data = self.call(self.backend.get(id, None))?;
         if cid::verify(id, &data) == cid::Verdict::Match {
             Ok(data)

@@ -145,6 +145,8 @@ pub(super) fn read_back(
                 bad += 1;
             }
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => bad += 1,
+            // What was deleted is to be brought again, whatever else fails.
+            Err(_) if bad > 0 => break,
             Err(error) => return Err(error),
         }
     }

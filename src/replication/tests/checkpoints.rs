@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{Backend, MemoryBackend};
+use crate::backends::{Backend, ErrorKind, MemoryBackend, Operation};
 use crate::metadata::{ContentCommit, ContentRecord, Engine, MemoryEngine, Namespace, RenameMode};
 use crate::replication::{
     Checkpointer, CheckpointerOptions, RecoverSource, Recovered, ReplicationError, Unsent, recover,
@@ -342,4 +342,19 @@ fn what_was_emptied_gets_its_bytes_back_unless_it_was_acknowledged_as_empty() {
     assert_eq!((recovered.unsent.earlier.count, recovered.unsent.missing.count), (2, 0));
     assert_eq!(tree.check(false, &mut |problem| eprintln!("{problem}")).unwrap(), 0);
     life.shutdown.trigger();
+}
+
+#[test]
+fn a_block_that_came_wrong_and_is_good_is_neither_deleted_nor_passed_over() {
+    let (mut world, places) = World::with(&["a"]);
+    world.stop();
+    let life = start(&world, VolumeId::random());
+    world.commit(b"one", &policy(""));
+    life.checkpointer.checkpoint(true).unwrap();
+    places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
+    assert_eq!(life.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
+    assert_eq!(places[0].calls(Operation::Delete), 0);
+    places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
+    assert_eq!(recovered_tree(&world, &places[0]).1.skipped, [""; 0]);
+    life.end(&world);
 }
