@@ -338,6 +338,8 @@ fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
     let Some(world) = World::mountable("backends::import") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
+    // Else a busy machine finds `b` slow for a moment, and not all that lies there is counted.
+    volume.cairn(&["backend", "read-only", "c"]).ok();
     write(&mount, 0);
     write_large(&mount, "large", 3);
     // With inner nodes.
@@ -348,9 +350,9 @@ fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
     )
     .unwrap();
     wait_until("all are proven", || settled(&volume));
-    // A busy machine may have found `b` slow for a moment, and passed it over.
     let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
-    assert!(files > 5, "{files} of {all} are at b");
+    assert_eq!(files, all);
+    volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
     // Somebody forgot it, and one block rotted away.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
     wait_until("others have all", || settled(&volume) && copies_at(&volume, "c") == all);
