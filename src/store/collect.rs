@@ -307,6 +307,9 @@ impl Collection<'_> {
 
     fn punch(&self, places: &[Location]) -> Result<u64, StoreError> {
         let id = places[0].segment;
+        if self.store.is_lent(id) {
+            return Ok(0);
+        }
         let path = self.store.layout.file(id);
         let io = |e| StoreError::io(&path, e);
         let file = match self.store.files.open_for_writing(id) {

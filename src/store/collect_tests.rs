@@ -1,5 +1,5 @@
 use std::collections::HashSet;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -286,4 +286,49 @@ fn readers_beside_a_collection_see_a_block_whole_or_not_at_all() {
     });
     assert_eq!(removed, [5; 8]);
     assert_eq!(index.page(None, 10).unwrap().len(), 0);
+}
+
+/// Lends the file of `count` leaves that has these at their indexes, and holes between.
+fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option<std::fs::File> {
+    let leaf =
+        |(cid, at): (&Cid, &u64)| SealedLeaf { cid: *cid, offset: at * LEAF, len: LEAF as u32 };
+    store.lend(&cids.iter().zip(indexes).map(leaf).collect::<Vec<_>>(), count * LEAF).unwrap()
+}
+
+#[test]
+fn a_segment_is_lent_only_for_the_very_file_that_it_is() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), &Arc::default());
+    let (a, b) = (seal(&store, 1, 3), seal(&store, 2, 3));
+    for (what, cids, indexes, count) in [
+        ("cut", &a[..2], &[0, 1][..], 2),
+        ("longer", &a, &[0, 1, 2], 4),
+        ("a hole at the end", &a[..2], &[0, 1], 3),
+        ("a hole within", &[a[0], a[2]], &[0, 2], 3),
+        ("another order", &[a[0], a[2], a[1]], &[0, 1, 2], 3),
+        ("changed", &[a[0], b[1], a[2]], &[0, 1, 2], 3),
+    ] {
+        assert!(lend(&store, cids, indexes, count).is_none(), "{what}");
+    }
+    assert!(lend(&store, &a, &[0, 1, 2], 3).is_some());
+}
+
+#[test]
+fn nothing_is_punched_out_of_a_lent_segment_before_the_next_boot() {
+    let (dir, index) = (tempfile::tempdir().unwrap(), Arc::default());
+    let store = open(dir.path(), &index);
+    let cids = seal(&store, 1, 32);
+    let file = lend(&store, &cids, &(0..32).collect::<Vec<_>>(), 32).unwrap();
+    drop(store);
+    let store = open(dir.path(), &index);
+    let dead_leaf = || {
+        (0..3).for_each(|_| _ = collect(&store, &|cid| *cid == cids[0]));
+        assert_eq!(store.locate(&cids[1]).unwrap(), None);
+        let mut word = [0; 4];
+        file.read_exact_at(&mut word, LEAF).unwrap();
+        u32::from_le_bytes(word)
+    };
+    assert_eq!(dead_leaf(), 1001);
+    rustix::fs::fsetxattr(&file, lend::LENT, b"earlier", rustix::fs::XattrFlags::REPLACE).unwrap();
+    assert_eq!(dead_leaf(), 0);
 }

@@ -48,6 +48,8 @@ pub(super) fn compact(
     for segment in places.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
         let id = segment[0].1.segment;
         match layout::kind(id) {
+            // Since it was chosen.
+            SegmentKind::Flat if store.is_lent(id) => {}
             SegmentKind::Flat => report.bytes_freed += trim(store, id, segment)?,
             SegmentKind::Pack => packed.extend_from_slice(segment),
         }
@@ -76,7 +78,7 @@ fn choose(
         let allocated = store.allocated(*id)?;
         let garbage = allocated.saturating_sub(tally.bytes);
         let enough = match layout::kind(*id) {
-            SegmentKind::Flat => garbage >= WORTH,
+            SegmentKind::Flat => garbage >= WORTH && !store.is_lent(*id),
             // Moving costs as much as stays: only where more goes.
             SegmentKind::Pack => garbage >= WORTH && garbage > allocated / 2,
         };

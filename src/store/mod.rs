@@ -22,6 +22,7 @@ mod error;
 mod file_pool;
 mod index;
 mod layout;
+mod lend;
 mod local;
 mod mark_set;
 mod pack;

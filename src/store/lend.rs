@@ -1,0 +1,63 @@
+//! Segments that the kernel reads by itself (decision 0030).
+//!
+//! Nobody tells us when it stops: a mapping outlives its descriptor, and both outlive this process.
+//! So the segment is marked with the id of this boot, and until the next one nothing is punched
+//! out of it. It may be removed whole: who reads it keeps the file.
+
+use std::fs::File;
+use std::io;
+
+use rustix::fs::{XattrFlags, fsetxattr, getxattr};
+use rustix::io::Errno;
+
+use super::{LocalStore, Location, SealedLeaf, StoreError};
+use crate::types::SegmentId;
+
+/// The extended attribute, with its version.
+pub(super) const LENT: &str = "user.cairn.lent.1";
+
+/// A UUID as a line of text, another after each boot (random(4)).
+fn boot_id() -> io::Result<Vec<u8>> {
+    std::fs::read("/proc/sys/kernel/random/boot_id")
+}
+
+impl LocalStore {
+    /// The file that is these leaves, in order, and nothing else: `size` bytes that stay as they
+    /// are, and are not verified. `None` when there is no such file, or the store is a cache, which
+    /// must be able to make room.
+    ///
+    /// # Errors
+    /// `Index`; `Io`, also on a disk without extended attributes.
+    pub fn lend(&self, leaves: &[SealedLeaf], size: u64) -> Result<Option<File>, StoreError> {
+        let Some(first) = leaves.first().filter(|_| self.budget.is_none()) else { return Ok(None) };
+        // Until it is marked: a collection passes the gate between an entry's end and its bytes'.
+        let _gate = self.gate.read();
+        let Some(Location { segment, .. }) = self.find(&first.cid)? else { return Ok(None) };
+        let mut offset = 0;
+        for leaf in leaves {
+            let place = Location { segment, offset, len: leaf.len };
+            if leaf.offset != offset || self.find(&leaf.cid)? != Some(place) {
+                return Ok(None);
+            }
+            offset += u64::from(leaf.len);
+        }
+        let path = self.layout.file(segment);
+        let io = |e| StoreError::io(&path, e);
+        let file = File::open(&path).map_err(io)?;
+        if offset != size || file.metadata().map_err(io)?.len() != size {
+            return Ok(None);
+        }
+        let mark = |id: Vec<u8>| Ok(fsetxattr(&file, LENT, &id, XattrFlags::empty())?);
+        boot_id().and_then(mark).map_err(io)?;
+        Ok(Some(file))
+    }
+
+    /// Whether somebody may still read all of it; in doubt, yes.
+    pub(super) fn is_lent(&self, segment: SegmentId) -> bool {
+        let mut mark = [0; 64];
+        match getxattr(self.layout.file(segment), LENT, &mut mark) {
+            Ok(len) => !boot_id().is_ok_and(|id| id != mark[..len]),
+            Err(error) => !matches!(error, Errno::NODATA | Errno::NOTSUP | Errno::NOENT),
+        }
+    }
+}
