@@ -65,6 +65,7 @@ struct Options {
     kernel: Vec<String>,
     read_only: bool,
     remount: bool,
+    passthrough: bool,
     allow_other: Option<bool>,
     volume: Option<PathBuf>,
 }
@@ -102,6 +103,12 @@ fn parse_options(lists: &[String]) -> Result<Options, Failure> {
                 None,
             ) => {
                 options.kernel.push(word.to_owned());
+            }
+            ("passthrough", Some("unverified")) => options.passthrough = true,
+            ("passthrough", _) => {
+                return Err(usage(
+                    "with passthrough a byte that the disk has changed reaches the reader until a scrub finds it: say passthrough=unverified if that is right",
+                ));
             }
             ("strictatime", None) => {
                 return Err(usage(
@@ -146,7 +153,7 @@ fn parse_options(lists: &[String]) -> Result<Options, Failure> {
             (other, _) if other.starts_with("x-") || other.starts_with("X-") => {}
             _ => {
                 return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, passthrough=unverified, ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 )));
             }
         }
@@ -191,6 +198,7 @@ pub(super) fn mount(
             let kernel = MountOptions {
                 allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
                 kernel_options: options.kernel.clone(),
+                passthrough: options.passthrough,
                 ..MountOptions::default()
             };
             run_mount(&MountRequest {

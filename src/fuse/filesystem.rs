@@ -16,6 +16,7 @@ use fuser::{
 
 use super::caller::{keeps_privileges, supplementary_groups};
 use super::interest::Interest;
+use super::passthrough::Passthrough;
 use super::reply::{attributes, file_type, kind_of_mode, set_time};
 use super::requests::{Job, Requests, ended};
 use super::solo::Solo;
@@ -39,6 +40,7 @@ pub(super) struct CairnFs {
     pub requests: Arc<Requests>,
     pub solo: Arc<Solo>,
     pub interest: Interest,
+    pub passthrough: Option<Passthrough>,
 }
 
 fn name(name: &OsStr) -> Result<Name, Errno> {
@@ -172,6 +174,7 @@ impl Filesystem for CairnFs {
                 tracing::debug!(?wanted, "the kernel lacks a capability");
             }
         }
+        self.passthrough.take_if(|_| !Passthrough::agree(config));
         if let Err(most) = config.set_max_write(MAX_WRITE) {
             tracing::debug!(most, "the kernel takes smaller writes");
         }
@@ -382,7 +385,10 @@ impl Filesystem for CairnFs {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         let _turn = self.solo.turn(request.pid());
         match timed("open", || self.vfs.open_file(Ino(ino.0), open_options(flags))) {
-            Ok(id) => reply.opened(FileHandle(id.0), self.open_flags(id)),
+            Ok(id) => match &self.passthrough {
+                Some(files) => files.open(&self.vfs, (Ino(ino.0), id), self.open_flags(id), reply),
+                None => reply.opened(FileHandle(id.0), self.open_flags(id)),
+            },
             Err(error) => reply.error(error),
         }
     }
@@ -509,7 +515,7 @@ impl Filesystem for CairnFs {
     fn release(
         &self,
         request: &Request,
-        _: INodeNo,
+        ino: INodeNo,
         handle: FileHandle,
         _: OpenFlags,
         _: Option<LockOwner>,
@@ -517,6 +523,9 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         let _turn = self.solo.turn(request.pid());
+        if let Some(files) = &self.passthrough {
+            files.release(Ino(ino.0), HandleId(handle.0));
+        }
         send_empty(reply, timed("release", || self.vfs.release(HandleId(handle.0))));
     }
 

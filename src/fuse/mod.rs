@@ -9,6 +9,7 @@ mod caller;
 mod direct;
 mod filesystem;
 mod interest;
+mod passthrough;
 mod reply;
 mod requests;
 mod session;

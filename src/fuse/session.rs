@@ -10,6 +10,7 @@ use rustix::mount::UnmountFlags;
 
 use super::filesystem::CairnFs;
 use super::interest::Interest;
+use super::passthrough::Passthrough;
 use super::requests::Requests;
 use super::solo::Solo;
 use crate::types::Ino;
@@ -33,6 +34,8 @@ pub struct MountOptions {
     pub threads: usize,
     /// How long one of them stays awake for the next request of a busy program; zero: never.
     pub poll: Duration,
+    /// The kernel reads large files that cannot change by itself, and nothing verifies those reads.
+    pub passthrough: bool,
 }
 
 /// Why a mount or unmount failed, with what to do.
@@ -185,6 +188,7 @@ pub fn mount(
         requests,
         solo: Arc::clone(&solo),
         interest: Interest::default(),
+        passthrough: options.passthrough.then(Passthrough::new),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
         solo.watch(session.as_fd().try_clone_to_owned()?);

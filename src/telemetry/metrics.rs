@@ -130,6 +130,8 @@ metrics! {
     daemon_hooks: Family<HookRun, Counter> = Family::default(),
         "cairn_daemon_hook_runs", "Alarms told by hooks, by command or webhook and by outcome";
 
+    pub fuse_passthrough_opens: Counter = Counter::default(),
+        "cairn_fuse_passthrough_opens", "Opens after which the kernel reads by itself, unverified";
     pub vfs_commits: Counter = Counter::default(),
         "cairn_vfs_commits", "Files committed";
     pub vfs_leaves_hashed: Counter = Counter::default(),

@@ -1,3 +1,4 @@
+use std::fs::File;
 use std::ops::ControlFlow;
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -6,8 +7,8 @@ use super::node::NodeState;
 use super::{Vfs, VfsError};
 use crate::content::{ContentError, LeafSpan, Link, Node as DagNode, Run, parse_node, runs, seek};
 use crate::metadata::InodeRecord;
-use crate::store::{BaseReader, StoreError};
-use crate::types::{Cid, cid};
+use crate::store::{BaseReader, SealedLeaf, StoreError};
+use crate::types::{Cid, Ino, cid};
 
 /// Files up to this many leaves keep their list while they are open (80 bytes
 /// a leaf: 5 MiB for 64 GiB).
@@ -211,6 +212,28 @@ impl Vfs {
             Err(_) if absent => Ok(None),
             walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
         }
+    }
+
+    /// A file of the disk with the same bytes, unverified, for the kernel to read by itself. There
+    /// is none where a writer may come (decision 0022), nor for small or sparse files, nor for
+    /// those that lie in several places.
+    ///
+    /// # Errors
+    /// Of metadata and store.
+    pub fn backing_file(&self, ino: Ino) -> Result<Option<File>, VfsError> {
+        if self.refuse_read_only(&[ino]).is_ok() {
+            return Ok(None);
+        }
+        let record = self.record(ino)?;
+        let Some(spans) = self.leaves_of(&record)? else { return Ok(None) };
+        let leaf = |span: &LeafSpan| {
+            let len = span.len.try_into().ok().filter(|_| span.cid.codec() == cid::RAW)?;
+            Some(SealedLeaf { cid: span.cid, offset: span.offset, len })
+        };
+        let Some(leaves) = spans.iter().map(leaf).collect::<Option<Vec<_>>>() else {
+            return Ok(None);
+        };
+        Ok(self.store.lend(&leaves, record.size)?)
     }
 
     /// Reads what a reader sees now, up to the end of the file.

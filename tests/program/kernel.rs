@@ -134,7 +134,7 @@ fn the_map_of_extents_is_refused() {
 }
 
 /// Requests so far, by operation.
-fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
+pub fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
     let text = volume.cairn(&["stats"]).ok().stdout;
     let rows = text.lines().filter_map(|l| l.strip_prefix("cairn_fuse_requests_total{"));
     let mut sums = BTreeMap::new();

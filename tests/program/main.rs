@@ -46,6 +46,7 @@ mod names;
 mod nodes;
 mod packages;
 mod packs;
+mod passthrough;
 mod pinata;
 mod pinning_backend;
 mod pins;

@@ -1,0 +1,84 @@
+//! Files that the kernel reads from their segments, without a request (decision 0030).
+//!
+//! All who have an inode open at a time must have it in the same way and with the same file below,
+//! or their open ends with EIO (`fuse_file_io_open` in fs/fuse/iomode.c). So the first one decides
+//! for all until the last release, which the kernel sends after it has let go itself.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Once, OnceLock};
+
+use fuser::{BackingId, FileHandle, FopenFlags, InitFlags, KernelConfig, ReplyOpen};
+use parking_lot::Mutex;
+
+use crate::telemetry;
+use crate::types::Ino;
+use crate::vfs::{HandleId, Vfs};
+
+#[derive(Default)]
+struct Opened {
+    handles: HashSet<HandleId>,
+    /// `None`: by requests. Found outside the table's lock: each leaf is looked up for it.
+    backing: Arc<OnceLock<Option<BackingId>>>,
+}
+
+pub(super) struct Passthrough {
+    opened: Mutex<HashMap<Ino, Opened>>,
+    warned: Once,
+}
+
+impl Passthrough {
+    pub fn new() -> Self {
+        Self { opened: Mutex::default(), warned: Once::new() }
+    }
+
+    /// Whether the kernel has it (Documentation/filesystems/fuse-passthrough.rst).
+    pub fn agree(config: &mut KernelConfig) -> bool {
+        // Of two levels, one is left for an overlay above us.
+        let agreed = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
+            && config.set_max_stack_depth(1).is_ok();
+        if !agreed {
+            tracing::warn!("no passthrough: it needs Linux 6.9 with CONFIG_FUSE_PASSTHROUGH");
+        }
+        agreed
+    }
+
+    /// Answers an open; with the flags `plain` where reads are to be requests.
+    pub fn open(&self, vfs: &Vfs, (ino, id): (Ino, HandleId), plain: FopenFlags, reply: ReplyOpen) {
+        let backing = {
+            let mut table = self.opened.lock();
+            let opened = table.entry(ino).or_default();
+            opened.handles.insert(id);
+            Arc::clone(&opened.backing)
+        };
+        match backing.get_or_init(|| self.back(vfs, ino, &reply)) {
+            Some(backing) => {
+                telemetry::metrics().fuse_passthrough_opens.inc();
+                reply.opened_passthrough(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH, backing);
+            }
+            None => reply.opened(FileHandle(id.0), plain),
+        }
+    }
+
+    /// No failure here is the reader's: requests find another copy, or say what is wrong.
+    fn back(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
+        let warn = |error: &dyn std::error::Error| {
+            self.warned.call_once(|| tracing::warn!(
+                %ino, %error,
+                "a file is read without passthrough, which needs root, and the volume on a disk \
+                 that has extended attributes and is no overlay; this is said once"
+            ));
+        };
+        let file = vfs.backing_file(ino).inspect_err(|error| warn(error)).ok()??;
+        reply.open_backing(file).inspect_err(|error| warn(error)).ok()
+    }
+
+    pub fn release(&self, ino: Ino, id: HandleId) {
+        if let Entry::Occupied(mut opened) = self.opened.lock().entry(ino) {
+            opened.get_mut().handles.remove(&id);
+            if opened.get().handles.is_empty() {
+                opened.remove();
+            }
+        }
+    }
+}
