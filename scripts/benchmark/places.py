@@ -14,6 +14,8 @@ import time
 HERE = pathlib.Path(__file__).resolve().parents[2]
 # libfuse's example of a filesystem that only passes on what it is asked.
 EXAMPLE = "/usr/share/doc/libfuse3-dev/examples/passthrough_ll.c"
+# Where processor time goes.
+USES = ("in Cairn", "in the kernel for it", "in callers and others", "idle")
 
 
 def say(text):
@@ -56,6 +58,10 @@ class Disk:
     def settle(self):
         """Waits for what goes on behind a step, so that no other place pays for it."""
 
+    def reading(self):
+        """A context with the root below which a stream is read."""
+        return contextlib.nullcontext(self.root)
+
     def counters(self):
         """What it has counted since it was mounted."""
         return collections.Counter()
@@ -90,14 +96,14 @@ class Fuse(Disk):
     def ticks(self):
         """Processor time so far: utime and stime of proc_pid_stat(5)."""
         fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return int(fields[11]) + int(fields[12])
+        return int(fields[11]), int(fields[12])
 
     def settle(self):
         """Until it hardly uses a processor; for two minutes at most."""
         for _ in range(1200):
-            before = self.ticks()
+            before = sum(self.ticks())
             time.sleep(0.1)
-            if self.ticks() - before <= 1:
+            if sum(self.ticks()) - before <= 1:
                 return
         say(f"  {self.name} is still at work: that is in the figures")
 
@@ -287,6 +293,14 @@ class Cairn(Fuse):
             time.sleep(0.1)
         say(f"  {self.name} still has copies to make: they are in the figures")
 
+    def processor_seconds(self):
+        """So far, of all processors; those of the machine are by proc_stat(5)."""
+        own, kernel = self.ticks()
+        machine = [int(word) for word in pathlib.Path("/proc/stat").read_text().split()[1:9]]
+        idle = machine[3] + machine[4]
+        ticks = (own, kernel, sum(machine) - idle - own - kernel, idle)
+        return collections.Counter({use: n / os.sysconf("SC_CLK_TCK") for use, n in zip(USES, ticks)})
+
     def metrics(self):
         lines = run(self.options.cairn, "stats", "--volume", self.root).splitlines()
         rows = (line.rsplit(" ", 1) for line in lines if line.startswith("cairn_"))
@@ -323,10 +337,30 @@ class CairnQuorum(Cairn):
         self.policy, self.backends = "min=2,target=3,level=QUORUM,wait_on=close", 2
 
 
+class CairnPassthrough(Cairn):
+    """Cairn with `-o passthrough=unverified`; streams are read from a snapshot."""
+
+    name = "cairn-passthrough"
+
+    def __init__(self, options):
+        super().__init__(options)
+        self.policy += ",passthrough=unverified"
+
+    @contextlib.contextmanager
+    def reading(self):
+        opens = lambda: self.metrics()["cairn_fuse_passthrough_opens_total"]
+        before = opens()
+        run(self.options.cairn, "snapshot", "create", "read", "--path", self.root)
+        yield self.root / ".snapshots/read"
+        if opens() == before:
+            sys.exit(f"{self.name}: nothing passed through: {self.log.read_text()[-2000:]}")
+        run(self.options.cairn, "snapshot", "rm", "read", self.root)
+
+
 PLACES = {
     place.name: place
     for place in [
         Disk, Libfuse, LibfuseCopying, Bare, BarePassthrough, BareWriteback, BareInMemory, BareXattr, BareDirect,
-        Bindfs, Gocryptfs, Rclone, JuiceFs, Kubo, Cairn, CairnQuorum,
+        Bindfs, Gocryptfs, Rclone, JuiceFs, Kubo, Cairn, CairnQuorum, CairnPassthrough,
     ]
 }

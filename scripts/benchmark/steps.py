@@ -160,7 +160,7 @@ def car(importing, options, root):
             os.fsync(written.fileno())
 
     new.mkdir()
-    if root.parent.name not in ("cairn", "cairn-quorum"):
+    if not root.parent.name.startswith("cairn"):
         elapsed = timed(copy)
     elif importing:
         (new / "mount").mkdir()
@@ -285,13 +285,16 @@ class Step:
     """One line of the table."""
 
     def __init__(self, name, work, amount=None, cold=False, warm=False, once=False, bars=(), quorum_bars=(),
-                 leaves=None):
+                 leaves=None, reads=False):
         self.name, self.work, self.cold, self.warm = name, work, cold, warm
         # It makes what all rounds look at.
         self.once = once
         # Of 1 MiB, that it writes into: Cairn is to hash twice as much at most.
         self.leaves = leaves
-        self.bars = {"cairn": dict(bars), "cairn-quorum": dict(quorum_bars)}
+        # It only reads the stream.
+        self.reads = reads
+        self.bars = {"cairn": dict(bars), "cairn-passthrough": dict(bars if reads else ()),
+                     "cairn-quorum": dict(quorum_bars)}
         # (how many, of what unit a second); None: seconds are shown.
         self.amount = amount
 
@@ -313,8 +316,8 @@ def rows(options):
             Step(f"write {options.size_mib} MiB, fsync", stream_write, mib, bars={"disk": 0.95},
                  # Three copies are written.
                  quorum_bars={"disk": 0.3}),
-            Step("read it, cold", stream_read, mib, cold=True, bars={"disk": 0.95}),
-            Step("read it, warm", stream_read, mib, warm=True, bars={"disk": 0.95}),
+            Step("read it, cold", stream_read, mib, reads=True, cold=True, bars={"disk": 0.95}),
+            Step("read it, warm", stream_read, mib, reads=True, warm=True, bars={"disk": 0.95}),
         ],
         "car": [
             Step(f"write {options.size_mib} MiB, fsync", stream_write, mib),
@@ -325,7 +328,7 @@ def rows(options):
             Step(f"write {options.size_mib} MiB, fsync", stream_write, mib),
             *[
                 Step(f"read pages of 4 KiB, warm{by(workers)}", functools.partial(random_read, workers),
-                     (options.pages * 10, "/s"), bars={"disk": 0.9})
+                     (options.pages * 10, "/s"), reads=True, bars={"disk": 0.9})
                 for workers in both
             ],
             Step("write pages of 4 KiB, fsync at the end", random_write, pages, bars={"disk": 0.8},
