@@ -62,15 +62,14 @@ impl Passthrough {
 
     /// No failure here is the reader's: requests find another copy, or say what is wrong.
     fn back(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
-        let warn = |error: &dyn std::error::Error| {
+        vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
             self.warned.call_once(|| tracing::warn!(
                 %ino, %error,
                 "a file is read without passthrough, which needs root, and the volume on a disk \
                  that has extended attributes and is no overlay; this is said once"
             ));
-        };
-        let file = vfs.backing_file(ino).inspect_err(|error| warn(error)).ok()??;
-        reply.open_backing(file).inspect_err(|error| warn(error)).ok()
+            None
+        })
     }
 
     pub fn release(&self, ino: Ino, id: HandleId) {

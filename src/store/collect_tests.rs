@@ -292,7 +292,8 @@ fn readers_beside_a_collection_see_a_block_whole_or_not_at_all() {
 fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option<std::fs::File> {
     let leaf =
         |(cid, at): (&Cid, &u64)| SealedLeaf { cid: *cid, offset: at * LEAF, len: LEAF as u32 };
-    store.lend(&cids.iter().zip(indexes).map(leaf).collect::<Vec<_>>(), count * LEAF).unwrap()
+    let leaves: Vec<_> = cids.iter().zip(indexes).map(leaf).collect();
+    store.lend(&leaves, count * LEAF, std::fs::File::try_clone).unwrap()
 }
 
 #[test]

@@ -22,13 +22,18 @@ fn boot_id() -> io::Result<Vec<u8>> {
 }
 
 impl LocalStore {
-    /// The file that is these leaves, in order, and nothing else: `size` bytes that stay as they
-    /// are, and are not verified. `None` when there is no such file, or the store is a cache, which
-    /// must be able to make room.
+    /// Offers `accept` the file that is these leaves, in order, and nothing else: `size` bytes that
+    /// are not verified, and stay as they are once this has returned. `None` when there is no such
+    /// file, or the store is a cache, which must be able to make room.
     ///
     /// # Errors
-    /// `Index`; `Io`, also on a disk without extended attributes.
-    pub fn lend(&self, leaves: &[SealedLeaf], size: u64) -> Result<Option<File>, StoreError> {
+    /// `Index`; `Io`, also of `accept` and on a disk without extended attributes. Nothing is lent then.
+    pub fn lend<T>(
+        &self,
+        leaves: &[SealedLeaf],
+        size: u64,
+        accept: impl FnOnce(&File) -> io::Result<T>,
+    ) -> Result<Option<T>, StoreError> {
         let Some(first) = leaves.first().filter(|_| self.budget.is_none()) else { return Ok(None) };
         // Until it is marked: a collection passes the gate between an entry's end and its bytes'.
         let _gate = self.gate.read();
@@ -47,9 +52,10 @@ impl LocalStore {
         if offset != size || file.metadata().map_err(io)?.len() != size {
             return Ok(None);
         }
+        let accepted = accept(&file).map_err(io)?;
         let mark = |id: Vec<u8>| Ok(fsetxattr(&file, LENT, &id, XattrFlags::empty())?);
         boot_id().and_then(mark).map_err(io)?;
-        Ok(Some(file))
+        Ok(Some(accepted))
     }
 
     /// Whether somebody may still read all of it; in doubt, yes.

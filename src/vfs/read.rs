@@ -214,13 +214,17 @@ impl Vfs {
         }
     }
 
-    /// A file of the disk with the same bytes, unverified, for the kernel to read by itself. There
-    /// is none where a writer may come (decision 0022), nor for small or sparse files, nor for
-    /// those that lie in several places.
+    /// Offers `accept` a file of the disk with the same bytes, unverified, for the kernel to read by
+    /// itself. There is none where a writer may come (decision 0022), nor for small or sparse files,
+    /// nor for those that lie in several places.
     ///
     /// # Errors
-    /// Of metadata and store.
-    pub fn backing_file(&self, ino: Ino) -> Result<Option<File>, VfsError> {
+    /// Of metadata, store and `accept`.
+    pub fn lend<T>(
+        &self,
+        ino: Ino,
+        accept: impl FnOnce(&File) -> std::io::Result<T>,
+    ) -> Result<Option<T>, VfsError> {
         if self.refuse_read_only(&[ino]).is_ok() {
             return Ok(None);
         }
@@ -233,7 +237,7 @@ impl Vfs {
         let Some(leaves) = spans.iter().map(leaf).collect::<Option<Vec<_>>>() else {
             return Ok(None);
         };
-        Ok(self.store.lend(&leaves, record.size)?)
+        Ok(self.store.lend(&leaves, record.size, accept)?)
     }
 
     /// Reads what a reader sees now, up to the end of the file.

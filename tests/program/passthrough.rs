@@ -5,9 +5,10 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 
 use crate::kernel::counted;
-use crate::support::{Mount, Random, Volume, World, skip, wait_until};
+use crate::support::{Mount, Random, Volume, World, detach, run, skip, wait_until};
 
 const OPTION: &str = "passthrough=unverified";
 const LEAF: usize = 1 << 20;
@@ -23,6 +24,19 @@ struct Kept<'w> {
 impl Kept<'_> {
     fn read_requests(&self) -> u64 {
         counted(&self.volume).get("read").copied().unwrap_or(0)
+    }
+
+    fn segment(&self) -> PathBuf {
+        let below = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        below(self.volume.dir.join("store/segments")).flat_map(below).next().unwrap()
+    }
+
+    #[track_caller]
+    fn assert_read_by_requests(&self) {
+        assert!(fs::read(&self.frozen).unwrap() == self.bytes);
+        assert!(self.read_requests() > 0);
+        let mark = rustix::fs::getxattr(self.segment(), "user.cairn.lent.1", &mut [0; 64]);
+        assert!(mark.is_err(), "collections spare a segment that nobody has");
     }
 
     fn change(&self) -> File {
@@ -46,7 +60,9 @@ fn with_passthrough(test: &str, body: impl FnOnce(Kept<'_>)) {
         return skip(test, "this kernel has no passthrough");
     }
     let bytes = Random::new(30).bytes(4 * LEAF + 77);
-    fs::write(mount.path("large"), &bytes).unwrap();
+    // In one piece: a child of another test would inherit a descriptor of ours, and its close commits.
+    fs::write(world.path("large"), &bytes).unwrap();
+    assert!(world.command("cp").arg("large").arg(&mount.at).status().unwrap().success());
     let mut kept = Kept { mount, volume, bytes, frozen: PathBuf::new() };
     kept.frozen = kept.snapshot("first");
     body(kept);
@@ -116,14 +132,55 @@ print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
 #[test]
 fn a_rotten_byte_passes_through_until_the_copy_is_read_back() {
     with_passthrough("passthrough::rot", |kept| {
-        let below = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        let segment = below(kept.volume.dir.join("store/segments")).flat_map(below).next().unwrap();
-        File::options().write(true).open(segment).unwrap().write_all_at(b"rot", 0).unwrap();
+        File::options().write(true).open(kept.segment()).unwrap().write_all_at(b"rot", 0).unwrap();
         assert_eq!(&fs::read(&kept.frozen).unwrap()[..3], b"rot");
 
         kept.mount.world.cairn(&["pin", "verify", &kept.mount.text("large"), "--wait"]).ok();
         wait_until("the last release has come", || fs::read(&kept.frozen).unwrap() == kept.bytes);
         assert!(kept.read_requests() > 0);
+    });
+}
+
+/// Detached when it is dropped.
+struct Over(PathBuf);
+
+impl Drop for Over {
+    fn drop(&mut self) {
+        detach(&self.0);
+    }
+}
+
+#[test]
+fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
+    // The kernel refuses a file of the first; the second has no extended attributes.
+    for disk in [
+        "mkdir up work && mount -t overlay -o lowerdir=old,upperdir=up,workdir=work none $0",
+        "mount -t ramfs none $0 && cp -r old/. $0",
+    ] {
+        with_passthrough("passthrough::disks", |mut kept| {
+            kept.mount.umount().ok();
+            let segments = Over(kept.volume.dir.join("store/segments"));
+            let mut command = kept.volume.world.command("sh");
+            command.args(["-c", &format!("cp -r $0 old && {disk}")]).arg(&segments.0);
+            run(command, Duration::from_mins(1)).ok();
+            kept.mount = kept.volume.mount_with(&["-o", "ro", "-o", OPTION]);
+            kept.assert_read_by_requests();
+            assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
+            let log = fs::read_to_string(kept.volume.dir.join("daemon.log")).unwrap();
+            assert_eq!(log.matches("read without passthrough").count(), 1, "{disk}: {log}");
+        });
+    }
+}
+
+#[test]
+fn a_cache_lends_nothing_as_it_must_be_able_to_make_room() {
+    with_passthrough("passthrough::cache", |mut kept| {
+        kept.mount.umount().ok();
+        let path = kept.volume.dir.join("cairn.toml");
+        let settings = fs::read_to_string(&path).unwrap();
+        fs::write(path, settings.replace("role = \"replica\"", "role = \"cache\"")).unwrap();
+        kept.mount = kept.volume.mount_with(&["-o", "min=1,target=1", "-o", OPTION]);
+        kept.assert_read_by_requests();
     });
 }
 
