@@ -78,6 +78,8 @@ impl Place {
         std::fs::create_dir_all(&point).unwrap();
         let volume = self.at(volume);
         let mut arguments = vec!["mount", point.to_str().unwrap(), "--volume", &volume];
+        let options = std::env::var("CAIRN_TEST_MOUNT_OPTIONS").ok();
+        arguments.extend(options.iter().flat_map(|options| ["-o", options]));
         arguments.extend(more);
         cairn_ok(&arguments);
         Mount { point, volume }

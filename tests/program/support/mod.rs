@@ -213,9 +213,7 @@ impl<'w> Volume<'w> {
 
     pub fn mount_with(&self, words: &[&str]) -> Mount<'w> {
         let at = self.world.make_dir("mnt");
-        let options = std::env::var("CAIRN_TEST_MOUNT_OPTIONS").ok();
         let mut all = vec!["mount", at.to_str().unwrap()];
-        all.extend(options.iter().flat_map(|options| ["-o", options]));
         all.extend_from_slice(words);
         self.cairn(&all).ok();
         Mount { world: self.world, volume: self.dir.clone(), at, mounted: true }

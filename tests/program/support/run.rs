@@ -35,8 +35,20 @@ impl Run {
     }
 }
 
+/// Also by way of another program, which sets limits for it.
+fn is_cairn_mount(command: &Command) -> bool {
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let mut own = words.skip_while(|word| *word != env!("CARGO_BIN_EXE_cairn"));
+    own.nth(1).is_some_and(|verb| verb == "mount")
+}
+
 /// Runs a program to its end; a program that hangs is killed and fails the test.
 pub fn run(mut command: Command, deadline: Duration) -> Run {
+    if let Ok(options) = std::env::var("CAIRN_TEST_MOUNT_OPTIONS")
+        && is_cairn_mount(&command)
+    {
+        command.args(["-o", &options]);
+    }
     let shown = format!("{command:?}");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|e| panic!("{shown}: {e}"));
