@@ -40,9 +40,16 @@ impl Reads {
         self.keys.sort_unstable();
     }
 
-    fn meet(&self, key: &[u8]) -> bool {
-        self.keys.binary_search_by(|read| read[..].cmp(key)).is_ok()
-            || self.ranges.iter().any(|(start, end)| (&start[..]..&end[..]).contains(&key))
+    /// `written` is sorted. The fewer are looked for among the more: a create beside the commit of
+    /// hundreds of files holds the lock for its own few keys.
+    fn meet(&self, written: &[Slice]) -> bool {
+        let mut sides = [&self.keys[..], written];
+        sides.sort_by_key(|keys| keys.len());
+        let is_written = |(start, end): &(Slice, Slice)| {
+            written.get(written.partition_point(|key| key < start)).is_some_and(|key| key < end)
+        };
+        sides[0].iter().any(|key| sides[1].binary_search(key).is_ok())
+            || self.ranges.iter().any(is_written)
     }
 }
 
@@ -112,7 +119,7 @@ impl State {
     fn is_changed(&self, saw: u64, reads: &Reads) -> bool {
         let unseen = self.written.partition_point(|written| written.number <= saw);
         saw < self.forgotten
-            || self.written.range(unseen..).flat_map(|w| &w.keys).any(|key| reads.meet(key))
+            || self.written.range(unseen..).any(|written| reads.meet(&written.keys))
     }
 
     fn note(&mut self, keys: Vec<Slice>) {
@@ -147,7 +154,7 @@ impl State {
 }
 
 impl Running<'_> {
-    /// Commits by `write`, unless something of `reads` (sorted) has changed since
+    /// Commits `keys` by `write`, unless something of `reads` (both sorted) has changed since
     /// the beginning: then `None`. One at a time.
     pub fn commit<E>(
         self,

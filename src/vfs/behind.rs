@@ -167,6 +167,9 @@ impl Vfs {
             staging.read_leaf(index, buffer)?;
             self.count_hashed(buffer.len() as u64);
             let (link, block) = leaf(profile, buffer);
+            // It goes to a pack: not read a second time.
+            let block =
+                block.or_else(|| staging.is_in_memory().then(|| std::mem::take(buffer).into()));
             Ok::<_, VfsError>((index, link, block))
         };
         let threads = self.options.hash_threads.clamp(1, dirty.len().div_ceil(4).max(1));

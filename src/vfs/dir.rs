@@ -43,8 +43,13 @@ impl Vfs {
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError> {
         self.refuse_read_only(&[parent])?;
         let _stripe = self.stripe(parent);
-        let seen = *self.changes_of(parent);
-        let created = self.namespace.create(parent, name, node)?;
+        let ino = self.namespace.next_ino()?;
+        let [seen, unborn] = [parent, ino].map(|ino| *self.changes_of(ino));
+        let created = self.namespace.create_as(ino, parent, name, node)?;
+        if node.kind == FileKind::File {
+            // It is opened next.
+            self.keep_record(ino, created.inode.clone(), unborn);
+        }
         match &created.directory {
             // The kernel asks for the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {

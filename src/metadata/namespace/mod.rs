@@ -405,7 +405,7 @@ impl Namespace {
     }
 
     /// A number that no inode of this volume has had.
-    fn next_ino(&self) -> Result<Ino, MetadataError> {
+    pub(crate) fn next_ino(&self) -> Result<Ino, MetadataError> {
         let mut numbers = self.numbers.lock();
         if numbers.is_empty() {
             let end = numbers.end + INO_BATCH;

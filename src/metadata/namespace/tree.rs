@@ -215,7 +215,17 @@ impl Namespace {
         name: &Name,
         node: &NewNode,
     ) -> Result<Created, MetadataError> {
-        let ino = self.next_ino()?;
+        self.create_as(self.next_ino()?, parent, name, node)
+    }
+
+    /// [`Namespace::create`] with a number from [`Namespace::next_ino`].
+    pub(crate) fn create_as(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: &Name,
+        node: &NewNode,
+    ) -> Result<Created, MetadataError> {
         self.run(|tx| {
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {
