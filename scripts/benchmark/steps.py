@@ -350,8 +350,8 @@ def rows(options):
             Step(f"open and read them, warm{by(workers)}", each(read), files, warm=True, bars={"disk": 0.5}),
             Step(f"open and read them, cold{by(workers)}", each(read), files, cold=True),
             Step(f"rename them{by(workers)}", each(rename), files, bars={"libfuse": 1}),
-            Step(f"make as many directories{by(workers)}", each(make_directories), files, bars={"libfuse": 1}),
             Step(f"unlink the files{by(workers)}", each(unlink), files, bars={"libfuse": 1}),
+            Step(f"make as many directories{by(workers)}", each(make_directories), files, bars={"libfuse": 1}),
             Step("remove the directories", remove_small),
         ]
     found["synced"] = [
@@ -383,6 +383,8 @@ def rows(options):
         Step("`git status`, cold", functools.partial(command, "git -C clone status"), cold=True),
         Step("`git status`, warm", functools.partial(command, "git -C clone status"), warm=True,
              bars={"disk": 0.83}),
+        # After a listing or a read that reached a FUSE filesystem, the kernel asks once for the time of access.
+        Step("`git status`, warm, once more", functools.partial(command, "git -C clone status"), warm=True),
         on_tree("rm -rf clone"),
     ]
     found["build"] = [
