@@ -301,7 +301,7 @@ pub(super) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
         },
     };
     let times = SetAttributes::default();
-    let making = volume.vfs.begin_making(parent);
+    let making = volume.vfs.begin_making(parent, &name);
     making.graft(parent, &name, &node, &times, &[], Some(content)).map_err(|e| of_vfs(e, &what))?;
     drop(making);
     volume.namespace.engine().persist().map_err(failed)?;

@@ -405,10 +405,13 @@ fn free_path(volume: &Volume, request: &Kept) -> Result<String, Failure> {
     match volume.vfs.lookup(Ino::ROOT, &folder) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => {
             let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
             let made =
                 volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
-            made.map_err(|e| of_vfs(e, FOLDER))?;
-            volume.vfs.names_changed_behind(Ino::ROOT);
+            // Another may have been faster meanwhile.
+            if !matches!(made, Err(VfsError::Metadata(MetadataError::Exists))) {
+                made.map_err(|e| of_vfs(e, FOLDER))?;
+            }
         }
         found => found.map(drop).map_err(|e| of_vfs(e, FOLDER))?,
     }

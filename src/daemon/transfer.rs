@@ -235,7 +235,7 @@ pub(super) fn make_new<T>(
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
     let hidden = Name::new(hidden).map_err(failed)?;
-    let making = volume.vfs.begin_making(parent);
+    let making = volume.vfs.begin_making(parent, &name);
     let finished = make(&making, (parent, &hidden)).and_then(|made| {
         failpoint::reach("daemon.import.grafted");
         let (from, to) = ((parent, &hidden), (parent, &name));

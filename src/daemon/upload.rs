@@ -75,7 +75,7 @@ impl Sent {
         let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
         spool.record(parent, &hidden).map_err(failed)?;
         let hidden = Name::new(hidden).map_err(failed)?;
-        let making = volume.vfs.begin_making(parent);
+        let making = volume.vfs.begin_making(parent, &place.name);
         let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = owner.unwrap_or_else(us);
         let made = volume.vfs.make(parent, &hidden, FileKind::File, (0o644, 0), owner, b"");

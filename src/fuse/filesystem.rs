@@ -17,7 +17,7 @@ use fuser::{
 use super::caller::{keeps_privileges, supplementary_groups};
 use super::interest::Interest;
 use super::passthrough::Passthrough;
-use super::reply::{attributes, file_type, kind_of_mode, set_time};
+use super::reply::{ABSENT, attributes, file_type, kind_of_mode, set_time};
 use super::requests::{Job, Requests, ended};
 use super::solo::Solo;
 use crate::metadata::{Created, InodeRecord, RenameMode};
@@ -197,6 +197,12 @@ impl Filesystem for CairnFs {
             }),
             _ => name(wanted).and_then(|wanted| timed("lookup", || self.vfs.lookup(ino, &wanted))),
         };
+        if found.as_ref().is_err_and(|error| *error == Errno::ENOENT)
+            && is_kept(ino, wanted.as_bytes())
+            && let Some(lease) = self.vfs.lease_absence(ino, wanted.as_bytes(), seen)
+        {
+            return reply.entry(&lease, &ABSENT, GENERATION);
+        }
         if found.as_ref().is_ok_and(|(_, row)| row.kind != FileKind::Directory) {
             self.interest.shown();
         }

@@ -8,6 +8,25 @@ use crate::metadata::InodeRecord;
 use crate::types::{FileKind, Ino, Timestamp};
 use crate::vfs::VfsError;
 
+/// An entry with the number 0 is ENOENT with a time to live (`fuse_lookup_name`, fs/fuse/dir.c).
+pub(super) const ABSENT: FileAttr = FileAttr {
+    ino: INodeNo(0),
+    size: 0,
+    blocks: 0,
+    atime: SystemTime::UNIX_EPOCH,
+    mtime: SystemTime::UNIX_EPOCH,
+    ctime: SystemTime::UNIX_EPOCH,
+    crtime: SystemTime::UNIX_EPOCH,
+    kind: FileType::RegularFile,
+    perm: 0,
+    nlink: 0,
+    uid: 0,
+    gid: 0,
+    rdev: 0,
+    blksize: 0,
+    flags: 0,
+};
+
 pub(super) fn errno(error: &VfsError) -> Errno {
     Errno::from_i32(error.errno().0)
 }

@@ -39,7 +39,8 @@ pub use self::memory::{MemoryEngine, MemoryState};
 pub use self::namespace::{
     Change, ContentCommit, Created, DirectoryPage, EventRecord, KeepStrictest, MarkToken,
     Namespace, NewNode, PinOrder, PinPage, PinRow, Problem, QuotaLimits, QuotaUsage, Removed,
-    RenameMode, Risk, SetAttributes, SnapshotNote, Stats, TreeCounts, merge_policies,
+    RenameMode, Risk, SNAPSHOTS_FOLDER, SetAttributes, SnapshotNote, Stats, TreeCounts,
+    merge_policies,
 };
 #[cfg(test)]
 pub(crate) use self::namespace::{NoteRecord, OrphanRecord, UsageRecord};

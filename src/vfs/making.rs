@@ -5,11 +5,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
+use super::absent::Absences;
 use super::{GraftContent, Vfs, VfsError};
-use crate::metadata::{Created, InodeRecord, NewNode, SetAttributes};
+use crate::metadata::{Created, InodeRecord, NewNode, SNAPSHOTS_FOLDER, SetAttributes};
 use crate::types::{FileKind, Ino, Name};
 
 /// What is being made now.
@@ -22,6 +24,7 @@ pub(super) struct Makings {
     /// The directory in which each makes a name, and a number below which it makes
     /// no inode.
     under_way: RwLock<Vec<(Ino, Ino)>>,
+    absences: Absences,
 }
 
 /// Something is made behind the kernel's back until this is dropped.
@@ -105,14 +108,20 @@ impl Making {
 }
 
 impl Vfs {
-    /// Begins to make something in a directory behind the kernel's back.
-    pub fn begin_making(self: &Arc<Self>, parent: Ino) -> Making {
+    /// Begins to make `name` in a directory behind the kernel's back. Blocks, for 1.5 s at most,
+    /// while the kernel may say that there is no such name.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a lease ends by the kernel's clock, without a word"
+    )]
+    pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
         let place = (parent, self.namespace.numbers_from());
         let mut under_way = self.makings.under_way.write();
         under_way.push(place);
         self.makings.count.fetch_add(1, Ordering::SeqCst);
         drop(under_way);
         self.makings.changes.fetch_add(1, Ordering::SeqCst);
+        std::thread::sleep(self.makings.absences.left(parent, name.as_bytes(), Instant::now()));
         Making { vfs: Arc::clone(self), place }
     }
 
@@ -131,6 +140,17 @@ impl Vfs {
                 .iter()
                 .any(|(parent, first)| ino == *parent || ino >= *first);
         !made && makings.changes.load(Ordering::SeqCst) == seen
+    }
+
+    /// For how long the kernel may keep that a name was not found after `seen`, if at all.
+    pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+        // It comes with the first snapshot.
+        if directory == Ino::ROOT && name == SNAPSHOTS_FOLDER {
+            return None;
+        }
+        // In this order: a making that begins meanwhile finds the lease, or is found here.
+        let lease = self.makings.absences.miss(directory, name, Instant::now());
+        lease.filter(|_| self.may_keep(directory, seen))
     }
 
     fn fill_graft(

@@ -13,6 +13,7 @@
 //! holds several inodes' states, in the order of their numbers. Neither a lock
 //! nor a thread is held while a backend is waited for: `near` and `steps`.
 
+mod absent;
 mod accessed;
 mod ahead;
 mod attr;
@@ -154,10 +155,8 @@ pub const HIDDEN: &str = ".cairn-import-";
 
 /// Tells the kernel what changed behind its back (imports).
 ///
-/// Names need no word: one that is not there is asked for each time (the kernel
-/// keeps a negative dentry for as long as it was told, which is not at all), and
-/// a word of it would wait for the directory's lock (`fuse_reverse_inval_entry`),
-/// which a program holds that waits for us.
+/// Names get no word: it would wait for the directory's lock (`fuse_reverse_inval_entry`),
+/// which a program holds that waits for us. New ones are made by [`Vfs::begin_making`].
 pub trait KernelCache: Send + Sync {
     /// Attributes changed, and no byte.
     fn invalidate_attributes(&self, ino: Ino);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 
+use crate::api::{Site, token};
 use crate::support::{Volume, World, run, skip};
 
 #[test]
@@ -197,4 +198,41 @@ fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
         |operation: &str| after.get(operation).unwrap_or(&0) - before.get(operation).unwrap_or(&0);
     let found = ["create", "write", "getxattr", "flush"].map(more);
     assert_eq!(found, [1, 8, 1, 0], "create, write, getxattr, flush; {before:?} {after:?}");
+}
+
+#[test]
+fn a_name_that_is_missed_again_and_again_costs_few_requests() {
+    let Some(world) = World::mountable("kernel::missed") else { return };
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    let mount = volume.mount();
+    (0..1000).for_each(|_| assert!(!mount.path("missed").try_exists().unwrap()));
+    assert!(counted(&volume)["lookup"] < 100);
+}
+
+#[test]
+fn a_name_that_was_just_missed_is_there_as_soon_as_anything_has_made_it() {
+    let Some(world) = World::mountable("kernel::made") else { return };
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let (site, admin) = (Site::new(&volume), token(&volume, "writer", "admin"));
+    let appears = |name: &str, make: &dyn Fn(&str)| {
+        let path = site.mount.path(name);
+        (0..5).for_each(|_| assert!(!path.try_exists().unwrap()));
+        make(&site.mount.text(name));
+        assert!(path.exists(), "{name}");
+    };
+    let cairn = |words: &[&str]| drop(world.cairn(words).ok());
+    let (top, file) = (site.mount.text(""), site.mount.text("file"));
+    appears("file", &|at| fs::write(at, [7; 5000]).unwrap());
+    appears("linked", &|at| fs::hard_link(&file, at).unwrap());
+    appears("renamed", &|at| fs::rename(site.mount.path("linked"), at).unwrap());
+    appears(".snapshots", &|_| cairn(&["snapshot", "create", "one", "--path", &top]));
+    appears(".snapshots/two", &|_| cairn(&["snapshot", "create", "two", "--path", &top]));
+    appears("restored", &|at| cairn(&["snapshot", "restore", "one", "file", "--to", at]));
+    cairn(&["export", &file, "-o", "file.car"]);
+    appears("imported", &|at| cairn(&["import", "file.car", at]));
+    let info = world.cairn(&["--json", "info", &file]).ok().json();
+    appears("by-cid", &|at| cairn(&["trash", "restore", info["cid"].as_str().unwrap(), at]));
+    appears("sent", &|_| {
+        assert_eq!(site.by(&admin, reqwest::Method::PUT, "/api/files/sent", "bytes").status, 201);
+    });
 }

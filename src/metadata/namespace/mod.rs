@@ -52,7 +52,7 @@ pub(crate) use self::quota::OrphanRecord;
 pub(crate) use self::quota::UsageRecord;
 pub use self::quota::{QuotaLimits, QuotaUsage};
 pub use self::rename::RenameMode;
-pub use self::snapshots::SnapshotNote;
+pub use self::snapshots::{FOLDER as SNAPSHOTS_FOLDER, SnapshotNote};
 pub use self::stats::Stats;
 pub use self::tree::{Created, NewNode, Removed};
 

@@ -18,7 +18,7 @@ use crate::metadata::{DentryRecord, InodeRecord, MetadataError, keys};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// By which the directory of snapshots is found in the root, unlisted.
-pub(super) const FOLDER: &[u8] = b".snapshots";
+pub const FOLDER: &[u8] = b".snapshots";
 /// The attribute of a snapshot's top that says what it is.
 const NOTE: &[u8] = b"system.cairn.snapshot";
 /// The newest format of that.
