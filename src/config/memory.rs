@@ -24,8 +24,8 @@ use crate::types::ByteSize;
 
 /// With less than this not every part has what it needs to work.
 const LEAST: u64 = 128 << 20;
-/// Memtables at most: of two keyspaces, one being filled and four that wait.
-const MEMTABLES: u64 = 10;
+/// Memtables at most: one being filled, three that wait, and one that a snapshot keeps.
+const MEMTABLES: u64 = 5;
 /// What an entry of the set of verified places takes.
 const VERIFIED_ENTRY: u64 = 64;
 /// What a cached row of an inode takes, its strings included.

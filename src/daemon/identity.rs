@@ -18,14 +18,14 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 const ENDING_PATIENCE: Duration = Duration::from_mins(1);
 /// What a holder that is ending writes after its pid.
 const ENDING: &str = "ending";
-/// The newest format of a volume's folder.
-const FORMAT: u32 = 1;
+/// The newest format of a volume's folder. 2: `meta/` has a log that fjall does not know.
+const FORMAT: u32 = 2;
 
 /// `volume.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// 1.
+    /// Of the folder: 2, or 1 when no version that knows 2 has opened it.
     pub format: u32,
     /// The volume, for ever.
     pub id: VolumeId,
@@ -91,6 +91,19 @@ impl Identity {
             return Err(Failure::new(ErrorCode::Failed, text));
         }
         serde_json::from_slice(&bytes).map_err(damaged)
+    }
+
+    /// Gives the folder the newest format, before anything is written in it that earlier
+    /// versions would pass over. The caller has the volume's lock.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn upgrade(self, volume: &Path) -> Result<Self, Failure> {
+        if self.format == FORMAT {
+            return Ok(self);
+        }
+        let upgraded = Self { format: FORMAT, ..self };
+        upgraded.store(volume).map(|()| upgraded)
     }
 
     /// Writes it, durably.

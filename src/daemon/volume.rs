@@ -230,6 +230,7 @@ impl Volume {
         let bridge = Bridge::start(2).map_err(failed)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let shutdown = Shutdown::default();
+        let identity = identity.upgrade(dir)?;
         let engine: Arc<dyn Engine> = Arc::new(
             EmbeddedEngine::open_sized(&dir.join("meta"), memory.engine_cache, memory.memtable())
                 .map_err(|e| unusable(dir, &e))?,

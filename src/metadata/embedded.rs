@@ -1,37 +1,37 @@
 mod bulk;
+mod conflicts;
+mod expired;
+mod journal;
+mod log;
+mod rows;
 mod sort;
+mod tree;
 
-use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::thread::JoinHandle;
 
 use fjall::compaction::Leveled;
 use fjall::config::{BlockSizePolicy, CompressionPolicy};
-use fjall::{
-    AbstractTree, CompressionType, Database, Keyspace, KeyspaceCreateOptions, PersistMode,
-    Readable, Slice, Snapshot,
-};
-use parking_lot::{Condvar, Mutex};
+use fjall::{CompressionType, Database, KeyspaceCreateOptions};
+use parking_lot::Mutex;
 
-use crate::runtime::{Room, descriptor_share, failpoint};
+use crate::runtime::{Room, descriptor_share};
 use crate::telemetry::metrics;
 
-use super::conflicts::{Conflicts, Reads, Running};
-use super::expired::Expired;
-use super::journal::{self, PERSIST_KEY, Tail};
-use super::{Commit, Engine, MetadataError, Reader, Transaction, keys};
+use self::conflicts::{Conflicts, Reads, Running};
+use self::expired::Expired;
+use self::rows::{NOW, Rows, Visit, scan_over};
+use self::tree::{Tree, View};
+use super::{Commit, Engine, MetadataError, Reader, Transaction};
 
-/// Bytes of each keyspace's memtable before it is written out, unless said.
-const MEMTABLE_BYTES: u64 = 8 << 20;
+/// Bytes of a memtable before it is written out, unless said.
+const MEMTABLE_BYTES: u64 = 16 << 20;
 /// And at least: smaller ones make more tables than compaction likes.
 const LEAST_MEMTABLE_BYTES: u64 = 1 << 20;
-/// And at most: well below fjall's own limit, see [`EmbeddedEngine::rotate`].
-const MOST_MEMTABLE_BYTES: u64 = 12 << 20;
-/// Fjall's own limit; it is kept with a keyspace since its creation.
-const FJALL_MEMTABLE_BYTES: u64 = 16 << 20;
+/// And at most: after a crash up to three are replayed.
+const MOST_MEMTABLE_BYTES: u64 = 32 << 20;
 /// Tables of the newest level that are merged at once, with all of the next: it then has
 /// 64 MiB at most, mostly of rows whose older versions still take room below.
 /// Fjall's own (4, and 64 MiB) are made for larger memtables, and write
@@ -40,23 +40,12 @@ const MERGED_TABLES: u8 = 8;
 const TABLE_BYTES: u64 = 8 << 20;
 /// What is compressed, read and cached together.
 const BLOCK_BYTES: u32 = 8 << 10;
-/// Memtables of a keyspace that wait to be written before writers wait. At four
-/// fjall lets a commit wait, and with it everybody who needs its lock.
-const MOST_SEALED: usize = 3;
-/// How often a writer that waits looks, and asks whether the worker has failed.
-const SEALED_LOOK: Duration = Duration::from_millis(2);
-const FAILED_LOOK: u32 = 500;
 /// Table files that are kept open, where the limit of descriptors allows so many.
 const CACHED_FILES: usize = 128;
-/// Journals beyond this are folded into tables, so that opening replays little.
-const JOURNAL_BYTES: u64 = 128 << 20;
-/// A journal of so many bytes is folded at the end: fjall reads all of it at each opening, also
-/// what tables have, which takes seconds.
-const FOLDED_BYTES: u64 = 2 << 20;
-/// For so long the end waits for that.
-const FOLD_WAIT: Duration = Duration::from_secs(10);
-/// Below this much free space nothing is added. A journal that a full disk cut
-/// takes no more commits until the volume is opened again (what was committed
+/// A log of so many bytes is written as tables at the end; less is replayed in a few milliseconds.
+const EMPTIED_BYTES: u64 = 1 << 20;
+/// Below this much free space nothing is added. After a table that a full disk cut
+/// no more commits are taken until the volume is opened again (what was committed
 /// is safe): better to refuse while there is room.
 const RESERVE_BYTES: u64 = 64 << 20;
 /// Below this nothing is removed either: removing writes, too.
@@ -64,26 +53,21 @@ const LAST_BYTES: u64 = 16 << 20;
 /// Commits between two looks at the free space.
 const SPACE_EVERY: u64 = 32;
 
-/// The default engine: an LSM tree (fjall) in the volume's `meta` folder.
+/// The default engine: a log and memtables over fjall's tables, in the volume's `meta` folder.
 ///
 /// Commits reach the operating system at once (they survive the death of the
 /// process); [`Engine::persist`] makes them survive the machine's.
 pub struct EmbeddedEngine {
     dir: PathBuf,
-    database: Database,
-    /// Everything but the block index.
-    rows: Keyspace,
-    /// The block index: written in bulk, read by exact key.
-    blocks: Keyspace,
-    memtable_bytes: u64,
+    tree: Arc<Tree>,
+    /// Writes memtables as tables.
+    writer: Option<JoinHandle<()>>,
     conflicts: Conflicts,
     expired: Expired,
     /// Rows came in bulk.
     loaded: AtomicBool,
-    flush: Mutex<Flush>,
-    flushed: Condvar,
-    /// Taken by who flushes.
-    journal: Mutex<journal::Active>,
+    /// Where the log ended at the opening.
+    opened_at: u64,
     space: Space,
 }
 
@@ -104,7 +88,7 @@ impl Space {
         let known = self.free.load(Ordering::Relaxed);
         let due = self.commits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SPACE_EVERY);
         let free = if due || known < RESERVE_BYTES {
-            // A disk that does not tell is not full: the journal will say.
+            // A disk that does not tell is not full: the log will say.
             let free = (self.probe)().unwrap_or(u64::MAX);
             self.free.store(free, Ordering::Relaxed);
             free
@@ -116,24 +100,12 @@ impl Space {
     }
 }
 
-/// Group commit of [`Engine::persist`]: one caller flushes for all who came
-/// before it began.
-#[derive(Default)]
-struct Flush {
-    /// Flushes begun and ended.
-    begun: u64,
-    ended: u64,
-    running: bool,
-    failed: Option<String>,
-    /// The newest mark in the journal.
-    mark: u64,
-}
-
-/// What a transaction writes; `None` removes. Short keys and values lie in their `Slice`.
-type Writes = BTreeMap<Slice, Option<Slice>>;
-
-fn is_of_blocks(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(keys::BLOCK | keys::PACK)))
+/// Of each commit and sync after one has failed.
+fn poisoned(reason: &str) -> MetadataError {
+    MetadataError::Storage(format!(
+        "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
+         unmount and mount again"
+    ))
 }
 
 fn storage(error: &fjall::Error) -> MetadataError {
@@ -144,13 +116,12 @@ fn storage(error: &fjall::Error) -> MetadataError {
     }
     let text = match error {
         fjall::Error::Locked => "the metadata is in use by another process".into(),
-        fjall::Error::Poisoned => {
-            "a write or sync failed earlier, nothing more is accepted: see the log, free the disk or \
-             mend it, then unmount and mount again"
-                .into()
-        }
+        fjall::Error::Poisoned => return poisoned("a write or sync failed earlier"),
+        fjall::Error::Io(io) => io.to_string(),
         fjall::Error::InvalidVersion(found) => {
-            format!("its files have another format ({found:?}) than this cairn's: use a newer cairn")
+            format!(
+                "its files have another format ({found:?}) than this cairn's: use a newer cairn"
+            )
         }
         fjall::Error::JournalRecovery(reason) => format!(
             "its journal is damaged ({reason}): `cairn recover` brings the volume back from a backend"
@@ -189,8 +160,8 @@ impl EmbeddedEngine {
         Self::open_sized(dir, cache_bytes, MEMTABLE_BYTES)
     }
 
-    /// The same with a bound for each of the two memtables that are filled, within
-    /// limits of its own; up to four of each wait to be written, then writers do.
+    /// The same with a bound for the memtable that is filled, within limits of its
+    /// own; up to three wait to be written.
     ///
     /// # Errors
     /// As [`EmbeddedEngine::open`].
@@ -210,30 +181,10 @@ impl EmbeddedEngine {
         memtable_bytes: u64,
         space: Space,
     ) -> Result<Self, MetadataError> {
-        match journal::trim(dir) {
-            Ok(None) => {}
-            Ok(Some(Tail::Torn { bytes, kept })) => tracing::warn!(
-                bytes, kept = %kept.display(),
-                "the machine stopped amid a write: what was not synced is set aside"
-            ),
-            Ok(Some(Tail::Damaged { path, at, bytes })) => {
-                return Err(MetadataError::Unopenable(format!(
-                    "{} is damaged at byte {at}: the {bytes} bytes from there on were durable once, and are not what was written",
-                    path.display()
-                )));
-            }
-            Err(error) => {
-                return Err(MetadataError::Storage(format!(
-                    "the journal in {} cannot be checked: {error}",
-                    dir.display()
-                )));
-            }
-        }
+        journal::trim(dir)?;
         let expired = Expired::default();
         let database = Database::builder(dir)
             .cache_size(cache_bytes)
-            .max_journaling_size(JOURNAL_BYTES)
-            .journal_compression(CompressionType::None)
             .with_compaction_filter_factories(expired.filters())
             .worker_threads(1)
             .max_cached_files(Some(descriptor_share(8, CACHED_FILES)))
@@ -245,109 +196,53 @@ impl EmbeddedEngine {
         let levels = Arc::new(levels);
         let options = || {
             KeyspaceCreateOptions::default()
-                .max_memtable_size(FJALL_MEMTABLE_BYTES)
                 .data_block_compression_policy(CompressionPolicy::all(CompressionType::Lz4))
                 .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
                 .compaction_strategy(levels.clone())
         };
         let rows = database.keyspace("rows", options).map_err(|e| opening(&e))?;
         let blocks = database.keyspace("blocks", options).map_err(|e| opening(&e))?;
-        let mark = rows.get(PERSIST_KEY).map_err(|e| opening(&e))?;
-        let mark = mark.and_then(|bytes| Some(u64::from_be_bytes(bytes.as_ref().try_into().ok()?)));
-        let flush = Mutex::new(Flush { mark: mark.unwrap_or(0), ..Flush::default() });
-        let (conflicts, flushed) = (Conflicts::default(), Condvar::new());
-        let journal = Mutex::new(journal::Active::new(dir));
+        journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage(&e))?;
+        let tree = Arc::new(Tree::open(dir, database, [rows, blocks], memtable_bytes)?);
+        let (shared, writer) = (Arc::clone(&tree), std::thread::Builder::new());
+        let writer = writer.name("cairn-tables".into()).spawn(move || shared.write_tables())?;
         Ok(Self {
             dir: dir.to_owned(),
-            database,
-            rows,
-            blocks,
-            memtable_bytes,
-            conflicts,
+            opened_at: tree.log.newest().end,
+            tree,
+            writer: Some(writer),
+            conflicts: Conflicts::default(),
             expired,
             loaded: AtomicBool::new(false),
-            flush,
-            flushed,
-            journal,
             space,
         })
     }
 
-    /// Commits go on meanwhile.
-    fn sync_journal(&self) -> fjall::Result<()> {
-        self.database.persist(PersistMode::Buffer)?;
-        let synced = self.journal.lock().sync();
-        match synced {
-            Ok(true) => Ok(()),
-            Ok(false) => self.database.persist(PersistMode::SyncData),
-            // Fjall's descriptor is told of it, too; then it takes no more commits.
-            Err(error) => self.database.persist(PersistMode::SyncData).and(Err(error.into())),
+    /// Leaves little to replay. Ended anywhere, log and tables together have all.
+    fn close(&self) -> Result<(), MetadataError> {
+        let logged = self.tree.log.newest();
+        if logged.end - logged.start >= EMPTIED_BYTES && self.space.admit(false).is_ok() {
+            return self.tree.empty_log();
         }
+        if logged.end > self.opened_at {
+            self.tree.log.close()?;
+        }
+        self.tree.wait_for_tables(0)
     }
 
-    /// Writes the memtables out and empties the journal. Nobody can commit any more, and fjall's
-    /// lock keeps other processes out; ended anywhere, the journal is whole or not needed.
-    #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
-    fn fold_journal(&mut self) -> fjall::Result<()> {
-        let (journal, keyspaces) = (self.journal.get_mut(), [&self.rows, &self.blocks]);
-        let has_sealed = || self.database.journal_count() > 1;
-        let is_sound = self.flush.get_mut().failed.is_none() && self.space.admit(false).is_ok();
-        if !is_sound || (!has_sealed() && journal.bytes()? < FOLDED_BYTES) {
-            return Ok(());
-        }
-        for keyspace in keyspaces {
-            keyspace.rotate_memtable()?;
-        }
-        let start = Instant::now();
-        while keyspaces.iter().any(|one| one.tree.sealed_memtable_count() > 0) || has_sealed() {
-            // It fails when the worker has.
-            self.database.persist(PersistMode::Buffer)?;
-            if start.elapsed() > FOLD_WAIT {
-                return Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into());
-            }
-            std::thread::sleep(SEALED_LOOK);
-        }
-        Ok(journal.empty()?)
-    }
-
-    /// Writes one commit, whole or not at all.
-    fn write(&self, writes: Writes) -> fjall::Result<()> {
-        let mut batch = self.database.batch();
-        for (key, value) in writes {
-            let keyspace = self.keyspace(&key);
-            match value {
-                Some(value) => batch.insert(keyspace, key, value),
-                None => batch.remove(keyspace, key),
-            }
-        }
-        batch.commit()?;
-        self.rotate();
-        Ok(())
-    }
-
-    fn keyspace(&self, key: &[u8]) -> &Keyspace {
-        if is_of_blocks(key) { &self.blocks } else { &self.rows }
-    }
-
-    /// Gives memtables that are full to the worker, in a commit. Left to itself
-    /// fjall asks its worker with each commit, through a queue of a thousand that
-    /// the worker writes to as well: a busy moment fills it, the worker waits for
-    /// itself for ever, and memtables and journals grow (fjall#323).
-    fn rotate(&self) {
-        for keyspace in [&self.rows, &self.blocks] {
-            if keyspace.tree.active_memtable().size() >= self.memtable_bytes
-                && let Err(error) = keyspace.rotate_memtable()
-            {
-                tracing::warn!(error = %storage(&error), "a memtable of the metadata stays in memory");
-            }
-        }
+    fn view(&self) -> View<'_> {
+        self.conflicts.between_commits(|| self.tree.view())
     }
 }
 
 impl Drop for EmbeddedEngine {
     fn drop(&mut self) {
-        if let Err(error) = self.fold_journal() {
-            tracing::warn!(error = %storage(&error), "the next opening reads the journal of the metadata");
+        if let Err(error) = self.close() {
+            tracing::warn!(%error, "the next opening reads the log of the metadata");
+        }
+        self.tree.stop();
+        if self.writer.take().is_some_and(|writer| writer.join().is_err()) {
+            tracing::error!("the thread that writes tables had ended by a bug");
         }
         // All that was loaded may be in one compaction. The next opening begins it anew, and
         // nobody waits for it there.
@@ -357,25 +252,6 @@ impl Drop for EmbeddedEngine {
     }
 }
 
-fn scan_in(
-    reader: &impl Readable,
-    keyspace: &Keyspace,
-    start: &[u8],
-    end: &[u8],
-    visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-) -> Result<(), MetadataError> {
-    if start >= end {
-        return Ok(());
-    }
-    for row in reader.range(keyspace, start..end) {
-        let (key, value) = row.into_inner().map_err(|e| storage(&e))?;
-        if visit(&key, &value).is_break() {
-            break;
-        }
-    }
-    Ok(())
-}
-
 impl Engine for EmbeddedEngine {
     fn expire(&self, start: &[u8], end: &[u8]) -> bool {
         self.expired.set(start.into()..end.into());
@@ -383,188 +259,85 @@ impl Engine for EmbeddedEngine {
     }
 
     fn write_buffer_bytes(&self) -> u64 {
-        self.database.write_buffer_size()
+        self.tree.bytes()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
     fn admit(&self) -> Result<(), MetadataError> {
-        let behind = |keyspace: &Keyspace| keyspace.tree.sealed_memtable_count() >= MOST_SEALED;
-        let mut looks = 0u32;
-        while behind(&self.rows) || behind(&self.blocks) {
-            std::thread::sleep(SEALED_LOOK);
-            looks = looks.wrapping_add(1);
-            if looks.is_multiple_of(FAILED_LOOK) {
-                // It fails when the worker has.
-                self.database.persist(PersistMode::Buffer).map_err(|e| storage(&e))?;
-            }
-        }
-        Ok(())
+        self.tree.admit()
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        let value = self.keyspace(key).get(key).map_err(|e| storage(&e))?;
-        Ok(value.map(|value| value.to_vec()))
+        self.tree.get(key)
     }
 
     fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError> {
-        let snapshot = self.conflicts.between_commits(|| self.database.snapshot());
-        Ok(Box::new(View { engine: self, snapshot }))
+        Ok(Box::new(self.view()))
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
-        let (running, snapshot) = self.conflicts.begin(|| self.database.snapshot());
-        let view = View { engine: self, snapshot };
-        let (writes, reads) = (BTreeMap::new(), Mutex::default());
-        Ok(Box::new(EmbeddedTransaction { running, view, writes, reads }))
+        let (running, view) = self.conflicts.begin(|| self.tree.view());
+        // Room for what a create or a rename writes and reads.
+        let (writes, keys) = (Rows::with_capacity(1000, 14), Rows::with_capacity(256, 7));
+        let reads = Mutex::new(Reads { keys, ranges: Vec::new() });
+        Ok(Box::new(EmbeddedTransaction { engine: self, running, view, writes, reads }))
     }
 
     fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
-        let snapshot = self.conflicts.between_commits(|| self.database.snapshot());
-        Ok(Box::new(bulk::Bulk::new(View { engine: self, snapshot })))
+        Ok(Box::new(bulk::Bulk::new(self)))
     }
 
     fn persist(&self) -> Result<(), MetadataError> {
-        let mut flush = self.flush.lock();
-        // A flush that begins after this moment covers us.
-        let mine = flush.begun + 1;
-        loop {
-            if let Some(reason) = &flush.failed {
-                return Err(MetadataError::Storage(reason.clone()));
-            }
-            if flush.ended >= mine {
-                return Ok(());
-            }
-            if flush.running {
-                self.flushed.wait(&mut flush);
-                continue;
-            }
-            flush.running = true;
-            flush.begun += 1;
-            // A full disk must not cut the journal for the sake of a mark.
-            let mark = self.space.admit(true).is_ok().then_some(flush.mark + 1);
-            flush.mark = mark.unwrap_or(flush.mark);
-            let number = flush.begun;
-            drop(flush);
-            failpoint::reach("metadata.persist.begun");
-            // The flush before this one has ended: see the journal.
-            let marked = match mark {
-                Some(mark) => self.rows.insert(PERSIST_KEY, mark.to_be_bytes()),
-                None => Ok(()),
-            };
-            let result = marked.and_then(|()| self.sync_journal());
-            failpoint::reach("metadata.persist.ended");
-            flush = self.flush.lock();
-            flush.running = false;
-            match result {
-                Ok(()) => flush.ended = number,
-                // A failed sync tells once: what the kernel dropped is unknown.
-                Err(error) => flush.failed = Some(format!("a sync failed: {error}")),
-            }
-            self.flushed.notify_all();
-        }
-    }
-}
-
-struct View<'e> {
-    engine: &'e EmbeddedEngine,
-    snapshot: Snapshot,
-}
-
-impl Reader for View<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        let value = self.snapshot.get(self.engine.keyspace(key), key).map_err(|e| storage(&e))?;
-        Ok(value.map(|value| value.to_vec()))
-    }
-
-    fn scan(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
-        scan_in(&self.snapshot, self.engine.keyspace(start), start, end, visit)
+        self.tree.log.sync()
     }
 }
 
 /// Sees the moment of its beginning and its own writes.
 struct EmbeddedTransaction<'e> {
+    engine: &'e EmbeddedEngine,
     running: Running<'e>,
     view: View<'e>,
-    writes: Writes,
+    writes: Rows,
     reads: Mutex<Reads>,
 }
 
 impl Reader for EmbeddedTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        if let Some(written) = self.writes.get(key) {
-            return Ok(written.as_deref().map(<[u8]>::to_vec));
+        if let Some((_, written)) = self.writes.get(key, NOW) {
+            return Ok(written.map(<[u8]>::to_vec));
         }
-        self.reads.lock().keys.push(key.into());
+        self.reads.lock().keys.put((key, None));
         self.view.get(key)
     }
 
-    fn scan(
-        &self,
-        start: &[u8],
-        end: &[u8],
-        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
-    ) -> Result<(), MetadataError> {
+    fn scan(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<(), MetadataError> {
         if start >= end {
             return Ok(());
         }
         self.reads.lock().ranges.push((start.into(), end.into()));
-        let bounds = (Bound::Included(start), Bound::Excluded(end));
-        let mut own = self.writes.range::<[u8], _>(bounds).peekable();
-        let mut ended = false;
-        self.view.scan(start, end, &mut |key, value| {
-            while let Some((mine, value)) = own.next_if(|(mine, _)| &mine[..] < key) {
-                if let Some(value) = value
-                    && visit(mine, value).is_break()
-                {
-                    ended = true;
-                    return ControlFlow::Break(());
-                }
-            }
-            let flow = match own.next_if(|(mine, _)| &mine[..] == key) {
-                Some((_, Some(value))) => visit(key, value),
-                Some((_, None)) => ControlFlow::Continue(()),
-                None => visit(key, value),
-            };
-            ended = flow.is_break();
-            flow
-        })?;
-        for (mine, value) in own {
-            if let Some(value) = value.as_ref().filter(|_| !ended) {
-                ended = visit(mine, value).is_break();
-            }
-        }
-        Ok(())
+        let lower = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
+        scan_over((|| &self.writes, NOW), (start, end), lower, visit)
     }
 }
 
 impl Transaction for EmbeddedTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.writes.insert(key.into(), Some(value.into()));
+        self.writes.put((key, Some(value)));
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.writes.insert(key.into(), None);
+        self.writes.put((key, None));
     }
 
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
-        let Self { running, view, writes, reads } = *self;
-        let engine = view.engine;
+        let Self { engine, running, view, writes, reads } = *self;
         // It would hold back what may be forgotten.
         drop(view);
-        if writes.is_empty() {
+        if writes.len() == 0 {
             return Ok(Commit::Done);
         }
-        engine.space.admit(writes.values().any(Option::is_none))?;
-        let mut reads = reads.into_inner();
-        reads.sort();
-        let keys = writes.keys().cloned().collect();
-        let done = running.commit(&reads, keys, || engine.write(writes));
-        if done.map_err(|e| storage(&e))?.is_none() {
+        engine.space.admit(writes.iter().any(|(_, value)| value.is_none()))?;
+        let write = |writes: &Rows| engine.tree.commit(writes);
+        if running.commit(&reads.into_inner(), writes, write)?.is_none() {
             metrics().metadata_conflicts.inc();
             return Ok(Commit::Conflict);
         }

@@ -25,8 +25,7 @@
 //! | `V` number:8 | event, until a file has it |
 //! | `M` epoch:8 key | mark: the row of `key` changed in that epoch |
 //! | `B` cid, `P` segment:8 | the store's block index (a keyspace of its own) |
-//! | `Fpersist` | number of a sync of the embedded engine's journal |
-//! | `Ftable` | nothing: the embedded engine wrote a commit as a table |
+//! | `Flog` | position in the embedded engine's log up to which tables have it |
 //! | `Fformat` | format of keys and records |
 //! | `Fnext` | first inode number that was never reserved |
 //! | `Fstats` | counters |

@@ -11,14 +11,11 @@
 //! Not here: bytes of files, placement of copies, permissions of callers.
 
 pub mod checkpoint;
-mod conflicts;
 mod embedded;
 mod engine;
 mod error;
 mod events;
-mod expired;
 mod history;
-mod journal;
 pub(crate) mod keys;
 mod memory;
 mod namespace;

@@ -13,33 +13,43 @@ const REMOVED: u32 = u32::MAX;
 /// A key, and its value or `None` for a removal.
 pub(super) type Row<'r> = (&'r [u8], Option<&'r [u8]>);
 
-/// Row after row: the lengths of key and value, then both. It outlives no process.
+/// Row after row: the lengths of key and value (u32, little-endian), then both. Records of the
+/// log have them so.
 #[derive(Default)]
 pub(super) struct Run(pub Vec<u8>);
 
 impl Run {
     pub fn push(&mut self, (key, value): Row<'_>) {
-        self.0.extend((key.len() as u32).to_ne_bytes());
-        self.0.extend(value.map_or(REMOVED, |value| value.len() as u32).to_ne_bytes());
+        self.0.extend((key.len() as u32).to_le_bytes());
+        self.0.extend(value.map_or(REMOVED, |value| value.len() as u32).to_le_bytes());
         self.0.extend_from_slice(key);
         self.0.extend_from_slice(value.unwrap_or_default());
     }
 
     /// The row that begins at this byte, and where the next one does.
     pub fn row_at(&self, at: usize) -> Option<(Row<'_>, usize)> {
-        let (key, rest) = self.0.get(at..)?.split_first_chunk()?;
-        let (value, rest) = rest.split_first_chunk()?;
-        let (key, rest) = rest.split_at_checked(u32::from_ne_bytes(*key) as usize)?;
-        let value = match u32::from_ne_bytes(*value) {
-            REMOVED => None,
-            len => Some(rest.get(..len as usize)?),
-        };
-        Some(((key, value), self.0.len() - rest.len() + value.map_or(0, <[u8]>::len)))
+        let (row, rest) = first_row(self.0.get(at..)?)?;
+        Some((row, self.0.len() - rest.len()))
     }
 }
 
+fn first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
+    let (key, rest) = bytes.split_first_chunk()?;
+    let (value, rest) = rest.split_first_chunk()?;
+    let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key) as usize)?;
+    match u32::from_le_bytes(*value) {
+        REMOVED => Some(((key, None), rest)),
+        len => rest.split_at_checked(len as usize).map(|(value, rest)| ((key, Some(value)), rest)),
+    }
+}
+
+/// The rows in the bytes of a [`Run`].
+pub(super) fn rows_in(bytes: &[u8]) -> impl Iterator<Item = Row<'_>> {
+    std::iter::successors(first_row(bytes), |(_, rest)| first_row(rest)).map(|(row, _)| row)
+}
+
 /// Visits all rows of these tables, which another thread reads meanwhile. Each part has a
-/// snapshot of its own: while one is open the engine keeps in memory all that is written.
+/// snapshot of its own: one that is open keeps memtables, and tables that were replaced.
 pub(super) fn scan_ahead(
     engine: &dyn Engine,
     tables: &[u8],
@@ -68,11 +78,7 @@ pub(super) fn scan_ahead(
     };
     let take = move || {
         for part in parts {
-            let mut at = 0;
-            while let Some(((key, value), next)) = part.row_at(at) {
-                visit(key, value.unwrap_or_default())?;
-                at = next;
-            }
+            rows_in(&part.0).try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;
         }
         Ok(())
     };

@@ -62,3 +62,17 @@ pub(super) fn assert_sound(tree: &Namespace) {
     tree.check(false, &mut |problem| problems.push(problem.to_string())).unwrap();
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
+
+/// What a crash of the process would leave, unless files are written meanwhile.
+pub(super) fn copy_folder(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_folder(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), &target).unwrap();
+        }
+    }
+}

@@ -71,8 +71,8 @@ pub const NAMES: &[&str] = &[
     // The engine.
     "metadata.persist.begun",
     "metadata.persist.ended",
-    "metadata.journal.set_aside",
-    "metadata.journal.cut",
+    "metadata.log.set_aside",
+    "metadata.log.cut",
     // Base, delta and manifest.
     "checkpoint.write.noted",
     "checkpoint.table.written",

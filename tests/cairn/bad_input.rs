@@ -16,7 +16,7 @@ fn a_newer_volume_is_refused() {
     let place = Place::new();
     cairn_ok(&["init", "--volume", &place.at("v")]);
     let path = place.path("v/volume.json");
-    let text = fs::read_to_string(&path).unwrap().replace("\"format\": 1", "\"format\": 9");
+    let text = fs::read_to_string(&path).unwrap().replace("\"format\": 2", "\"format\": 9");
     fs::write(&path, text).unwrap();
     let message = cairn_fails(1, &["status", "--volume", &place.at("v")]);
     assert!(message.contains("use a newer cairn"), "{message}");

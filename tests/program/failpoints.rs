@@ -26,8 +26,8 @@ enum Where {
     Work,
     /// At the mount after a crash at this other point.
     Opening(&'static str),
-    /// At a mount whose journal has a torn tail.
-    Journal,
+    /// At a mount whose log has a torn tail.
+    Log,
     Import,
     Remove,
     Replace,
@@ -40,7 +40,7 @@ fn place_of(point: &str) -> Where {
         "store.recover.cut" => Where::Opening("store.pack.appended"),
         "store.recover.discarded" => Where::Opening("store.staging.spilled"),
         "vfs.adopt.adopted" | "vfs.adopt.persisted" => Where::Opening("vfs.fsync.recorded"),
-        _ if point.starts_with("metadata.journal.") => Where::Journal,
+        _ if point.starts_with("metadata.log.") => Where::Log,
         _ if point.starts_with("daemon.import.") => Where::Import,
         _ if point.starts_with("daemon.remove.") => Where::Remove,
         _ if point.starts_with("daemon.replace.") || point == "daemon.move.begun" => Where::Replace,
@@ -438,12 +438,12 @@ fn die_at(point: &str, number: usize, seed: u64) {
             assert!(reached, "{point} was not reached");
             case.expect_death(point);
         }
-        Where::Journal => {
+        Where::Log => {
             case.mount_armed(None).ok();
             case.begin();
             case.work(Duration::from_millis(500));
             case.kill();
-            case.tear_journal();
+            case.tear_log();
             let died = case.mount_armed(Some(point));
             assert_ne!(died.code, 0, "{point} was not reached: {died:?}");
             case.expect_death(point);
@@ -587,18 +587,18 @@ impl Case<'_> {
         assert_eq!(spool.map_or(0, Iterator::count), 0, "a spool is left");
     }
 
-    /// The machine stopped amid a write of the engine's journal.
-    fn tear_journal(&self) {
-        let journals = fs::read_dir(self.volume.dir.join("meta")).unwrap();
-        let newest = journals
+    /// The machine stopped amid a write of the engine's log.
+    fn tear_log(&self) {
+        let files = fs::read_dir(self.volume.dir.join("meta")).unwrap();
+        let newest = files
             .map(|entry| entry.unwrap().path())
-            .filter(|path| path.extension().is_some_and(|ext| ext == "jnl"))
-            .max_by_key(|path| path.file_stem().unwrap().to_str().unwrap().parse::<u64>().unwrap())
+            .filter(|path| path.extension().is_some_and(|ext| ext == "log"))
+            .max()
             .unwrap();
         let bytes = fs::read(&newest).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let file = fs::File::options().write(true).open(&newest).unwrap();
-        // The head of a batch of two rows, and no more.
+        // The head of a record, and no more.
         let torn = [1, 2, 0, 0, 0, 9, 9, 9, 9, 9, 9, 9, 9, 2, 0];
         std::os::unix::fs::FileExt::write_all_at(&file, &torn, end as u64).unwrap();
     }

@@ -87,12 +87,25 @@ fn a_volume_of_a_newer_format_is_refused_untouched() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let path = volume.dir.join("volume.json");
-    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 1", "\"format\": 2");
-    assert!(newer.contains("\"format\": 2"));
+    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 2", "\"format\": 3");
+    assert!(newer.contains("\"format\": 3"));
     fs::write(&path, &newer).unwrap();
     volume.cairn(&["status"]).fails(1, &["newer", "use a newer cairn"]);
     volume.cairn(&["mount", world.make_dir("mnt").to_str().unwrap()]).fails(1, &["newer"]);
     assert_eq!(fs::read_to_string(&path).unwrap(), newer);
+}
+
+#[test]
+fn a_volume_of_the_first_format_is_opened_and_closed_to_versions_that_know_no_other() {
+    let world = World::new();
+    let volume = world.volume(&[], "");
+    let path = volume.dir.join("volume.json");
+    let newest = fs::read_to_string(&path).unwrap();
+    let first = newest.replace("\"format\": 2", "\"format\": 1");
+    assert_ne!(first, newest);
+    fs::write(&path, first).unwrap();
+    volume.cairn(&["fsck"]).ok();
+    assert_eq!(fs::read_to_string(&path).unwrap(), newest);
 }
 
 #[test]

@@ -1,30 +1,26 @@
-//! A transaction of any size: sorted on the disk, and written as tables, past journal and
+//! A transaction of any size: sorted on the disk, and written as tables, past log and
 //! memtable (decision 0027).
 
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-use fjall::PersistMode;
-
 use super::sort::Sorter;
-use super::{View, is_of_blocks, storage};
+use super::tree::{View, is_of_blocks};
+use super::{EmbeddedEngine, storage};
 use crate::metadata::run::Row;
 use crate::metadata::{Commit, MetadataError, Reader, Transaction};
 
-/// A row of each that is never removed. Fjall replays what is newer than the newest row of its
-/// tables: after a table of removals only, what they removed could come back.
-const TABLE_KEY: &[u8] = b"Ftable";
-
 pub(super) struct Bulk<'e> {
+    engine: &'e EmbeddedEngine,
     view: View<'e>,
     /// The first failure is kept for the commit.
     rows: io::Result<Sorter>,
 }
 
 impl<'e> Bulk<'e> {
-    pub fn new(view: View<'e>) -> Self {
-        Self { rows: Sorter::new(&view.engine.dir), view }
+    pub fn new(engine: &'e EmbeddedEngine) -> Self {
+        Self { engine, view: engine.view(), rows: Sorter::new(&engine.dir) }
     }
 
     fn push(&mut self, row: Row<'_>) {
@@ -33,22 +29,6 @@ impl<'e> Bulk<'e> {
         } else if let Ok(Err(error)) = self.rows.as_mut().map(|rows| rows.push(row)) {
             self.rows = Err(error);
         }
-    }
-
-    fn write(self) -> fjall::Result<()> {
-        let engine = self.view.engine;
-        drop(self.view);
-        let mut tables = engine.rows.start_ingestion()?;
-        self.rows?.merge(|(key, value)| match value {
-            Some(value) => tables.write(key, value),
-            None => tables.write_tombstone(key),
-        })?;
-        engine.loaded.store(true, Ordering::Relaxed);
-        engine.conflicts.overrule(|| {
-            // Tables are durable at once, and no commit may be before those that preceded it.
-            engine.database.persist(PersistMode::SyncData)?;
-            tables.finish()
-        })
     }
 }
 
@@ -76,9 +56,24 @@ impl Transaction for Bulk<'_> {
         self.push((key, None));
     }
 
-    fn commit(mut self: Box<Self>) -> Result<Commit, MetadataError> {
-        self.view.engine.space.admit(false)?;
-        self.put(TABLE_KEY, b"");
-        self.write().map(|()| Commit::Done).map_err(|error| storage(&error))
+    fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
+        let Self { engine, view, rows } = *self;
+        drop(view);
+        engine.space.admit(false)?;
+        let write = || {
+            let mut tables = engine.tree.rows.start_ingestion()?;
+            rows?.merge(|(key, value)| match value {
+                Some(value) => tables.write(key, value),
+                None => tables.write_tombstone(key),
+            })?;
+            Ok(tables)
+        };
+        let tables = write().map_err(|error| storage(&error))?;
+        engine.loaded.store(true, Ordering::Relaxed);
+        engine.conflicts.overrule(|| {
+            // Tables are durable at once, and no earlier commit may be lost or replayed over them.
+            engine.tree.empty_log()?;
+            tables.finish().map(|()| Commit::Done).map_err(|error| storage(&error))
+        })
     }
 }

@@ -1,8 +1,12 @@
+mod model;
+mod on_disk;
+
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::metadata::tests;
+use crate::metadata::{keys, tests};
 use crate::types::{FileKind, Ino};
 
 fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
@@ -36,6 +40,18 @@ fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
     engine.persist().unwrap();
 }
 
+/// The files of the log, in order.
+fn logs(dir: &Path) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let mut logs: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
+    logs.sort();
+    logs
+}
+
+fn logged_bytes(dir: &Path) -> u64 {
+    logs(dir).iter().map(|path| path.metadata().unwrap().len()).sum()
+}
+
 /// So many rows are set in bulk.
 const MANY: u64 = 32_768;
 
@@ -64,7 +80,7 @@ fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
 }
 
 #[test]
-fn a_long_journal_is_folded_at_the_end_and_later_commits_still_win() {
+fn a_long_log_is_written_as_tables_at_the_end_and_later_commits_still_win() {
     let dir = tempfile::tempdir().unwrap();
     let mut before = Vec::new();
     for (life, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
@@ -76,7 +92,7 @@ fn a_long_journal_is_folded_at_the_end_and_later_commits_still_win() {
         }
         before = vec![life; 1000 - usize::from(life)];
         drop(engine);
-        let bytes = journal::Active::new(dir.path()).bytes().unwrap();
+        let bytes = logged_bytes(dir.path());
         assert_eq!(bytes == 0, len > 1, "life {life} left {bytes} bytes");
     }
 }
@@ -96,7 +112,7 @@ fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
     set(&engine, b'k', 2..3, Some(&[3]));
     set(&engine, b'k', 3..many + 3, None);
     assert_eq!(now(&engine), [1, 2, 3]);
-    assert!(engine.journal.lock().bytes().unwrap() < many, "they passed the journal by");
+    assert!(logged_bytes(dir.path()) < many, "they passed the log by");
     drop(engine);
     let engine = open();
     set(&engine, b'k', 9..10, Some(&[4]));
@@ -111,10 +127,10 @@ fn a_compaction_that_is_ended_loses_nothing_and_the_next_opening_makes_it() {
     set(&engine, b'k', 2..MANY + 2, None);
     set(&engine, b'k', 1..2, Some(&[2]));
     engine.expired.end_compactions();
-    engine.rows.major_compact().unwrap_err();
+    engine.tree.rows.major_compact().unwrap_err();
     drop(engine);
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
-    engine.rows.major_compact().unwrap();
+    engine.tree.rows.major_compact().unwrap();
     assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [1, 2]);
 }
 
@@ -124,10 +140,10 @@ fn what_has_expired_goes_with_a_compaction_and_nothing_beside_it() {
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     for number in 0..6 {
         set(&engine, b'k', number..6, Some(&[number as u8]));
-        engine.rows.rotate_memtable_and_wait().unwrap();
+        engine.tree.empty_log().unwrap();
     }
     assert!(engine.expire(&keys::number(b'k', 1), &keys::number(b'k', 4)));
-    engine.rows.major_compact().unwrap();
+    engine.tree.rows.major_compact().unwrap();
     assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [0, 4, 5]);
 }
 
@@ -164,7 +180,7 @@ fn memtables_stay_within_their_bound_however_fast_rows_come() {
         }
     });
     let most = most.into_inner();
-    assert!(most > MEMTABLE && most <= 11 * MEMTABLE, "{most} bytes of 57 MiB");
+    assert!(most > MEMTABLE && most <= 5 * MEMTABLE, "{most} bytes of 57 MiB");
 }
 
 /// What is flushed stays in memory for as long as a snapshot may read it.
@@ -187,7 +203,7 @@ fn a_base_holds_no_memtables_that_are_filled_meanwhile() {
             tx.commit()?;
             written += 1;
         }
-        most = most.max(engine.blocks.tree.version_memtable_size_sum());
+        most = most.max(engine.write_buffer_bytes());
         Ok(())
     };
     tree.snapshot_rows(false, &mut write).unwrap();

@@ -1,48 +1,25 @@
 //! The embedded engine after the death of the machine: copies of its folder,
-//! their journal cut or torn behind what was persisted.
+//! their log cut or torn behind what was persisted.
 
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use super::super::{EmbeddedEngine, Engine};
-use super::{assert_sound, at, embedded, name, node, tree_over};
+use super::{assert_sound, at, copy_folder, embedded, name, node, tree_over};
 use crate::types::{FileKind, Ino};
 
-fn copy_folder(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), &target).unwrap();
-        }
-    }
-}
-
-/// The journal that is being written.
-fn journal(dir: &Path) -> PathBuf {
-    let mut found: Vec<PathBuf> = Vec::new();
-    let mut folders = vec![dir.to_path_buf()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
-            let path = entry.unwrap().path();
-            if path.is_dir() {
-                folders.push(path);
-            } else if path.extension().is_some_and(|extension| extension == "jnl") {
-                found.push(path);
-            }
-        }
-    }
-    assert_eq!(found.len(), 1, "the test writes less than one journal: {found:?}");
+/// The log's only file.
+fn log(dir: &Path) -> PathBuf {
+    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let mut found: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
+    assert_eq!(found.len(), 1, "the test writes less than one file: {found:?}");
     found.remove(0)
 }
 
-/// Bytes of the journal that were written (it is preallocated with zeros).
-fn written(journal: &Path) -> u64 {
-    let bytes = fs::read(journal).unwrap();
+/// Bytes of the log that were written (zeros may follow).
+fn written(log: &Path) -> u64 {
+    let bytes = fs::read(log).unwrap();
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
@@ -75,22 +52,22 @@ fn write(engine: &EmbeddedEngine, number: u32) {
 }
 
 #[test]
-fn every_cut_of_the_journal_leaves_a_prefix_with_all_that_was_persisted() {
+fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
-    // (length of the journal, transactions in it), at each persist.
+    // (length of the log, transactions in it), at each persist.
     let mut persisted = vec![(0, 0)];
     for number in 0..60u32 {
         write(&engine, number);
         if number % 7 == 3 {
             engine.persist().unwrap();
-            persisted.push((written(&journal(&live)), number as usize + 1));
+            persisted.push((written(&log(&live)), number as usize + 1));
         }
     }
     let still = dir.path().join("still");
     copy_folder(&live, &still);
-    let length = written(&journal(&still));
+    let length = written(&log(&still));
     let first = persisted[1].0;
     let seed = fastrand::u64(..);
     println!("seed {seed}");
@@ -99,7 +76,7 @@ fn every_cut_of_the_journal_leaves_a_prefix_with_all_that_was_persisted() {
         let crashed = dir.path().join(format!("crash{round}"));
         copy_folder(&still, &crashed);
         let cut = random.u64(first..=length);
-        let file = fs::OpenOptions::new().write(true).open(journal(&crashed)).unwrap();
+        let file = fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap();
         file.set_len(cut).unwrap();
         if round % 2 == 0 {
             // The length was durable before the bytes: zeros follow.
@@ -148,12 +125,12 @@ fn a_tree_that_was_killed_is_sound_and_has_every_commit() {
 }
 
 #[test]
-fn a_tree_whose_journal_was_cut_anywhere_is_sound_with_exact_counters() {
+fn a_tree_whose_log_was_cut_anywhere_is_sound_with_exact_counters() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let tree = tree_over(embedded(&live));
     tree.engine().persist().unwrap();
-    let first = written(&journal(&live));
+    let first = written(&log(&live));
     for n in 0..60u32 {
         let kind = if n % 4 == 0 { FileKind::Directory } else { FileKind::File };
         let made = tree.create(Ino::ROOT, &name(&format!("f{n}")), &node(kind)).unwrap();
@@ -164,12 +141,12 @@ fn a_tree_whose_journal_was_cut_anywhere_is_sound_with_exact_counters() {
             tree.rmdir(Ino::ROOT, &name(&format!("f{n}")), at(2)).unwrap();
         }
     }
-    let length = written(&journal(&live));
+    let length = written(&log(&live));
     for round in 0..16 {
         let cut = first + (length - first) * round / 16 + round;
         let crashed = dir.path().join(format!("crash{round}"));
         copy_folder(&live, &crashed);
-        fs::OpenOptions::new().write(true).open(journal(&crashed)).unwrap().set_len(cut).unwrap();
+        fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap().set_len(cut).unwrap();
         let found = tree_over(embedded(&crashed));
         assert_sound(&found);
         assert!(found.mark_count().unwrap() > 0, "what changed is marked");
@@ -185,18 +162,18 @@ fn a_torn_last_commit_is_dropped_and_all_before_it_stays() {
         write(&engine, number);
     }
     engine.persist().unwrap();
-    let first = written(&journal(&live));
+    let first = written(&log(&live));
     // One large commit over many pages, of which some never reached the disk.
     let mut tx = engine.begin().unwrap();
     for number in 0..200u32 {
         tx.put(&[b"z".as_slice(), &number.to_be_bytes()].concat(), &[7; 300]);
     }
     tx.commit().unwrap();
-    let length = written(&journal(&live));
+    let length = written(&log(&live));
     for (round, hole) in (first..length - 4096).step_by(4096).enumerate() {
         let torn = dir.path().join(format!("torn{round}"));
         copy_folder(&live, &torn);
-        let path = journal(&torn);
+        let path = log(&torn);
         let mut bytes = fs::read(&path).unwrap();
         let page = hole.next_multiple_of(4096) as usize;
         bytes[page..page + 4096].fill(0);
@@ -206,18 +183,20 @@ fn a_torn_last_commit_is_dropped_and_all_before_it_stays() {
     }
 }
 
-/// A live engine with persists now and then; (bytes of the journal that were
+/// The folder of a live engine with persists now and then; (bytes of the log that were
 /// durable, transactions in them) at the end of each.
 fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usize)> {
-    let engine = EmbeddedEngine::open(live, 1 << 20).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let mut persisted = Vec::new();
     for number in 0..80u32 {
         write(&engine, number);
         if random.u8(0..6) == 0 || number == 5 {
             engine.persist().unwrap();
-            persisted.push((written(&journal(live)), number as usize + 1));
+            persisted.push((written(&log(dir.path())), number as usize + 1));
         }
     }
+    copy_folder(dir.path(), live);
     persisted
 }
 
@@ -229,34 +208,37 @@ fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let persisted = live_with_persists(&live, &mut random);
-    // Two persists follow what is damaged: the second says that the first ended.
-    let known = persisted[persisted.len() - 3].0;
-    let before = fs::read(journal(&live)).unwrap();
-    let mut found = 0;
+    // A commit follows this persist, and says that it ended.
+    let known = persisted[persisted.len() - 2].0;
+    let before = fs::read(log(&live)).unwrap();
     for round in 0..24 {
         let damaged = dir.path().join(format!("damaged{round}"));
         copy_folder(&live, &damaged);
-        let path = journal(&damaged);
+        let path = log(&damaged);
         let mut bytes = before.clone();
         let at = random.usize(0..known as usize);
         bytes[at] ^= 1 << random.u8(0..8);
         fs::write(&path, &bytes).unwrap();
-        match EmbeddedEngine::open(&damaged, 1 << 20) {
-            Err(error) => {
-                let text = error.to_string();
-                assert!(text.contains("is damaged at byte"), "a flip at {at} of {known}: {text}");
-                assert_eq!(fs::read(&path).unwrap(), bytes, "what is damaged is left as it is");
-                found += 1;
-            }
-            // No checksum covers a batch's own number; then no row is missing.
-            Ok(engine) => {
-                drop(engine);
-                assert_eq!(prefix(&damaged), 80, "a flip at {at} of {known}");
-            }
-        }
+        let text = EmbeddedEngine::open(&damaged, 1 << 20).err().unwrap().to_string();
+        assert!(text.contains("is damaged at byte"), "a flip at {at} of {known}: {text}");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "what is damaged is left as it is");
         fs::remove_dir_all(&damaged).unwrap();
     }
-    assert!(found > 12, "{found} of 24");
+}
+
+#[test]
+fn after_a_clean_end_damage_of_the_last_commit_is_told_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
+    write(&engine, 0);
+    let path = log(dir.path());
+    let last = written(&path) as usize - 1;
+    drop(engine);
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[last] ^= 1;
+    fs::write(&path, bytes).unwrap();
+    let text = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap().to_string();
+    assert!(text.contains("is damaged at byte 0"), "{text}");
 }
 
 #[test]
@@ -267,8 +249,8 @@ fn whatever_reaches_the_disk_of_what_was_not_persisted_the_engine_opens_with_all
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let persisted = live_with_persists(&live, &mut random);
-    let whole = fs::read(journal(&live)).unwrap();
-    let end = written(&journal(&live)) as usize;
+    let whole = fs::read(log(&live)).unwrap();
+    let end = written(&log(&live)) as usize;
     for round in 0..24 {
         let crashed = dir.path().join(format!("crashed{round}"));
         copy_folder(&live, &crashed);
@@ -291,7 +273,7 @@ fn whatever_reaches_the_disk_of_what_was_not_persisted_the_engine_opens_with_all
             }
             at = next;
         }
-        fs::write(journal(&crashed), &bytes).unwrap();
+        fs::write(log(&crashed), &bytes).unwrap();
         let kept = prefix(&crashed);
         assert!(kept >= due, "{kept} of {due} that were persisted");
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();

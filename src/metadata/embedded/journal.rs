@@ -1,4 +1,5 @@
-//! The embedded engine's journal after the death of the machine.
+//! Fjall's own journal, which volumes of format 1 wrote to: it is folded into tables at the
+//! opening, and stays empty.
 //!
 //! What was committed and not persisted may be there in part: pages reach a
 //! disk in any order. fjall 3.1 drops a batch that is cut off, but refuses to
@@ -18,16 +19,18 @@
 //! `04 keyspace:u64`, and `03 xxh3:u64 "FJL" 03`, the hash being that of all
 //! items and clears. Preallocated zeros follow.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::hash::Hasher as _;
-use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
+use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::runtime::failpoint;
+use super::log::{damaged, failure, set_aside};
+use crate::metadata::MetadataError;
 
 const START: u8 = 1;
 const ITEM: u8 = 2;
@@ -36,98 +39,54 @@ const CLEAR: u8 = 4;
 const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 
 /// The row with the number of a persist, a big-endian u64.
-pub(super) const PERSIST_KEY: &[u8; 8] = b"Fpersist";
+const PERSIST_KEY: &[u8; 8] = b"Fpersist";
 /// Of what follows the last whole batch so much is searched for marks.
 const SEARCHED: u64 = 32 << 20;
+/// For so long tables may take to be written, and how often that is looked at.
+const FOLD_WAIT: (Duration, Duration) = (Duration::from_mins(5), Duration::from_millis(2));
 
-/// What follows the last whole batch.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Tail {
-    /// It was not synced. It was moved aside.
-    Torn {
-        /// Bytes, without trailing zeros.
-        bytes: u64,
-        /// Where they are kept.
-        kept: PathBuf,
-    },
-    /// It was synced once. Nothing was changed.
-    Damaged {
-        /// The journal.
-        path: PathBuf,
-        /// Where the first bad batch begins.
-        at: u64,
-        /// Bytes that follow.
-        bytes: u64,
-    },
-}
-
-/// Ends the newest journal in `dir` behind its last whole batch. None: nothing
-/// but zeros followed, or there is no journal. Call before the engine is opened.
+/// Ends the newest journal in `dir` behind its last whole batch. Call before fjall is opened.
 ///
 /// # Errors
-/// Of the disk.
-pub(super) fn trim(dir: &Path) -> io::Result<Option<Tail>> {
-    let Some(path) = newest(dir)? else { return Ok(None) };
-    let mut file = OpenOptions::new().read(true).write(true).open(&path)?;
-    let (whole, mark) = whole_batches(&file)?;
-    let length = written(&file, whole)?;
-    if length <= whole {
-        return Ok(None);
+/// `Unopenable` when bytes that were synced are bad, or the journal is gone; `Storage`.
+pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
+    let Some(path) = newest(dir).map_err(failure)? else {
+        // Without one fjall would count its versions from 0, and snapshots would see no table.
+        let gone = MetadataError::Unopenable(format!("the journal in {} is gone", dir.display()));
+        return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
+    };
+    let mut file = File::open(&path).map_err(failure)?;
+    let (whole, mark) = whole_batches(&file).map_err(failure)?;
+    let tail = whole..written(&file, whole).map_err(failure)?;
+    if tail.is_empty() {
+        Ok(())
+    } else if is_damage(&mut file, tail.clone(), mark).map_err(failure)? {
+        Err(damaged(&path, whole))
+    } else {
+        set_aside(&path, tail).map_err(failure)
     }
-    if is_damage(&mut file, whole..length, mark)? {
-        return Ok(Some(Tail::Damaged { path, at: whole, bytes: length - whole }));
-    }
-    let kept = path.with_extension("torn");
-    let mut aside = File::create(&kept)?;
-    file.seek(SeekFrom::Start(whole))?;
-    io::copy(&mut (&file).take(length - whole), &mut aside)?;
-    aside.flush()?;
-    aside.sync_all()?;
-    File::open(dir)?.sync_all()?;
-    failpoint::reach("metadata.journal.set_aside");
-    file.set_len(whole)?;
-    failpoint::reach("metadata.journal.cut");
-    file.sync_all()?;
-    Ok(Some(Tail::Torn { bytes: length - whole, kept }))
 }
 
-/// The journal that is being written, by a descriptor of our own: fjall holds its journal's
-/// lock over a sync, so that nobody could commit meanwhile, and share the next one.
-pub(super) struct Active {
-    dir: PathBuf,
-    held: Option<(PathBuf, File)>,
-}
-
-impl Active {
-    pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), held: None }
+/// Writes what fjall has replayed as tables, and empties the journal: it would be replayed over
+/// newer tables. Ended anywhere, the journal is whole or not needed.
+#[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
+pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjall::Result<()> {
+    for keyspace in all {
+        keyspace.rotate_memtable()?;
     }
-
-    /// Syncs all that was written before the call: a journal was synced before the next one
-    /// began. False when fjall has to do it: a descriptor that is new is not told of a failure
-    /// that another one was told of (Documentation/filesystems/vfs.rst, "Handling errors during
-    /// writeback"), and there may be none to be had.
-    ///
-    /// # Errors
-    /// Of the sync.
-    pub fn sync(&mut self) -> io::Result<bool> {
-        let Ok(Some(path)) = newest(&self.dir) else { return Ok(false) };
-        if let Some((_, file)) = self.held.as_ref().filter(|(held, _)| *held == path) {
-            return file.sync_data().map(|()| true);
+    let start = Instant::now();
+    while database.journal_count() > 1 || all.iter().any(|one| one.tree.sealed_memtable_count() > 0)
+    {
+        // It fails when the worker has.
+        database.persist(PersistMode::Buffer)?;
+        if start.elapsed() > FOLD_WAIT.0 {
+            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        self.held = OpenOptions::new().write(true).open(&path).ok().map(|file| (path, file));
-        Ok(false)
+        std::thread::sleep(FOLD_WAIT.1);
     }
-
-    /// What it takes on the disk; its length says nothing, as it begins as a hole.
-    pub fn bytes(&self) -> io::Result<u64> {
-        newest(&self.dir)?.map_or(Ok(0), |path| Ok(path.metadata()?.blocks() * 512))
-    }
-
-    /// Only when tables have all of it, and nothing is written to it before it is opened again.
-    /// It stays as a file: without one fjall would number its commits from 0.
-    pub fn empty(&self) -> io::Result<()> {
-        newest(&self.dir)?.map_or(Ok(()), |path| File::create(path)?.sync_all())
+    match newest(dir)? {
+        Some(path) if path.metadata()?.len() > 0 => Ok(File::create(path)?.sync_all()?),
+        _ => Ok(()),
     }
 }
 
@@ -290,24 +249,4 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<13>()? else { return Ok(None) };
     let good = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
     Ok(good.then_some(Batch { mark }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_journal_is_synced_beside_the_engine_only_when_it_was_open_at_the_sync_before() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut active = Active::new(dir.path());
-        assert!(!active.sync().unwrap(), "there is none");
-        for name in ["9.jnl", "10.jnl", "13.jnl"] {
-            File::create(dir.path().join(name)).unwrap();
-            assert_eq!([(); 3].map(|()| active.sync().unwrap()), [false, true, true], "{name}");
-        }
-        // A device that cannot be synced.
-        std::os::unix::fs::symlink("/dev/null", dir.path().join("14.jnl")).unwrap();
-        assert!(!active.sync().unwrap());
-        active.sync().unwrap_err();
-    }
 }

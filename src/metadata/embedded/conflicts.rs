@@ -8,60 +8,55 @@
 //!
 //! Three things make it serializable, in the order of the commits:
 //! - commits come one at a time, each with its check, under one lock;
-//! - snapshots are taken under that lock, too: fjall publishes a sequence number
-//!   also after each flush and compaction, and a snapshot of that moment would see
-//!   half of a commit that is being applied;
+//! - snapshots are taken under that lock, too: each sees the commits up to a number;
 //! - what a commit wrote is kept while a transaction runs that did not see it, and
 //!   a transaction that is older than what is kept is a conflict.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use fjall::Slice;
 use parking_lot::Mutex;
 
-/// Bytes of keys that are kept for running transactions; one that is so slow that
+use super::rows::{NOW, Rows};
+
+/// Bytes of rows that are kept for running transactions; one that is so slow that
 /// they do not suffice begins again.
 const KEPT_BYTES: usize = 8 << 20;
-/// What a key takes beside its bytes.
-const KEY_BYTES: usize = 48;
+/// What a commit takes beside its rows.
+const COMMIT_BYTES: usize = 1024;
 
 /// What a transaction has read.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Reads {
     /// Also those that were not there.
-    pub keys: Vec<Slice>,
+    pub keys: Rows,
     /// First key, and the first key after it; whole, even if the scan ended early.
     pub ranges: Vec<(Slice, Slice)>,
 }
 
 impl Reads {
-    /// Before the commit's lock is taken: a large transaction reads thousands.
-    pub fn sort(&mut self) {
-        self.keys.sort_unstable();
-    }
-
-    /// `written` is sorted. The fewer are looked for among the more: a create beside the commit of
-    /// hundreds of files holds the lock for its own few keys.
-    fn meet(&self, written: &[Slice]) -> bool {
-        let mut sides = [&self.keys[..], written];
+    /// The fewer are looked for among the more: a create beside the commit of hundreds of files
+    /// holds the lock for its own few keys.
+    fn meet(&self, written: &Rows) -> bool {
+        let mut sides = [&self.keys, written];
         sides.sort_by_key(|keys| keys.len());
         let is_written = |(start, end): &(Slice, Slice)| {
-            written.get(written.partition_point(|key| key < start)).is_some_and(|key| key < end)
+            written.iter().any(|(key, _)| (&**start..&**end).contains(&key))
         };
-        sides[0].iter().any(|key| sides[1].binary_search(key).is_ok())
+        sides[0].iter().any(|(key, _)| sides[1].get(key, NOW).is_some())
             || self.ranges.iter().any(is_written)
     }
 }
 
 /// What one commit wrote.
-#[derive(Debug)]
 struct Written {
     number: u64,
-    keys: Vec<Slice>,
+    rows: Arc<Rows>,
     bytes: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     /// Commits so far, also those whose write failed: it may have left something.
     commits: u64,
@@ -77,13 +72,12 @@ struct State {
 }
 
 /// The transactions that run, and what was committed beside them.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Conflicts {
     state: Mutex<State>,
 }
 
 /// A running transaction; ends when it is dropped.
-#[derive(Debug)]
 pub(super) struct Running<'c> {
     conflicts: &'c Conflicts,
     saw: u64,
@@ -119,18 +113,18 @@ impl State {
     fn is_changed(&self, saw: u64, reads: &Reads) -> bool {
         let unseen = self.written.partition_point(|written| written.number <= saw);
         saw < self.forgotten
-            || self.written.range(unseen..).any(|written| reads.meet(&written.keys))
+            || self.written.range(unseen..).any(|written| reads.meet(&written.rows))
     }
 
-    fn note(&mut self, keys: Vec<Slice>) {
+    fn note(&mut self, rows: &Arc<Rows>) {
         self.commits += 1;
         // Nobody else runs: nobody will ask.
         if self.running.values().sum::<usize>() <= 1 {
             return;
         }
-        let bytes = keys.iter().map(|key| key.len() + KEY_BYTES).sum();
+        let bytes = rows.bytes() + COMMIT_BYTES;
         self.bytes += bytes;
-        self.written.push_back(Written { number: self.commits, keys, bytes });
+        self.written.push_back(Written { number: self.commits, rows: Arc::clone(rows), bytes });
         while self.bytes > KEPT_BYTES
             && let Some(oldest) = self.written.pop_front()
         {
@@ -154,22 +148,23 @@ impl State {
 }
 
 impl Running<'_> {
-    /// Commits `keys` by `write`, unless something of `reads` (both sorted) has changed since
+    /// Commits `rows` by `write`, unless something of `reads` has changed since
     /// the beginning: then `None`. One at a time.
     pub fn commit<E>(
         self,
         reads: &Reads,
-        keys: Vec<Slice>,
-        write: impl FnOnce() -> Result<(), E>,
+        rows: Rows,
+        write: impl FnOnce(&Rows) -> Result<(), E>,
     ) -> Result<Option<()>, E> {
+        let rows = Arc::new(rows);
         let mut state = self.conflicts.state.lock();
         if state.is_changed(self.saw, reads) {
             drop(state);
             return Ok(None);
         }
         // Before the write: one that fails or panics may have written a part.
-        state.note(keys);
-        write()?;
+        state.note(&rows);
+        write(&rows)?;
         drop(state);
         Ok(Some(()))
     }
@@ -185,14 +180,15 @@ impl Drop for Running<'_> {
 mod tests {
     use super::*;
 
-    fn key(text: &str) -> Slice {
-        text.into()
+    fn rows(keys: &[&str]) -> Rows {
+        let mut rows = Rows::default();
+        keys.iter().for_each(|key| rows.put((key.as_bytes(), None)));
+        rows
     }
 
     fn commit(running: Running<'_>, reads: &[&str], writes: &[&str]) -> bool {
-        let reads = Reads { keys: reads.iter().map(|k| key(k)).collect(), ranges: Vec::new() };
-        let keys = writes.iter().map(|k| key(k)).collect();
-        running.commit(&reads, keys, || Ok::<(), ()>(())).unwrap().is_some()
+        let reads = Reads { keys: rows(reads), ranges: Vec::new() };
+        running.commit(&reads, rows(writes), |_| Ok::<(), ()>(())).unwrap().is_some()
     }
 
     #[test]
@@ -210,11 +206,11 @@ mod tests {
     #[test]
     fn a_range_conflicts_with_a_key_inside_only() {
         let conflicts = Conflicts::default();
-        let reads = Reads { keys: Vec::new(), ranges: vec![(key("b"), key("d"))] };
+        let reads = Reads { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
         for (written, met) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
             let (reader, writer) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
             assert!(commit(writer, &[], &[written]));
-            let done = reader.commit(&reads, vec![key("x")], || Ok::<(), ()>(())).unwrap();
+            let done = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
             assert_eq!(done.is_none(), met, "{written}");
         }
     }
@@ -235,9 +231,9 @@ mod tests {
     fn a_write_that_fails_or_panics_may_have_written_a_part() {
         let conflicts = Conflicts::default();
         let [one, two, three] = std::array::from_fn(|_| conflicts.begin(|| ()).0);
-        assert!(one.commit(&Reads::default(), vec![key("a")], || Err(())).is_err());
+        assert!(one.commit(&Reads::default(), rows(&["a"]), |_| Err(())).is_err());
         assert!(!commit(two, &["a"], &["b"]));
-        let panics = || three.commit::<()>(&Reads::default(), vec![key("a")], || panic!("torn"));
+        let panics = || three.commit::<()>(&Reads::default(), rows(&["a"]), |_| panic!("torn"));
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).unwrap_err();
         assert!(commit(conflicts.begin(|| ()).0, &["a"], &["a"]), "and nothing is locked");
         assert!(conflicts.state.lock().written.is_empty());

@@ -1,0 +1,76 @@
+//! Memtables and tables together against one map.
+
+use std::collections::BTreeMap;
+
+use super::*;
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Few keys, so that they meet; some differ only in zeros at their end, or behind 16 bytes.
+fn key(random: &mut fastrand::Rng, table: u8) -> Vec<u8> {
+    let mut key = vec![0; random.choice([1, 13, 15, 30]).unwrap()];
+    key[0] = table;
+    key.extend((0..random.usize(0..5)).map(|_| random.choice([0, 1, 7, 0xff]).unwrap()));
+    key
+}
+
+fn table(random: &mut fastrand::Rng) -> u8 {
+    random.choice([b'k', keys::BLOCK]).unwrap()
+}
+
+fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
+    let table = table(random);
+    let mut ends = [key(random, table), key(random, table)];
+    ends.sort();
+    let [start, end] = if random.bool() { ends } else { [vec![table], vec![table + 1]] };
+    assert_eq!(reader.get(&start).unwrap().as_ref(), model.get(&start));
+    let (most, mut found) = (random.choice([1, 5, usize::MAX]).unwrap(), Vec::new());
+    let mut visit = |key: &[u8], value: &[u8]| {
+        found.push((key.to_vec(), value.to_vec()));
+        if found.len() == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    reader.scan(&start, &end, &mut visit).unwrap();
+    let expected = model.range(start..end).take(most);
+    assert!(found.iter().map(|(key, value)| (key, value)).eq(expected));
+}
+
+#[test]
+fn snapshots_of_any_age_see_their_moment_through_memtables_tables_and_openings() {
+    let seed = fastrand::u64(..);
+    println!("seed {seed}");
+    let random = &mut fastrand::Rng::with_seed(seed);
+    let (dir, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    for life in 0..6 {
+        let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
+        let mut moments = Vec::new();
+        for step in 0..random.u32(100..700) {
+            let mut tx = engine.begin().unwrap();
+            for _ in 0..random.u32(1..30) {
+                let table = table(random);
+                let key = key(random, table);
+                if random.u8(0..3) == 0 {
+                    tx.delete(&key);
+                    model.remove(&key);
+                } else {
+                    let value =
+                        [life, step].map(u32::to_le_bytes).concat().repeat(random.usize(..90));
+                    tx.put(&key, &value);
+                    model.insert(key, value);
+                }
+            }
+            assert_same(tx.as_ref(), &model, random);
+            assert_eq!(tx.commit().unwrap(), Commit::Done);
+            let key = key(random, b'k');
+            assert_eq!(engine.get(&key).unwrap().as_ref(), model.get(&key));
+            match random.u8(0..200) {
+                0..8 if moments.len() < 4 => moments.push((engine.view(), model.clone())),
+                8..12 => moments.clear(),
+                12..14 => engine.tree.empty_log().unwrap(),
+                _ => {}
+            }
+            for (view, then) in &moments {
+                assert_same(view, then, random);
+            }
+        }
+    }
+}
