@@ -8,12 +8,13 @@
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustix::fs::{CWD, FallocateFlags, RenameFlags, SeekFrom};
+use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom};
 use rustix::io::Errno;
 
 use super::pages::PAGE;
@@ -70,6 +71,8 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     /// The next data (or hole) at or after `offset`; `None` when there is none.
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>>;
     fn sync_data(&self) -> io::Result<()>;
+    /// Nobody is going to read this range soon: the memory that caches it is free for others.
+    fn uncache(&self, offset: u64, len: u64) -> io::Result<()>;
     /// A sync of it failed, also one that nobody asked for: what was written since
     /// the one before may be gone.
     fn is_lost(&self) -> bool {
@@ -189,6 +192,10 @@ impl DiskFile for RealFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
+    }
+
+    fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {
+        Ok(rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 }
 

@@ -264,6 +264,10 @@ impl DiskFile for PooledFile {
         synced
     }
 
+    fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.file()?.uncache(offset, len)
+    }
+
     fn is_lost(&self) -> bool {
         self.slot.state.lock().failed
     }

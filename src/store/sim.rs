@@ -46,6 +46,7 @@ struct State {
     off: bool,
     failing: bool,
     full: bool,
+    uncached: Vec<u64>,
 }
 
 /// Clones share the disk.
@@ -127,6 +128,11 @@ impl State {
 }
 
 impl SimDisk {
+    /// Where the ranges begin that were to leave the cache.
+    pub fn uncached(&self) -> Vec<u64> {
+        self.0.lock().uncached.clone()
+    }
+
     pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
@@ -338,6 +344,11 @@ impl DiskFile for SimFile {
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
         let len = self.stat()?.len;
         Ok((offset < len).then_some(if hole { len } else { offset }))
+    }
+
+    fn uncache(&self, offset: u64, _: u64) -> io::Result<()> {
+        self.disk.0.lock().uncached.push(offset);
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {

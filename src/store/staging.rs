@@ -760,6 +760,13 @@ impl LeafReader {
             read_exact(&self.path, self.file.as_ref(), self.offset, buf)
         })
     }
+
+    /// Frees the memory that caches the leaf, as far as the disk has it.
+    pub fn uncache(&self) {
+        if let Err(error) = self.file.uncache(self.offset, self.len as u64) {
+            tracing::debug!(%error, "a leaf stays in the kernel's cache");
+        }
+    }
 }
 
 pub(super) fn read_exact(

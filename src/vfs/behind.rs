@@ -1,8 +1,12 @@
 //! Hashes full leaves behind a sequential writer, so that who waits for the
 //! commit has only the tail to wait for. A hash counts only while its leaf's
 //! generation stands: whatever is late, dropped or fails is hashed at the commit.
+//!
+//! A long stream would lie in the kernel's cache twice, as our file and as the staging
+//! file. What is hashed, and is not going to be copied, leaves the second.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -12,11 +16,13 @@ use super::node::{Node, NodeState};
 use super::{Vfs, VfsError};
 use crate::content::{Link, Profile, leaf};
 use crate::replication::{Level, WaitOn};
-use crate::store::Staging;
+use crate::store::{LeafReader, Staging};
 use crate::types::SegmentId;
 
 /// Leaves that wait. A writer that is faster than that leaves some to the commit.
 const QUEUED: usize = 64;
+/// So many leaves in a row are a long stream; so far behind its end the disk has them.
+const STREAM_LEAVES: u64 = 64;
 /// Threads at most; a commit may use more.
 const THREADS: usize = 4;
 
@@ -26,8 +32,8 @@ pub(super) struct Hashes {
     staging: Option<SegmentId>,
     /// By leaf: the generation that was hashed, and the link to it.
     leaves: BTreeMap<u64, (u64, Link)>,
-    /// Where the last write ended.
-    next: u64,
+    /// What the last writes wrote without a gap.
+    run: Range<u64>,
 }
 
 impl Hashes {
@@ -101,14 +107,16 @@ impl Behind {
 
 impl Vfs {
     /// After a write: the leaves that it filled are handed on, if somebody is
-    /// going to wait for their hashes.
+    /// going to wait for their hashes, or they are of a long stream.
     pub(super) fn note_written(
         &self,
         node: &Arc<Node>,
         state: &mut NodeState,
         (start, len): (u64, u64),
     ) {
-        let sequential = std::mem::replace(&mut state.hashes.next, start + len) == start;
+        let sequential = state.hashes.run.end == start;
+        let first = if sequential { state.hashes.run.start } else { start };
+        state.hashes.run = first..start + len;
         let size = u64::from(self.options.profile.chunk_size);
         let filled = start / size..(start + len) / size;
         let staged = state.staging.as_ref().is_some_and(|staging| !staging.is_in_memory());
@@ -118,7 +126,7 @@ impl Vfs {
         let waits = self.policy_of_locked(&state.record).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
-        if !waits {
+        if !waits && start - first < STREAM_LEAVES * size {
             return;
         }
         let mut queue = self.behind.shared.queue.lock();
@@ -147,7 +155,19 @@ impl Vfs {
         if same {
             state.hashes.of(id).insert(index, (reader.generation(), link));
         }
+        let spent = index.checked_sub(STREAM_LEAVES).and_then(|old| self.spent(&mut state, old));
+        drop(state);
+        spent.iter().for_each(LeafReader::uncache);
         self.count_hashed(link.size);
+    }
+
+    /// The leaf, if neither a commit nor a backend is going to read it.
+    fn spent(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
+        let staging = state.staging.as_ref()?;
+        let (hashed, _) = state.hashes.of(staging.id()).get(&index)?;
+        let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == *hashed)?;
+        let policy = self.policy_of_locked(&state.record).ok()?;
+        (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
     /// Hashes leaves, in parallel when there are many.

@@ -1,8 +1,10 @@
 //! What a change costs, counted in bytes hashed.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::world::World;
+use super::world::{Ground, SMALL, World};
+use crate::backends::MemoryBackend;
 use crate::content::Profile;
 use crate::runtime::Shutdown;
 use crate::store::Staging;
@@ -32,6 +34,34 @@ fn cost(world: &World, ino: Ino, change: impl FnOnce()) -> u64 {
     change();
     world.vfs().link_of(ino).unwrap();
     world.vfs().hashed_bytes() - before
+}
+
+fn wait_for_hashes(world: &World, bytes: u64) {
+    let (start, pace) = (Instant::now(), Shutdown::default());
+    while world.vfs().hashed_bytes() < bytes {
+        assert!(start.elapsed() < Duration::from_secs(20), "{}", world.vfs().hashed_bytes());
+        assert!(!pace.wait(Duration::from_millis(1)));
+    }
+}
+
+#[test]
+fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it() {
+    let (leaf, policy) = (u64::from(SMALL.chunk_size), "level=LOCAL_DURABILITY,wait_on=fsync");
+    let alone = World::new(Ground::Simulated, policy, 1024, 64 << 20);
+    let copied = World::with_place(Arc::new(MemoryBackend::new("place")), policy);
+    for (world, expected) in [(alone, 64..136), (copied, 0..0)] {
+        let (ino, id) = make(&world, "stream");
+        let hashed = cost(&world, ino, || {
+            for n in 0..200 {
+                world.vfs().write(id, n * leaf, &vec![n as u8 + 1; leaf as usize]).unwrap();
+                // Nobody waits for the first 64: it may be a short file.
+                wait_for_hashes(&world, (n + 1).saturating_sub(64) * leaf);
+            }
+        });
+        assert!(hashed < 202 * leaf, "each is hashed once: {hashed}");
+        let expected: Vec<u64> = expected.map(|n| n * leaf).collect();
+        assert_eq!(world.disk().unwrap().uncached(), expected);
+    }
 }
 
 #[test]
@@ -72,11 +102,7 @@ fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
             vfs.write(id, n as u64 * (128 << 10), part).unwrap();
         }
         // What is hashed behind the writer is not hashed by the commit.
-        let (start, pace) = (Instant::now(), Shutdown::default());
-        while vfs.hashed_bytes() < 24 * MIB {
-            assert!(start.elapsed() < Duration::from_secs(20), "{}", vfs.hashed_bytes());
-            assert!(!pace.wait(Duration::from_millis(1)));
-        }
+        wait_for_hashes(&world, 24 * MIB);
     });
     assert!((size..=size + NODES).contains(&first), "{first} of {size}");
     let appended = cost(&world, ino, || assert!(vfs.write(id, size, &[1; 4096]).is_ok()));
