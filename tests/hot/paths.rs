@@ -6,13 +6,14 @@ use bytes::Bytes;
 use cairnfs::content::{DirectoryEntry, Link, Profile, build_directory, import_file};
 use cairnfs::metadata::checkpoint::{DeltaWriter, read_delta};
 use cairnfs::metadata::{
-    Change, ContentRecord, CopyRecord, CopyState, MemoryEngine, Namespace, NewNode, PinState,
-    VerifyMethod,
+    Change, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Engine, MemoryEngine, Namespace,
+    NewNode, PinState, VerifyMethod,
 };
 use cairnfs::replication::Policy;
 use cairnfs::replication::machine::{Content, Facts, Fleet, Moment, plan};
 use cairnfs::store::{LocalStore, MemoryIndex, StoreOptions};
 use cairnfs::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, cid};
+use tempfile::TempDir;
 
 const NOW: Timestamp = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };
 const PROFILE: &Profile = &Profile::UNIXFS_V1_2025;
@@ -23,7 +24,8 @@ type Work = Box<dyn FnMut()>;
 pub const PATHS: &[(&str, fn() -> Work)] = &[
     ("hash 4 MiB of a file", hash),
     ("build a directory of 4,000 entries", directory),
-    ("create 500 files", create),
+    ("create 500 files", || create(Arc::new(MemoryEngine::default()), None)),
+    ("create 500 files in the embedded engine", create_embedded),
     ("append 500 blocks of 4 KiB", append),
     ("write 2,000 rows as Parquet", write_rows),
     ("read 2,000 rows from Parquet", read_rows),
@@ -54,8 +56,14 @@ fn directory() -> Work {
     })
 }
 
-fn create() -> Work {
-    let namespace = Namespace::open(Arc::new(MemoryEngine::default()), NOW).unwrap();
+fn create_embedded() -> Work {
+    let dir = tempfile::tempdir().unwrap();
+    create(Arc::new(EmbeddedEngine::open(dir.path(), 8 << 20).unwrap()), Some(dir))
+}
+
+fn create(engine: Arc<dyn Engine>, dir: Option<TempDir>) -> Work {
+    // The engine ends before its folder does.
+    let held = (Namespace::open(engine, NOW).unwrap(), dir);
     let node = |kind| NewNode {
         kind,
         mode: 0o644,
@@ -69,6 +77,8 @@ fn create() -> Work {
     let (file, folder) = (node(FileKind::File), node(FileKind::Directory));
     let mut folders = 0u32;
     Box::new(move || {
+        let namespace = &held.0;
+        let _kept = &held;
         folders += 1;
         let name = |n: u32| Name::new(format!("{n:08}").into_bytes()).unwrap();
         let parent = namespace.create(Ino::ROOT, &name(folders), &folder).unwrap().ino;
