@@ -30,7 +30,7 @@ use super::{Commit, Engine, MetadataError, Reader, Transaction};
 const MEMTABLE_BYTES: u64 = 16 << 20;
 /// And at least: smaller ones make more tables than compaction likes.
 const LEAST_MEMTABLE_BYTES: u64 = 1 << 20;
-/// And at most: after a crash up to three are replayed.
+/// And at most: after a crash up to four are replayed.
 const MOST_MEMTABLE_BYTES: u64 = 32 << 20;
 /// Tables of the newest level that are merged at once, with all of the next: it then has
 /// 64 MiB at most, mostly of rows whose older versions still take room below.
