@@ -228,6 +228,12 @@ impl Log {
         state.failed.as_deref().map(poisoned).map_or(Ok(state), Err)
     }
 
+    /// Goes on in `file`, which may be one that fails; the one before.
+    #[cfg(test)]
+    pub fn swap(&self, file: Arc<File>) -> Arc<File> {
+        std::mem::replace(&mut self.state.lock().file, file)
+    }
+
     /// Whether it takes commits.
     pub fn check(&self) -> Result<(), MetadataError> {
         self.sound().map(drop)

@@ -1,6 +1,7 @@
 //! The log's files: their bytes, a crash between two of them, and what came before them.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::metadata::tests::copy_folder;
@@ -135,6 +136,47 @@ fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before(
 }
 
 #[test]
+fn a_commit_that_the_log_refuses_is_not_seen_and_what_it_left_hides_no_later_one() {
+    let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let engine = open(live.path()).unwrap();
+    commit(&engine, 1);
+    let full = fs::File::options().write(true).open("/dev/full").unwrap();
+    let file = engine.tree.log.swap(Arc::new(full));
+    assert!(matches!(put(&engine, b"x"), Err(MetadataError::NoSpace)));
+    assert_eq!(engine.get(b"x").unwrap(), None);
+    // A disk that fills takes the beginning of a record: here of one that is longer than the next.
+    let (end, first) = (engine.tree.log.newest().end, fs::read(&logs(live.path())[0]).unwrap());
+    file.write_all_at(&first[..first.len() / 2], end).unwrap();
+    engine.tree.log.swap(file);
+    assert_eq!(put(&engine, b"y").unwrap(), Commit::Done);
+    engine.persist().unwrap();
+    copy_folder(live.path(), crashed.path());
+    assert_eq!(last_commit(crashed.path()), 1);
+    let engine = open(crashed.path()).unwrap();
+    assert_eq!([b"x", b"y"].map(|key| engine.get(key).unwrap().is_some()), [false, true]);
+}
+
+#[test]
+fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_is_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    commit(&engine, 1);
+    engine.persist().unwrap();
+    // It takes all bytes, keeps none, and cannot be synced.
+    let lossy = fs::File::options().write(true).open("/dev/null").unwrap();
+    let file = engine.tree.log.swap(Arc::new(lossy));
+    commit(&engine, 2);
+    let failed = engine.persist();
+    engine.tree.log.swap(file);
+    for refused in [failed, engine.persist(), put(&engine, b"x").map(drop), engine.tree.empty_log()]
+    {
+        assert!(refused.unwrap_err().to_string().contains("a sync failed"));
+    }
+    drop(engine);
+    assert_eq!(last_commit(dir.path()), 1);
+}
+
+#[test]
 fn the_journal_of_an_earlier_version_is_taken_over_once_also_with_a_torn_tail() {
     let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let database = Database::builder(live.path()).open().unwrap();
@@ -150,7 +192,7 @@ fn the_journal_of_an_earlier_version_is_taken_over_once_also_with_a_torn_tail() 
     }
     copy_folder(live.path(), crashed.path());
     let journal = fs::File::options().write(true).open(crashed.path().join("0.jnl")).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&journal, &[0; 4096], 100 << 12).unwrap();
+    journal.write_all_at(&[0; 4096], 100 << 12).unwrap();
     assert_eq!(last_commit(crashed.path()), 2);
     assert_eq!(journal.metadata().unwrap().len(), 0);
     commit(&open(crashed.path()).unwrap(), 4);
