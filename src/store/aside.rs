@@ -4,10 +4,12 @@
 //! afterwards. After a crash, or beyond [`FILES_MAX`], a collection finds them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use super::disk::{DiskFile, OpenHow};
 use super::staging_file::parse_header;
 use super::{LocalStore, StoreError};
 use crate::types::{Ino, SegmentId};
@@ -16,6 +18,8 @@ use crate::types::{Ino, SegmentId};
 const FILES_MAX: usize = 4096;
 /// Looked at beside one persist: it is to stay a small part of it.
 const LOOK_MAX: usize = 64;
+/// To free more bytes of the disk takes longer than a sync.
+const QUICKLY_FREED: u64 = 1 << 20;
 
 /// A staging file that was let go of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +27,14 @@ pub struct Aside {
     /// The inode whose record may name it.
     pub ino: Ino,
     id: SegmentId,
+    bytes: u64,
+}
+
+/// A large file without a name. The disk frees its blocks when this is dropped, which took ext4
+/// 1.8 s for 10,000 scattered pages.
+#[derive(Debug)]
+pub struct Unlinked {
+    _open: Arc<dyn DiskFile>,
 }
 
 impl Aside {
@@ -44,7 +56,7 @@ pub(super) struct Asides {
 impl Asides {
     pub fn add(&self, ino: Ino, id: SegmentId, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.keep(Aside { ino, id });
+        self.keep(Aside { ino, id, bytes });
     }
 
     fn keep(&self, aside: Aside) {
@@ -78,12 +90,14 @@ impl LocalStore {
     ///
     /// # Errors
     /// `Io`. A collection tries again.
-    pub fn remove_aside(&self, aside: Aside) -> Result<(), StoreError> {
+    pub fn remove_aside(&self, aside: Aside) -> Result<Option<Unlinked>, StoreError> {
         let path = self.layout.file(aside.id);
+        // One that cannot be opened is freed at once.
+        let open = (aside.bytes > QUICKLY_FREED).then(|| self.disk.open(&path, OpenHow::Read).ok());
         match self.disk.remove(&path) {
             // A collection may have been here before.
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io(&path, e)),
-            _ => Ok(()),
+            _ => Ok(open.flatten().map(|open| Unlinked { _open: open })),
         }
     }
 }

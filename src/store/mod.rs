@@ -37,7 +37,7 @@ mod staging_file;
 mod staging_record;
 mod verify;
 
-pub use self::aside::Aside;
+pub use self::aside::{Aside, Unlinked};
 pub use self::budget::Kept;
 pub use self::collect::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::error::StoreError;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 
@@ -47,6 +48,8 @@ struct State {
     failing: bool,
     full: bool,
     uncached: Vec<u64>,
+    /// The threads that closed files without a name.
+    freed_by: Vec<ThreadId>,
 }
 
 /// Clones share the disk.
@@ -131,6 +134,10 @@ impl SimDisk {
     /// Where the ranges begin that were to leave the cache.
     pub fn uncached(&self) -> Vec<u64> {
         self.0.lock().uncached.clone()
+    }
+
+    pub fn freed_by(&self) -> Vec<ThreadId> {
+        self.0.lock().freed_by.clone()
     }
 
     pub fn syncs(&self) -> u64 {
@@ -300,6 +307,15 @@ impl SimFile {
         apply(&mut inode.bytes, &change);
         inode.pending.push(change);
         Ok(())
+    }
+}
+
+impl Drop for SimFile {
+    fn drop(&mut self) {
+        let mut state = self.disk.0.lock();
+        if !state.names.values().any(|inode| *inode == self.inode) {
+            state.freed_by.push(std::thread::current().id());
+        }
     }
 }
 

@@ -4,6 +4,8 @@
 //!
 //! A long stream would lie in the kernel's cache twice, as our file and as the staging
 //! file. What is hashed, and is not going to be copied, leaves the second.
+//!
+//! The same threads free the large files that a sync finds unneeded.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -16,7 +18,7 @@ use super::node::{Node, NodeState};
 use super::{Vfs, VfsError};
 use crate::content::{Link, Profile, leaf};
 use crate::replication::{Level, WaitOn};
-use crate::store::{LeafReader, Staging};
+use crate::store::{LeafReader, Staging, Unlinked};
 use crate::types::SegmentId;
 
 /// Leaves that wait. A writer that is faster than that leaves some to the commit.
@@ -46,9 +48,16 @@ impl Hashes {
     }
 }
 
+enum Job {
+    Hash(Weak<Node>, u64),
+    Free(Unlinked),
+}
+
 #[derive(Default)]
 struct Queue {
     leaves: VecDeque<(Weak<Node>, u64)>,
+    /// One at most: more would take the disk faster than it frees them.
+    unlinked: Option<Unlinked>,
     stopped: bool,
 }
 
@@ -59,15 +68,18 @@ struct Shared {
 }
 
 impl Shared {
-    /// The next leaf; `None` at the end.
-    fn next(&self) -> Option<(Weak<Node>, u64)> {
+    /// `None` at the end.
+    fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
         loop {
             if queue.stopped {
                 return None;
             }
-            if let Some(next) = queue.leaves.pop_front() {
-                return Some(next);
+            if let Some(file) = queue.unlinked.take() {
+                return Some(Job::Free(file));
+            }
+            if let Some((node, index)) = queue.leaves.pop_front() {
+                return Some(Job::Hash(node, index));
             }
             self.wake.wait(&mut queue);
         }
@@ -88,13 +100,25 @@ impl Drop for Behind {
 }
 
 impl Behind {
+    /// Frees the blocks of a file on one of the threads; one that still waits for that, here.
+    pub fn free(&self, file: Unlinked) {
+        let earlier = self.shared.queue.lock().unlinked.replace(file);
+        self.shared.wake.notify_one();
+        drop(earlier);
+    }
+
     pub fn start(vfs: &Arc<Vfs>) -> Result<(), VfsError> {
         for _ in 0..vfs.options.hash_threads.clamp(1, THREADS) {
             let (shared, weak) = (Arc::clone(&vfs.behind.shared), Arc::downgrade(vfs));
             let work = move || {
-                while let Some((node, index)) = shared.next() {
-                    if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
-                        vfs.hash_behind(&node, index);
+                while let Some(job) = shared.next() {
+                    match job {
+                        Job::Hash(node, index) => {
+                            if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
+                                vfs.hash_behind(&node, index);
+                            }
+                        }
+                        Job::Free(file) => drop(file),
                     }
                 }
             };

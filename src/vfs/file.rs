@@ -640,10 +640,17 @@ impl Vfs {
         for aside in unnamed {
             if result.is_err() {
                 self.store.keep_aside(aside);
-            } else if let Err(error) = self.store.remove_aside(aside) {
-                tracing::warn!(%error, "a file that is not needed is left to the collection");
-            } else {
-                failpoint::reach("store.staging.aside_removed");
+                continue;
+            }
+            match self.store.remove_aside(aside) {
+                Ok(unlinked) => {
+                    failpoint::reach("store.staging.aside_removed");
+                    // Who syncs does not wait for the blocks of another's file.
+                    unlinked.into_iter().for_each(|file| self.behind.free(file));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a file that is not needed is left to the collection");
+                }
             }
         }
         result

@@ -1,6 +1,6 @@
 //! What synced staging files leave on the disk when they are let go of.
 
-use super::world::{Ground, World};
+use super::world::{Ground, World, wait_until};
 use crate::store::StoreError;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
@@ -44,6 +44,20 @@ fn a_file_that_is_synced_and_cut_again_and_again_keeps_the_space_of_two() {
     world.vfs().release(id).unwrap();
     world.vfs().commit_all().unwrap();
     assert_eq!(world.store_files(), Vec::<u64>::new());
+}
+
+#[test]
+fn a_sync_does_not_wait_until_the_blocks_of_a_large_file_of_another_are_free() {
+    let world = world(Ground::Simulated);
+    let (vfs, disk) = (world.vfs(), world.disk().unwrap());
+    let (_, id) = make(&world, "large");
+    vfs.write(id, 0, &vec![1; 2 << 20]).unwrap();
+    vfs.fsync(id).unwrap();
+    vfs.unlink(Ino::ROOT, &Name::new("large").unwrap()).unwrap();
+    vfs.release(id).unwrap();
+    write_synced(&world, make(&world, "other").1, 2);
+    wait_until(|| !disk.freed_by().is_empty());
+    assert_ne!(disk.freed_by(), [std::thread::current().id()]);
 }
 
 #[test]

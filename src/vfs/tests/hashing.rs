@@ -1,12 +1,10 @@
 //! What a change costs, counted in bytes hashed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use super::world::{Ground, SMALL, World};
+use super::world::{Ground, SMALL, World, wait_until};
 use crate::backends::MemoryBackend;
 use crate::content::Profile;
-use crate::runtime::Shutdown;
 use crate::store::Staging;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
@@ -37,11 +35,7 @@ fn cost(world: &World, ino: Ino, change: impl FnOnce()) -> u64 {
 }
 
 fn wait_for_hashes(world: &World, bytes: u64) {
-    let (start, pace) = (Instant::now(), Shutdown::default());
-    while world.vfs().hashed_bytes() < bytes {
-        assert!(start.elapsed() < Duration::from_secs(20), "{}", world.vfs().hashed_bytes());
-        assert!(!pace.wait(Duration::from_millis(1)));
-    }
+    wait_until(|| world.vfs().hashed_bytes() >= bytes);
 }
 
 #[test]

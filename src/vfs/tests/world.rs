@@ -21,6 +21,16 @@ use crate::store::{LocalStore, StoreOptions};
 use crate::types::{AccessTimes, FileKind, Timestamp, VolumeId, WriterId};
 use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 
+/// For what goes on behind a call.
+#[track_caller]
+pub fn wait_until(is_done: impl Fn() -> bool) {
+    let (start, pace) = (Instant::now(), Shutdown::default());
+    while !is_done() {
+        assert!(start.elapsed() < PATIENCE);
+        assert!(!pace.wait(Duration::from_millis(1)));
+    }
+}
+
 /// What a new directory is made of.
 pub fn directory(now: Timestamp) -> NewNode {
     NewNode {
