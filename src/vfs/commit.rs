@@ -18,6 +18,7 @@ use parking_lot::{Condvar, Mutex, RwLockWriteGuard};
 use tokio::sync::oneshot;
 
 use super::behind::Hashes;
+use super::linger::Linger;
 use super::near::Brought;
 use super::node::{Node, NodeState};
 use super::{GraftContent, Vfs, VfsError};
@@ -34,12 +35,12 @@ use crate::types::{BackendId, Block, Cid, FileKind, Ino, Timestamp};
 const BATCH_FILES: usize = 256;
 /// A file above this many bytes is a batch of its own.
 const LARGE_BYTES: u64 = 16 << 20;
-/// How long a file that nobody waits for waits for others: a flush for many.
-const LINGER: Duration = Duration::from_millis(50);
 /// Threads that commit.
 const THREADS: usize = 2;
 /// Files that wait before who adds one more waits, too, and how long.
 const WAITING: usize = 8192;
+/// With so many none lingers.
+const CROWDED: usize = WAITING - 4 * BATCH_FILES;
 const FULL_WAIT: Duration = Duration::from_secs(2);
 
 /// How a commit ended, for who waits for it.
@@ -56,8 +57,7 @@ pub(super) struct Request {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<Request>,
-    /// Since when the first of them waits.
-    since: Option<Instant>,
+    linger: Linger,
     /// Somebody waits for one, or memory is short: no lingering.
     hurried: bool,
     started: bool,
@@ -67,9 +67,8 @@ struct Queue {
 impl Queue {
     /// How long to linger; `None` when it is time.
     fn linger(&self) -> Option<Duration> {
-        let full = self.waiting.len() >= BATCH_FILES;
-        let since = self.since.filter(|_| !self.hurried && !self.stopped && !full)?;
-        LINGER.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
+        let is_due = self.hurried || self.stopped || self.waiting.len() >= CROWDED;
+        self.linger.left(Instant::now()).filter(|_| !is_due)
     }
 }
 
@@ -146,9 +145,12 @@ impl Committer {
     }
 
     pub fn push_request(&self, request: Request) {
+        let in_memory =
+            |state: &NodeState| state.staging.as_ref().is_none_or(Staging::is_in_memory);
+        let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
         let mut queue = self.queue.lock();
         queue.hurried |= !request.dones.is_empty();
-        queue.since.get_or_insert_with(Instant::now);
+        queue.linger.note(Instant::now(), is_small);
         queue.waiting.push_back(request);
         // Who lingers looks again by itself.
         if queue.waiting.len() == 1 || queue.linger().is_none() {
@@ -188,9 +190,8 @@ impl Committer {
                 break;
             }
         }
-        // What is left was there when this batch was due: it is due as well.
         if queue.waiting.is_empty() {
-            (queue.since, queue.hurried) = (None, false);
+            (queue.linger, queue.hurried) = (Linger::default(), false);
         } else {
             self.wake.notify_one();
         }

@@ -26,6 +26,7 @@ mod directory_cid;
 mod error;
 mod file;
 mod last_read;
+mod linger;
 mod making;
 mod near;
 mod node;
