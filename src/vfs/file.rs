@@ -45,7 +45,11 @@ pub struct OpenOptions {
 pub(super) struct Handle {
     pub node: Arc<Node>,
     options: OpenOptions,
-    pub wrote: AtomicBool,
+    /// Changes that were made through it.
+    changes: AtomicU64,
+    /// So many of them a close has seen through to its end. One that is under way counts for
+    /// nothing: a fork closes the same descriptor beside its parent, and both have to wait.
+    flushed: AtomicU64,
     /// A wait on it was cut off by a signal.
     pub cut: AtomicBool,
     /// Failures of the file that this handle was told of.
@@ -57,8 +61,23 @@ pub(super) struct Handle {
 impl Handle {
     /// What it changed is for its close.
     pub fn wrote(&self) {
-        self.wrote.store(true, Ordering::Release);
+        self.changed();
         self.cut.store(false, Ordering::Release);
+    }
+
+    /// Its next close has something to do.
+    pub fn changed(&self) {
+        self.changes.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// What a close that begins now tells [`Handle::was_flushed`]; `None` when it has nothing to do.
+    pub fn unflushed(&self) -> Option<u64> {
+        let changes = self.changes.load(Ordering::Acquire);
+        (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
+    }
+
+    pub fn was_flushed(&self, changes: u64) {
+        self.flushed.fetch_max(changes, Ordering::AcqRel);
     }
 
     /// A failure of an earlier commit that this handle was not told of.
@@ -88,10 +107,9 @@ impl Vfs {
         let node = self.node(ino)?;
         node.opens.fetch_add(1, Ordering::AcqRel);
         let id = HandleId(self.next_handle.fetch_add(1, Ordering::Relaxed));
-        let (wrote, cut) = (AtomicBool::new(false), AtomicBool::new(false));
         let seen = AtomicU64::new(node.failures.lock().seen_at_open());
-        let (ahead, said) = (Ahead::default(), Said::default());
-        let handle = Arc::new(Handle { node, options, wrote, cut, seen, ahead, said });
+        let (changes, flushed, cut, ahead, said) = Default::default();
+        let handle = Arc::new(Handle { node, options, changes, flushed, cut, seen, ahead, said });
         self.handles.write().insert(id.0, Arc::clone(&handle));
         if options.truncate {
             let cut = self.truncate_node(&handle.node, 0, Some(&handle.seen));
@@ -99,7 +117,7 @@ impl Vfs {
                 self.release(id)?;
             }
             cut?;
-            handle.wrote.store(true, Ordering::Release);
+            handle.changed();
         }
         // Reads of what the kernel has in its pages do not reach us, so this is
         // one; and the kernel does not know that its atime is old.
@@ -356,7 +374,7 @@ impl Vfs {
             }
             _ => Err(Errno::OPNOTSUPP.into()),
         };
-        handle.wrote.store(true, Ordering::Release);
+        handle.changed();
         changed
     }
 
@@ -420,7 +438,7 @@ impl Vfs {
             && to_offset == 0
             && let Some(copied) = self.share_content(&source.node, &target.node, len)?
         {
-            target.wrote.store(true, Ordering::Release);
+            target.changed();
             return Ok(copied);
         }
         let len = len.min(COPY_MOST);
@@ -504,7 +522,7 @@ impl Vfs {
     /// Whether [`Vfs::flush`] may have to wait for a disk or a backend.
     pub fn flush_waits(&self, id: HandleId) -> bool {
         self.handle(id).is_ok_and(|handle| {
-            handle.wrote.load(Ordering::Acquire)
+            handle.unflushed().is_some()
                 && self.policy_of(handle.node.ino).is_ok_and(|p| p.wait_on == WaitOn::Close)
         })
     }

@@ -44,35 +44,37 @@ impl Vfs {
     /// The steps of [`Vfs::flush`].
     pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
         // What another descriptor's owner writes from here on is for its close.
-        let wrote = |handle: &Handle| handle.wrote.swap(false, Ordering::AcqRel);
-        self.sync_steps(id, wrote, Syncing::flush)
+        self.sync_steps(id, Handle::unflushed, |syncing, changes| {
+            let next = syncing.flush()?;
+            if let Step::Done(()) = next {
+                syncing.handle.was_flushed(changes);
+            }
+            Ok(next)
+        })
     }
 
     /// The steps of [`Vfs::fsync`].
     pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
-        self.sync_steps(id, |_| true, Syncing::fsync)
+        self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.fsync())
     }
 
-    fn sync_steps(
+    /// Each step gets what `wanted` gave before the first.
+    fn sync_steps<T: Copy + Send>(
         self: &Arc<Self>,
         id: HandleId,
-        wanted: fn(&Handle) -> bool,
-        step: fn(&mut Syncing) -> Next,
-    ) -> impl FnMut() -> Next + Send + use<> {
+        wanted: fn(&Handle) -> Option<T>,
+        step: fn(&mut Syncing, T) -> Next,
+    ) -> impl FnMut() -> Next + Send + use<T> {
         let (vfs, mut under_way) = (Arc::clone(self), None);
         move || {
-            if let Some(syncing) = &mut under_way {
-                return step(syncing);
+            if let Some((syncing, wanted)) = &mut under_way {
+                return step(syncing, *wanted);
             }
             let handle = vfs.handle(id)?;
             handle.deliver()?;
-            if !wanted(&handle) {
-                return Ok(Step::Done(()));
-            }
-            let syncing = Syncing::new(&vfs, Arc::clone(&handle));
-            // What was written is for the next close then.
-            let syncing = syncing.inspect_err(|_| handle.wrote.store(true, Ordering::Release));
-            step(under_way.insert(syncing?))
+            let Some(wanted) = wanted(&handle) else { return Ok(Step::Done(())) };
+            let (syncing, _) = under_way.insert((Syncing::new(&vfs, handle)?, wanted));
+            step(syncing, wanted)
         }
     }
 
@@ -81,7 +83,7 @@ impl Vfs {
     pub fn interrupted(&self, id: HandleId) {
         if let Ok(handle) = self.handle(id) {
             handle.cut.store(true, Ordering::Release);
-            handle.wrote.store(true, Ordering::Release);
+            handle.changed();
         }
     }
 }
@@ -94,18 +96,6 @@ impl Syncing {
     }
 
     fn flush(&mut self) -> Next {
-        let next = self.next_of_flush();
-        let handle = Arc::clone(&self.handle);
-        let fails = move || handle.wrote.store(true, Ordering::Release);
-        match next {
-            Ok(Step::Wait(wait)) => {
-                Ok(Step::wait(async move { wait.await.inspect_err(|_| fails()) }))
-            }
-            next => next.inspect_err(|_| fails()),
-        }
-    }
-
-    fn next_of_flush(&mut self) -> Next {
         if let Stage::Begin = self.stage {
             if self.has_no_name() {
                 return Ok(Step::Done(()));

@@ -61,6 +61,21 @@ fn what_is_written_while_a_close_waits_is_for_the_next_close() {
 }
 
 #[test]
+fn a_close_beside_another_of_the_same_descriptor_waits_too() {
+    let world = world();
+    let (_, id) = make(&world);
+    world.vfs().write(id, 0, b"bytes").unwrap();
+    // Of a child between its fork and its exec.
+    let mut first = world.vfs().flush_steps(id);
+    let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
+    assert!(world.vfs().flush_waits(id));
+    assert!(begins_to_wait(&world, id), "it would return before the bytes are durable");
+    world.vfs().bridge().block_on(wait).unwrap();
+    finish(&world, &mut first);
+    assert!(!begins_to_wait(&world, id));
+}
+
+#[test]
 fn a_close_after_ftruncate_waits_as_after_a_write() {
     let world = world();
     let (ino, id) = make(&world);
