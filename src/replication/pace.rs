@@ -6,10 +6,11 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
 
 use super::machine::Fleet;
 use crate::backends::wrap::{Around, Attempt, Operation, Rate};
-use crate::backends::{BackendError, BackendSpec};
+use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::types::BackendId;
 
 /// After so many bytes the speed is told, though more are under way.
@@ -29,16 +30,22 @@ pub(super) struct Pace {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
     rate: Option<Rate>,
+    /// Where puts are long, they leave some of the place's calls to readers: two places that
+    /// heal each other read from one another meanwhile.
+    puts: Option<Semaphore>,
     window: Mutex<Window>,
 }
 
 impl Pace {
-    pub fn new(spec: &BackendSpec, fleet: Arc<RwLock<Fleet>>) -> Self {
+    pub fn new(spec: &BackendSpec, backend: &dyn Backend, fleet: Arc<RwLock<Fleet>>) -> Self {
         let window = Window { under_way: 0, since: Instant::now(), bytes: 0 };
+        // Of twice `parallel_puts`, which `wrap::standard` lets in.
+        let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
             id: spec.id.clone(),
             fleet,
             rate: spec.settings().bandwidth.map(Rate::new),
+            puts: backend.leaves_from().map(|_| Semaphore::new(most)),
             window: Mutex::new(window),
         }
     }
@@ -93,12 +100,21 @@ impl Around for Pace {
         if let Some(rate) = &self.rate {
             rate.turn(bytes).await;
         }
+        let _turn = match &self.puts {
+            Some(puts) => puts.acquire().await.ok(),
+            None => None,
+        };
         let mut put = self.begin();
         let result = attempt().await;
         if result.is_ok() {
             put.stored = bytes;
         }
         result
+    }
+
+    /// One would go at full speed, and leave a long silence.
+    fn takes_long_calls(&self) -> bool {
+        self.rate.is_none()
     }
 }
 
@@ -109,8 +125,8 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::backends::MemoryBackend;
     use crate::backends::wrap::Wrapped;
-    use crate::backends::{Backend, MemoryBackend};
     use crate::metadata::BackendRecord;
     use crate::types::{Block, Timestamp};
 
@@ -122,7 +138,9 @@ mod tests {
         let now = Timestamp::default();
         fleet.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
         let place = Arc::new(MemoryBackend::new("there"));
-        (Wrapped::new(place, Pace::new(&spec, Arc::clone(&fleet))), fleet, id)
+        place.set_leaves_from(Some(16));
+        let pace = Pace::new(&spec, place.as_ref(), Arc::clone(&fleet));
+        (Wrapped::new(place, pace), fleet, id)
     }
 
     fn mib(n: u8) -> Block {
@@ -148,6 +166,12 @@ mod tests {
         let fleet = fleet.read();
         let told = fleet.statuses().into_iter().find(|status| status.id == id).unwrap();
         assert!(told.send_mebibyte.is_some(), "what was sent is measured");
+    }
+
+    #[test]
+    fn a_place_with_a_bandwidth_gets_no_long_calls() {
+        assert_eq!(paced("file:///b").0.leaves_from(), Some(16));
+        assert_eq!(paced("file:///b?bandwidth=1MiB").0.leaves_from(), None);
     }
 
     #[tokio::test]

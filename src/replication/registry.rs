@@ -107,7 +107,7 @@ impl Entry {
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
         let tracked = self.tracker.wrap(switched);
-        let pace = Pace::new(&self.spec, Arc::clone(fleet));
+        let pace = Pace::new(&self.spec, tracked.as_ref(), Arc::clone(fleet));
         self.paced = Some(Arc::new(Wrapped::new(Arc::clone(&tracked), pace)));
         self.backend = Some(tracked);
     }
