@@ -46,17 +46,27 @@ impl Leaves {
         self.rows.iter().map(|(_, len)| len).sum()
     }
 
+    /// Those for which `wanted` says so, in their order.
+    #[must_use]
+    pub fn only(&self, wanted: impl IntoIterator<Item = bool>) -> Self {
+        let rows = self.rows.iter().zip(wanted).filter(|(_, wanted)| *wanted);
+        Self { rows: rows.map(|(row, _)| *row).collect(), source: Arc::clone(&self.source) }
+    }
+
+    /// Reads one. Blocks the thread.
+    pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes, BackendError> {
+        let data = self.source.read(&id)?;
+        if data.len() as u64 == len {
+            return Ok(data);
+        }
+        let message = format!("{id} has {} bytes here, and should have {len}", data.len());
+        Err(BackendError::new(ErrorKind::Corrupt, message))
+    }
+
     /// Begins to read one; called within a runtime.
     pub(super) fn begin(&self, row: (Cid, u64)) -> JoinHandle<Result<Bytes, BackendError>> {
-        let source = Arc::clone(&self.source);
-        tokio::task::spawn_blocking(move || {
-            let ((id, len), data) = (row, source.read(&row.0)?);
-            if data.len() as u64 == len {
-                return Ok(data);
-            }
-            let message = format!("{id} has {} bytes here, and should have {len}", data.len());
-            Err(BackendError::new(ErrorKind::Corrupt, message))
-        })
+        let leaves = self.clone();
+        tokio::task::spawn_blocking(move || leaves.read(row))
     }
 
     /// Puts them a few at a time.

@@ -24,6 +24,12 @@ impl Writeback {
         }
     }
 
+    /// The same for a file that is complete.
+    pub fn all(file: &File) {
+        // A length of zero means: to its end.
+        begin(file, 0..0);
+    }
+
     /// Only whole strides that came in order: scattered pages may well be written again.
     fn due(&mut self, written: Range<u64>) -> Option<Range<u64>> {
         let start = if written.start == self.run.end { self.run.start } else { written.start };

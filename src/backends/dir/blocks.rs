@@ -24,6 +24,16 @@ const PAGE_MAX: usize = 10_000;
 const CHUNK_FILES: usize = 128;
 /// Their bytes.
 const CHUNK_BYTES: usize = 32 << 20;
+/// The same of leaves, which are not held in memory meanwhile.
+const CHUNK_LEAVES: usize = 32;
+
+/// Whether blocks pass through the kernel's cache as a stream does: the disk writes one while
+/// the next is read, and none stays there. So they are read back from the medium, too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Bulk {
+    Yes,
+    No,
+}
 
 /// The block files: `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
@@ -169,34 +179,58 @@ impl Blocks {
             };
             let count =
                 rest.iter().take(descriptor_share(32, CHUNK_FILES)).take_while(fits).count().max(1);
-            self.put_chunk(&rest[..count])?;
+            let rows: Vec<_> = rest[..count].iter().map(|b| (b.cid, b.data.len() as u64)).collect();
+            self.put_chunk(&rows, &|at| Ok(rest[at].data.clone()), Bulk::No)?;
             rest = &rest[count..];
         }
         Ok(())
     }
 
-    fn put_chunk(&self, blocks: &[Block]) -> Result<(), BackendError> {
+    /// As [`Blocks::put_all`], of leaves with their lengths; each is read when it is written.
+    pub(super) fn put_leaves(
+        &self,
+        rows: &[(Cid, u64)],
+        read: &dyn Fn((Cid, u64)) -> Result<Bytes, BackendError>,
+    ) -> Result<(), BackendError> {
+        self.place.check()?;
+        for rows in rows.chunks(descriptor_share(32, CHUNK_LEAVES)) {
+            let checked = |at: usize| {
+                let block = Block { cid: rows[at].0, data: read(rows[at])? };
+                check::block(&block).map(|()| block.data)
+            };
+            self.put_chunk(rows, &checked, Bulk::Yes)?;
+        }
+        Ok(())
+    }
+
+    /// `read` gives the bytes of the row at an index.
+    fn put_chunk(
+        &self,
+        rows: &[(Cid, u64)],
+        read: &dyn Fn(usize) -> Result<Bytes, BackendError>,
+        bulk: Bulk,
+    ) -> Result<(), BackendError> {
         let fail = |errno| self.place.fail("write a block in", errno);
-        let names: Vec<(String, String)> = blocks
-            .iter()
-            .map(|block| block.cid.to_string())
-            .map(|name| (shard_of(&name), name))
-            .collect();
+        let names: Vec<(String, String)> =
+            rows.iter().map(|(id, _)| id.to_string()).map(|name| (shard_of(&name), name)).collect();
         let shards = names.iter().map(|(shard, _)| shard.clone()).collect();
         let dirs = self.make_shards(&shards).map_err(fail)?;
         let dir_of = |shard: &String| dirs.get(shard).ok_or(Errno::NOENT).map_err(fail);
         let (mut seen, mut bytes) = (HashSet::new(), 0);
-        let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(blocks.len());
-        for (block, (shard, name)) in blocks.iter().zip(&names) {
-            let len = block.data.len() as u64;
+        let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(rows.len());
+        for (at, (&(id, len), (shard, name))) in rows.iter().zip(&names).enumerate() {
             let before = Self::length(dir_of(shard)?, name).map_err(fail)?;
             let here = before == Some(len) && !self.is_suspect(shard);
-            files.push(if here || !seen.insert(block.cid) {
+            files.push(if here || !seen.insert(id) {
                 None
             } else {
                 bytes += len;
                 self.refuse_beyond_capacity(bytes)?;
-                Some(self.place.write_temporary(&block.data)?)
+                let file = self.place.write_temporary(&read(at)?)?;
+                if bulk == Bulk::Yes {
+                    file.write_back();
+                }
+                Some(file)
             });
         }
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
@@ -204,13 +238,16 @@ impl Blocks {
         self.place.sync.files(&written).map_err(fail)?;
         failpoint::reach("backend.put.synced");
         let mut unsynced = BTreeMap::new();
-        for ((block, (shard, name)), file) in blocks.iter().zip(&names).zip(files) {
-            if block.cid.codec() != cid::RAW {
+        for ((&(id, len), (shard, name)), file) in rows.iter().zip(&names).zip(files) {
+            if id.codec() != cid::RAW {
                 self.sync_all(&mut unsynced)?;
             }
             let dir = dir_of(shard)?;
             if let Some(file) = file {
-                self.show(shard, dir, name, file, block.data.len() as u64).map_err(fail)?;
+                if bulk == Bulk::Yes {
+                    file.uncache();
+                }
+                self.show(shard, dir, name, file, len).map_err(fail)?;
                 failpoint::reach("backend.put.shown");
             }
             unsynced.insert(shard.as_str(), dir);

@@ -42,7 +42,8 @@ pub(super) use self::folder::Folder;
 use self::place::Place;
 pub(super) use self::settings::DirSettings;
 use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, PlaceOptions, Presence, Usage,
+    Backend, BackendError, Capabilities, ErrorKind, Layout, Leaves, ListPage, PlaceOptions,
+    Presence, Usage,
 };
 use crate::runtime::Room;
 use crate::types::{Block, Cid};
@@ -57,6 +58,9 @@ fn is_mounted_read_only(path: &Path) -> bool {
 /// Calls at a time, and threads that hang when the disk never answers. A call
 /// that is given up keeps its thread; the others wait for one, and are late.
 const THREADS: usize = 16;
+
+/// Leaves of so many bytes are read one by one, and many share their syncs (decision 0034).
+const LEAVES_FROM: u64 = 256 << 10;
 
 /// So many of the first [`block_paths`] are named by the CID, the others by its hash alone.
 pub(super) const BY_CID: usize = 3;
@@ -223,6 +227,23 @@ impl Backend for DirBackend {
         self.refuse_writes()?;
         let given = blocks.to_vec();
         self.run(move |blocks| blocks.put_all(&given)).await
+    }
+
+    fn leaves_from(&self) -> Option<u64> {
+        Some(LEAVES_FROM)
+    }
+
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        // The thread stops reading when this call is given up.
+        let given = Arc::new(leaves.clone());
+        let leaves = Arc::downgrade(&given);
+        let rows = given.rows().to_vec();
+        let read = move |row| match leaves.upgrade() {
+            Some(leaves) => leaves.read(row),
+            None => Err(BackendError::new(ErrorKind::Other, "the put was given up")),
+        };
+        self.run(move |blocks| blocks.put_leaves(&rows, &read)).await
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {

@@ -12,6 +12,7 @@ use super::errno::{errno_of, explain};
 use super::sync::Syncer;
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::backends::{BackendError, ErrorKind};
+use crate::runtime::Writeback;
 
 /// What stands in a place; all that an unfinished creation may have left.
 const OURS: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
@@ -246,6 +247,18 @@ pub(super) struct Temporary<'a> {
 impl Temporary<'_> {
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
+    }
+
+    /// Lets the disk begin with it.
+    pub(super) fn write_back(&self) {
+        Writeback::all(&self.file);
+    }
+
+    /// Frees the memory that caches it, once it is synced.
+    pub(super) fn uncache(&self) {
+        if let Err(errno) = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed) {
+            tracing::debug!(%errno, "a block stays in the kernel's cache");
+        }
     }
 
     /// Moves it to `name` in `dir`, over what is there. Not durable before

@@ -44,7 +44,8 @@ pub(super) use self::index::Index;
 use self::label::{BLOCK_MAX, BLOCKS_MAX, Label, NEWER, Read, Sealed};
 pub(super) use self::shelf::{HeadNow, Shelf, Tag};
 use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, Presence, Usage, check,
+    Backend, BackendError, Capabilities, ErrorKind, Layout, Leaves, ListPage, Presence, Usage,
+    check,
 };
 use crate::types::{Block, ByteSize, Cid, Timestamp, cid};
 
@@ -590,6 +591,20 @@ impl Backend for PackBackend {
         }
         let (small, large) = tokio::join!(self.put_small(&small), self.put_large(&large));
         small.and(large)
+    }
+
+    fn leaves_from(&self) -> Option<u64> {
+        let packed = self.limits.block.unwrap_or(0) as u64;
+        self.inner.leaves_from().filter(|from| *from > packed)
+    }
+
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
+        match self.leaves_from() {
+            Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
+                self.inner.put_leaves(leaves).await
+            }
+            _ => leaves.put_by_parts(self).await,
+        }
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
