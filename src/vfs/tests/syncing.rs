@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 
-use super::world::{Ground, World};
+use super::world::{Ground, World, wait_until};
 use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
 use crate::backends::{BackendError, ErrorKind, MemoryBackend};
 use crate::metadata::RenameMode;
@@ -73,6 +73,18 @@ fn a_close_beside_another_of_the_same_descriptor_waits_too() {
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
     assert!(!begins_to_wait(&world, id));
+}
+
+#[test]
+fn a_file_that_nobody_waits_for_is_committed_and_not_before_a_pause() {
+    let world = World::new(Ground::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
+    let (ino, id) = make(&world);
+    world.vfs().write(id, 0, b"bytes").unwrap();
+    let start = Instant::now();
+    world.vfs().release(id).unwrap();
+    wait_until(|| world.namespace().inode(ino).unwrap().content.is_some());
+    // A slow machine only makes it longer.
+    assert!(start.elapsed() >= Duration::from_millis(50), "{:?}", start.elapsed());
 }
 
 #[test]
