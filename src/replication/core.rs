@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use super::bell::{Bell, Bells};
 use super::calls::Calls;
+use super::early::Early;
 use super::fetch::Fetcher;
 use super::machine::{Holds, Machine, Outcome, judge};
 use super::room::Room;
@@ -38,6 +39,7 @@ pub(super) struct Core {
     pub whole: Whole,
     /// For bytes on their way.
     pub room: Room,
+    pub early: Early,
 }
 
 impl Core {
@@ -73,6 +75,7 @@ impl Core {
             bytes_sent: AtomicU64::new(0),
             whole: Whole::default(),
             room,
+            early: Early::default(),
         }
     }
 

@@ -20,6 +20,7 @@ mod collect;
 mod core;
 mod doubts;
 mod earlier;
+mod early;
 mod error;
 mod event_files;
 mod events;

@@ -12,7 +12,8 @@ use super::machine::{Machine, MachineOptions, Outcome};
 use super::{
     Events, Policy, PolicyBook, Registry, ReplicationError, Wanted, Whereabouts, WriteResult,
 };
-use super::{executor, level, probe, verify};
+use super::{early, executor, level, probe, verify};
+use crate::backends::Leaves;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
 use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
 use crate::store::LocalStore;
@@ -168,6 +169,16 @@ impl Replicator {
     /// scheduler's next look, together: who waits for one wakes it.
     pub fn submit(&self, roots: &[Cid]) {
         self.core.machine.ask_for(roots);
+    }
+
+    /// Begins to send leaves of a file that has `file_bytes` so far to those places that
+    /// take such runs, and will get the file whatever its CID is. True when these are all that
+    /// will. Never waits, and promises nothing.
+    ///
+    /// `run` is held weakly, and only until it was tried everywhere: who drops it takes back
+    /// what has not begun.
+    pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
+        early::send(&self.core, policy, file_bytes, run)
     }
 
     /// Waits as [`Replicator::level`] does, on this thread.

@@ -6,6 +6,7 @@ mod audits;
 mod checkpoints;
 mod collect;
 mod copies;
+mod early;
 mod events;
 mod evict;
 mod explain;

@@ -3,7 +3,7 @@
 //! generation stands: whatever is late, dropped or fails is hashed at the commit.
 //!
 //! A long stream would lie in the kernel's cache twice, as our file and as the staging
-//! file. What is hashed, and is not going to be copied, leaves the second.
+//! file. What is hashed, and is copied already or not going to be, leaves the second.
 //!
 //! The same threads free the large files that a sync finds unneeded.
 
@@ -15,9 +15,10 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use super::node::{Node, NodeState};
+use super::outgoing::{Outgoing, Staged};
 use super::{Vfs, VfsError};
 use crate::content::{Link, Profile, leaf};
-use crate::replication::{Level, WaitOn};
+use crate::replication::{Level, Policy, WaitOn};
 use crate::store::{LeafReader, Staging, Unlinked};
 use crate::types::SegmentId;
 
@@ -36,6 +37,7 @@ pub(super) struct Hashes {
     leaves: BTreeMap<u64, (u64, Link)>,
     /// What the last writes wrote without a gap.
     run: Range<u64>,
+    outgoing: Outgoing,
 }
 
 impl Hashes {
@@ -43,6 +45,7 @@ impl Hashes {
     pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, (u64, Link)> {
         if self.staging.replace(staging) != Some(staging) {
             self.leaves.clear();
+            self.outgoing = Outgoing::default();
         }
         &mut self.leaves
     }
@@ -165,24 +168,43 @@ impl Vfs {
     fn hash_behind(&self, node: &Arc<Node>, index: u64) {
         let found = {
             let state = node.state.read();
-            state.staging.as_ref().and_then(|s| Some((s.id(), s.leaf_reader(index)?)))
+            let staging = state.staging.as_ref();
+            staging.and_then(|s| Some((s.id(), s.leaf_reader(index)?, self.awaits_copies(&state))))
         };
-        let Some((id, reader)) = found else { return };
+        let Some((id, reader, awaited)) = found else { return };
         // What cannot be read is told by the commit.
         let Ok(bytes) = reader.read() else { return };
         let (link, _) = leaf(&self.options.profile, &bytes);
+        let awaited = awaited.filter(|_| !self.zeros.covers(&link));
+        let outgoing = awaited.map(|policy| (policy, Staged::new(reader.clone(), &bytes)));
         let mut state = node.state.write();
         let same = state
             .staging
             .as_ref()
             .is_some_and(|s| s.id() == id && s.generation(index) == reader.generation());
+        let mut spent = Vec::new();
         if same {
-            state.hashes.of(id).insert(index, (reader.generation(), link));
+            let earlier = state.hashes.of(id).insert(index, (reader.generation(), link));
+            // Once: a file that is written over and over would fill the backends.
+            if let (Some((policy, leaf)), None) = (outgoing, earlier) {
+                let size = state.record.size;
+                let send = |run: &_| self.replicator.send_early(&policy, size, run);
+                spent = state.hashes.outgoing.add((link.cid, link.size), leaf, send);
+            }
         }
-        let spent = index.checked_sub(STREAM_LEAVES).and_then(|old| self.spent(&mut state, old));
+        spent.extend(index.checked_sub(STREAM_LEAVES).and_then(|old| self.spent(&mut state, old)));
         drop(state);
         spent.iter().for_each(LeafReader::uncache);
         self.count_hashed(link.size);
+    }
+
+    /// The file's policy, if that makes a close or a sync wait for backends.
+    fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
+        let policy = self.policy_of_locked(&state.record).ok()?;
+        let local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
+        // What has no name is never copied; what has several has the policies of all.
+        (!local && state.record.nlink == 1 && self.replicator.wants_copies(&policy))
+            .then_some(policy)
     }
 
     /// The leaf, if neither a commit nor a backend is going to read it.

@@ -30,6 +30,7 @@ mod linger;
 mod making;
 mod near;
 mod node;
+mod outgoing;
 mod policy;
 mod quota;
 mod read;

@@ -11,6 +11,7 @@ mod last_read;
 mod log_engine;
 mod making;
 mod model;
+mod outgoing;
 mod policies;
 mod quotas;
 mod random;

@@ -2,7 +2,9 @@
 //! then.
 
 use std::fs;
+use std::io::Write;
 use std::path::Path;
+use std::process::Stdio;
 
 use serde_json::Value;
 
@@ -111,6 +113,44 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
     let mount = volume.mount();
     assert!(fs::read(mount.path("kept")).unwrap() == kept);
     assert!(fs::read(mount.path("back")).unwrap() == back);
+    mount.umount().ok();
+}
+
+#[test]
+fn a_stream_is_at_its_directories_before_its_close_and_what_a_crash_leaves_of_one_is_collected() {
+    let Some(world) = World::mountable("collect::stream") else { return };
+    let shared = format!("{}&collect=0", world.backend_url("shared"));
+    let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
+    let mount = volume.mount();
+    let lying = |id: &str| lies_at(&world.path(id)) >> 20;
+    // Not by this process: each fork of another test would close the file.
+    let begin = |name: &str, data: &[u8]| {
+        let mut writer = world.command("dd");
+        writer.args(["bs=1M", "status=none", &format!("of={}", mount.text(name))]);
+        let mut writer = writer.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        writer.stdin.as_mut().unwrap().write_all(data).unwrap();
+        writer
+    };
+    let kept = bytes(1, 40 << 20);
+    let mut writer = begin("kept", &kept);
+    wait_until("a run of leaves is there", || lying("b") == 32);
+    assert_eq!(lying("shared"), 0, "nobody would ever take them away");
+    assert!(writer.wait().unwrap().success());
+    assert_eq!((lying("b"), lying("shared")), (40, 40));
+    let mut writer = begin("cut", &bytes(2, 40 << 20));
+    wait_until("a run of the next is there", || lying("b") == 72);
+    mount.kill();
+    assert!(!writer.wait().unwrap().success());
+    let mount = volume.mount();
+    settled(&volume);
+    gc(&volume, &["--run", "--no-grace"]);
+    assert_eq!(lying("b"), 40);
+    mount.umount().ok();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    world.cairn(&["recover", "--from", &world.backend_url("b"), "--volume", &volume.text()]).ok();
+    fs::remove_dir_all(world.path("shared")).unwrap();
+    let mount = volume.mount();
+    assert!(fs::read(mount.path("kept")).unwrap() == kept);
     mount.umount().ok();
 }
 

@@ -45,7 +45,7 @@ pub use self::level::LevelProgress;
 pub use self::mover::MoveReport;
 pub use self::moves::{Moves, Stage, WINDOW};
 pub use self::outcome::{Outcome, apply};
-pub use self::placement::{Choice, Rank, Ranking, Wanted, choose, judge};
+pub use self::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
 pub use self::places::{Candidate, CopyCounts, DomainSet, Places, Standing};
 pub use self::planner::{Content, Dirty, Job, Moment, Plan, Verdict, is_aged, passed_over, plan};
 pub(super) use self::queue::CANCELLED;

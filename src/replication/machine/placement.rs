@@ -10,6 +10,10 @@ use crate::types::{BackendId, Cid, cid};
 /// Above this, `strategy=size` looks for room, below for speed.
 const LARGE: u64 = 8 << 20;
 
+/// Why a place that could take a copy gets none.
+const DOMAIN_TAKEN: &str = "its failure domain has a copy";
+const NOT_NEEDED: &str = "not needed";
+
 /// What placement decided, and why it passed the others over.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Choice {
@@ -220,10 +224,8 @@ pub fn choose(
             }
             _ if wanted.tier.is_some_and(|tier| !in_tier(place, tier)) => Some("of another tier"),
             _ if wanted.untimely.contains(&number) => Some("its tier wants none of this age"),
-            _ if covered.contains(places.domain(number, policy.distinct)) => {
-                Some("its failure domain has a copy")
-            }
-            _ if covered.len() >= wanted.copies => Some("not needed"),
+            _ if covered.contains(places.domain(number, policy.distinct)) => Some(DOMAIN_TAKEN),
+            _ if covered.len() >= wanted.copies => Some(NOT_NEEDED),
             _ => None,
         };
         if let Some(reason) = why_not {
@@ -234,4 +236,25 @@ pub fn choose(
         }
     }
     choice
+}
+
+/// The places that get a new content of so many bytes whatever its CID is; `None` when
+/// there is a choice, or its age has a say.
+#[must_use]
+pub fn certain<'p>(policy: &Policy, bytes: u64, places: &'p Places) -> Option<Vec<&'p Candidate>> {
+    let mut covered = DomainSet::default();
+    if let Some(local) = places.local_replica() {
+        covered.insert(places.domain(local, policy.distinct));
+    }
+    let (root, copies) = (&Cid::default(), usize::from(policy.target));
+    let wanted =
+        Wanted { root, bytes: 0, policy, copies, tier: None, successor: None, untimely: &[] };
+    let Choice { selected, passed_over } = choose(&wanted, &covered, &[], places);
+    let is_rival = |(number, why): &(usize, &str)| {
+        let beside_local = covered.contains(places.domain(*number, policy.distinct));
+        *why == NOT_NEEDED || (*why == DOMAIN_TAKEN && !beside_local)
+    };
+    let chosen = selected.into_iter().map(|number| &places.all[number]);
+    (policy.tiers.is_empty() && !passed_over.iter().any(is_rival))
+        .then(|| chosen.filter(|place| place.takes(bytes)).collect())
 }

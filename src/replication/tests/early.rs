@@ -1,0 +1,45 @@
+//! Which places get leaves of a file that has no CID yet.
+
+use std::time::Duration;
+
+use crate::replication::Policy;
+use crate::replication::machine::{Facts, Fleet, Places, certain};
+use crate::types::{BackendId, Timestamp};
+
+/// Places `p0`, `p1`, … in these domains, beside the local store in `here`; each has 1,000
+/// bytes free.
+fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
+    let (mut fleet, now) =
+        (Fleet::new("here".into(), Duration::from_mins(15)), Timestamp::default());
+    for (n, domain) in domains.iter().enumerate() {
+        let id: BackendId = format!("p{n}").parse().unwrap();
+        let (settings, row) = Default::default();
+        fleet.add(id.clone(), String::new(), settings, row, now);
+        let domain = (*domain).to_owned();
+        fleet.opened(
+            &id,
+            Facts { kind: "sim".into(), domain, durable: true, read_only: false },
+            now,
+        );
+    }
+    let mut all = fleet.places().all.clone();
+    for place in &mut all {
+        place.space = Some((2000, 1000));
+    }
+    let (places, policy) = (Places::new(all), policy.parse::<Policy>().unwrap());
+    let mut ids: Vec<&str> =
+        certain(&policy, bytes, &places)?.into_iter().map(|place| place.id.as_str()).collect();
+    ids.sort_unstable();
+    Some(ids.join(" "))
+}
+
+#[test]
+fn only_places_that_get_a_file_whatever_its_cid_is_are_certain() {
+    let some = |ids: &str| Some(ids.to_owned());
+    assert_eq!(chosen(&["a", "b"], "target=3", 10), some("p0 p1"));
+    assert_eq!(chosen(&["a", "here", "b"], "target=3", 10), some("p0 p2"));
+    assert_eq!(chosen(&["a", "b", "c"], "target=3,exclude=p1", 10), some("p0 p2"));
+    assert_eq!(chosen(&["a", "b"], "target=3", 1001), some(""), "no room");
+    assert_eq!(chosen(&["a", "b", "c"], "target=3", 10), None, "two of three");
+    assert_eq!(chosen(&["a", "a"], "target=3", 10), None, "one of two");
+}
