@@ -123,9 +123,7 @@ fn storage(error: &fjall::Error) -> MetadataError {
                 "its files have another format ({found:?}) than this cairn's: use a newer cairn"
             )
         }
-        fjall::Error::JournalRecovery(reason) => format!(
-            "its journal is damaged ({reason}): `cairn recover` brings the volume back from a backend"
-        ),
+        fjall::Error::JournalRecovery(reason) => format!("its journal is damaged ({reason})"),
         other => other.to_string(),
     };
     MetadataError::Storage(text)

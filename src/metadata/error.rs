@@ -61,8 +61,8 @@ pub enum MetadataError {
     },
     /// The engine's files are damaged (refused at open).
     #[error(
-        "the metadata cannot be opened ({0}): `cairn recover --from` a backend brings the volume \
-         back in a new folder"
+        "the metadata cannot be opened ({0}); run `cairn fsck --repair` to rebuild it from the \
+         volume's last checkpoint, or `cairn recover --from` a backend into a new folder"
     )]
     Unopenable(String),
     /// The engine's storage failed (EIO; the engine is poisoned for writing).

@@ -37,6 +37,7 @@
 //! | `Fpaused` | the user holds the whole queue |
 //! | `Fcache` | contents have no copy in the local store, which is a cache |
 //! | `Fcheckpoint` | newest checkpoint that was begun |
+//! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage` | JSON notes (`namespace::notes`) |
 //! | `Fpolicies` | mark of the policies in the settings that all contents have |
 //!
 //! Marks and events have numbers that only rise, and their tables are read from

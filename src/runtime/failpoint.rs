@@ -126,6 +126,8 @@ pub const NAMES: &[&str] = &[
     "recover.settled",
     "recover.identified",
     "recover.replanned",
+    "rebuild.staged",
+    "rebuild.moved",
 ];
 
 /// The process is here. Ends it when it was told to.

@@ -31,6 +31,7 @@ pub use self::cancel::Cancel;
 pub use self::clock::{Clock, ManualClock, SystemClock};
 pub use self::descriptors::{descriptor_share, raise_descriptor_limit};
 pub use self::late::within;
+pub(crate) use self::pipeline::in_parallel;
 pub use self::pipeline::{pipeline, side_by_side};
 pub use self::replace::replace_file;
 pub use self::room::Room;

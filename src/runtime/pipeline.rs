@@ -39,6 +39,26 @@ pub fn side_by_side<A, B: Send>(
     })
 }
 
+/// Applies `work` to each item on a thread of its own, and returns the results in order. An item
+/// that gets no thread is done on the caller's. Meant for a few items that wait for I/O.
+pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let spawn = |item| std::thread::Builder::new().spawn_scoped(scope, move || work(item));
+        let threads: Vec<_> = items.iter().map(spawn).collect();
+        let finish =
+            |(item, thread): (_, std::io::Result<std::thread::ScopedJoinHandle<'_, R>>)| {
+                match thread {
+                    Ok(thread) => {
+                        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                    }
+                    Err(_) => work(item),
+                }
+            };
+        items.iter().zip(threads).map(finish).collect()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,6 +28,7 @@ mod mark_set;
 mod pack;
 mod pages;
 mod recover;
+mod reindex;
 mod seal;
 mod segment;
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub use self::error::StoreError;
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};
 pub use self::local::{LocalStore, PackTicket, StoreOptions, StoreUsage, VerifyProblem};
 pub use self::mark_set::MarkSet;
+pub(crate) use self::reindex::{copy_index, reindex};
 pub use self::staging::{
     BaseReader, LeafReader, SealedLeaf, StagedLeaves, Staging, StagingOptions,
 };

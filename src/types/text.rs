@@ -56,6 +56,11 @@ pub fn grouped(number: u64) -> String {
     shown
 }
 
+/// A number with its noun: `1 file`, `1,200 files`.
+pub(crate) fn counted(number: u64, one: &str, many: &str) -> String {
+    format!("{} {}", grouped(number), if number == 1 { one } else { many })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

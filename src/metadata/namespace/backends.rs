@@ -1,7 +1,7 @@
 use std::ops::ControlFlow;
 
 use super::stats::TrustedSince;
-use super::{Namespace, Tx};
+use super::{Namespace, Note, Tx};
 use crate::metadata::records::{damaged, decode, encode};
 use crate::metadata::{BackendRecord, ContentRecord, MetadataError, Reader, keys};
 use crate::types::{BackendId, Timestamp};
@@ -134,6 +134,7 @@ impl Namespace {
                 tx.delta.forgotten.push(id.clone());
                 tx.delta.touched = true;
                 tx.inner.delete(&key(id));
+                tx.inner.delete(&Note::Backend(id).key());
             }
             Ok(())
         })

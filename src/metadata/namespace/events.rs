@@ -295,7 +295,7 @@ pub(crate) struct NoteRecord {
 impl Stored for NoteRecord {}
 
 impl Namespace {
-    fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
+    pub(super) fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
         let record = encode(&NoteRecord { json: json.to_vec() });
         self.run(|tx| {
             tx.inner.put(key, &record);
@@ -303,7 +303,7 @@ impl Namespace {
         })
     }
 
-    fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub(super) fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let value = self.engine.get(key)?;
         value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
     }

@@ -339,6 +339,34 @@ impl Namespace {
         Ok(events || next_epoch(self.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
+    /// Whether inodes, names or extended attributes changed since the marks were cleared, and
+    /// before the snapshot of `until` if one is given. Events and replica states do not count.
+    pub(crate) fn has_file_changes(
+        &self,
+        until: Option<&MarkToken>,
+    ) -> Result<bool, MetadataError> {
+        let taken = self.sequenced.lock().marks_taken;
+        let snapshot = self.engine.snapshot()?;
+        let mut found = false;
+        for epoch in epochs(snapshot.as_ref(), taken)? {
+            if until.is_some_and(|token| epoch >= token.epoch) {
+                break;
+            }
+            for table in [keys::INODE, keys::DENTRY, keys::XATTR] {
+                let mut start = keys::number(keys::MARK, epoch);
+                start.push(table);
+                snapshot.scan(&start, &keys::end_of(&start), &mut |_, _| {
+                    found = true;
+                    ControlFlow::Break(())
+                })?;
+                if found {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// Rows that the next delta would hold, counted by a scan.
     ///
     /// # Errors

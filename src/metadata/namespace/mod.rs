@@ -11,12 +11,15 @@ mod backends;
 mod check;
 mod contents;
 mod copy;
+mod coverage;
 mod directory;
 mod events;
 mod inodes;
 mod load;
 mod marks;
 mod moves;
+mod notes;
+mod paths;
 mod pins;
 mod policies;
 mod problem;
@@ -38,12 +41,15 @@ use parking_lot::Mutex;
 
 pub use self::contents::ContentCommit;
 pub use self::copy::TreeCounts;
+pub(crate) use self::coverage::{Coverage, Holders};
 pub use self::directory::DirectoryPage;
 pub use self::events::EventRecord;
 #[cfg(test)]
 pub(crate) use self::events::NoteRecord;
 pub use self::inodes::SetAttributes;
 pub use self::marks::{Change, MarkToken};
+pub(crate) use self::notes::Note;
+pub(crate) use self::paths::PathFinder;
 pub use self::pins::{PinOrder, PinPage, PinRow, Risk};
 pub use self::policies::{KeepStrictest, merge_policies};
 pub use self::problem::Problem;
@@ -88,6 +94,7 @@ pub(super) const MAX_DEPTH: usize = 1 << 20;
 
 /// Numbers that only the commit lock's holder moves.
 struct Sequenced {
+    coverage: Coverage,
     stats: Stats,
     /// Part of every mark's key; rises with each checkpoint's snapshot.
     epoch: u64,
@@ -216,6 +223,7 @@ impl Namespace {
         let last_epoch = marks::last_epoch(engine.as_ref(), marks_taken)?;
         let (event, event_rows) = events::rows_from(engine.as_ref(), events_sealed, events_taken)?;
         let sequenced = Sequenced {
+            coverage: Coverage::default(),
             stats,
             epoch: last_epoch + 1,
             marked: vec![(0, 0); MARKED],
@@ -255,6 +263,7 @@ impl Namespace {
             })?;
         }
         tree.open_quotas()?;
+        tree.open_coverage()?;
         Ok(tree)
     }
 
@@ -390,6 +399,7 @@ impl Namespace {
             if let Some(stats) = stats {
                 sequenced.stats = stats;
                 sequenced.released += delta.released;
+                sequenced.coverage.apply(&delta.coverage, &delta.distrusted);
             }
             if let Some(pending) = pending {
                 pending.done(charges);

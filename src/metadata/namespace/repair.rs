@@ -201,7 +201,7 @@ impl Namespace {
         let mut inner = self.engine.begin()?;
         inner.put(keys::STATS, &encode(&stats));
         match inner.commit()? {
-            Commit::Done => sequenced.stats = stats,
+            Commit::Done => (sequenced.stats, sequenced.coverage) = (stats, delta.coverage),
             Commit::Conflict => return Err(MetadataError::Contended),
         }
         Ok(())

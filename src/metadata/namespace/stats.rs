@@ -1,5 +1,6 @@
 use std::collections::{BTreeMap, HashMap};
 
+use super::Coverage;
 use crate::metadata::records::Stored;
 use crate::metadata::{ContentRecord, CopyState, InodeRecord, QueueRecord};
 use crate::types::{BackendId, FileKind, Timestamp};
@@ -68,6 +69,7 @@ pub(super) struct Delta {
     /// Backends that are gone from the volume, after their copies.
     pub forgotten: Vec<BackendId>,
     newest: BTreeMap<BackendId, Timestamp>,
+    pub coverage: Coverage,
     pub touched: bool,
     /// Bytes of contents that lost their last reference.
     pub released: u64,
@@ -115,6 +117,7 @@ impl Delta {
         for (record, sign) in [(before, -1), (after, 1)] {
             let Some(record) = record.filter(|record| record.refs > 0) else { continue };
             self.touched = true;
+            self.coverage.count(record, since, sign);
             self.pins += sign;
             self.pins_by_state[record.pin as usize] += sign;
             self.unverified += sign * i64::from(record.is_unverified());

@@ -1,0 +1,122 @@
+//! Rebuilds the block index from the segment files, after the metadata that held it was lost.
+
+use std::fs::{self, File};
+use std::io::{BufReader, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::SeekFrom;
+use rustix::io::Errno;
+
+use super::layout::{self, Layout};
+use super::{BlockIndex, IndexChange, Location, StoreError};
+use crate::content::car::CarReader;
+use crate::types::{SegmentId, cid};
+
+/// Index entries per transaction.
+const BATCH: usize = 4096;
+
+/// Hashes every block in the store at `dir` and adds it to `index`. Flat segments hold raw
+/// leaves of `leaf_bytes`. Changes no file.
+pub(crate) fn reindex(
+    dir: &Path,
+    leaf_bytes: u64,
+    index: &dyn BlockIndex,
+) -> Result<(), StoreError> {
+    let layout = Layout::new(dir);
+    for shard in entries(&layout.segments())?.into_iter().filter(|path| path.is_dir()) {
+        for (id, path) in segments(&shard, "seg")? {
+            index_flat(id, &path, leaf_bytes, index)?;
+        }
+    }
+    for (id, path) in segments(&layout.packs(), "car")? {
+        index_pack(id, &path, index)?;
+    }
+    Ok(())
+}
+
+/// Copies all entries of one index into another.
+pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(), StoreError> {
+    let mut after = None;
+    loop {
+        let page = from.page(after.as_ref(), BATCH)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(*last);
+        let changes: Vec<_> = page.into_iter().map(|(id, at)| IndexChange::Put(id, at)).collect();
+        to.apply(&changes)?;
+    }
+    let marks = from.marks()?.into_iter().map(|mark| IndexChange::Mark(mark.segment, mark.len));
+    to.apply(&marks.collect::<Vec<_>>())
+}
+
+fn entries(dir: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let listed = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    match listed {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| StoreError::io(dir, error)),
+    }
+}
+
+fn segments(dir: &Path, extension: &str) -> Result<Vec<(SegmentId, PathBuf)>, StoreError> {
+    let parse = |path: PathBuf| {
+        Some((layout::parse_segment_name(path.file_name()?.to_str()?, extension)?, path))
+    };
+    let mut found: Vec<_> = entries(dir)?.into_iter().filter_map(parse).collect();
+    found.sort();
+    Ok(found)
+}
+
+fn index_flat(
+    segment: SegmentId,
+    path: &Path,
+    leaf_bytes: u64,
+    index: &dyn BlockIndex,
+) -> Result<(), StoreError> {
+    let io = |error| StoreError::io(path, error);
+    let file = File::open(path).map_err(io)?;
+    let size = file.metadata().map_err(io)?.len();
+    let (mut changes, mut buffer, mut next) = (Vec::new(), Vec::new(), 0);
+    while next < size {
+        let offset = match rustix::fs::seek(&file, SeekFrom::Data(next)) {
+            Ok(data) => data - data % leaf_bytes,
+            // Only a hole is left.
+            Err(Errno::NXIO) => break,
+            Err(errno) => return Err(io(errno.into())),
+        };
+        let len = leaf_bytes.min(size - offset);
+        buffer.resize(len as usize, 0);
+        file.read_exact_at(&mut buffer, offset).map_err(io)?;
+        let location = Location { segment, offset, len: len as u32 };
+        changes.push(IndexChange::Put(cid::of_raw(&buffer), location));
+        if changes.len() == BATCH {
+            index.apply(&std::mem::take(&mut changes))?;
+        }
+        next = offset + len;
+    }
+    index.apply(&changes)
+}
+
+fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result<(), StoreError> {
+    let file = File::open(path).map_err(|error| StoreError::io(path, error))?;
+    let size = file.metadata().map_err(|error| StoreError::io(path, error))?.len();
+    let mut changes = Vec::new();
+    let read = CarReader::new(BufReader::new(file)).and_then(|mut reader| {
+        while let Some(read) = reader.next_unchecked()? {
+            let mut varint = unsigned_varint::encode::usize_buffer();
+            let prefix = unsigned_varint::encode::usize(read.body.len(), &mut varint).len();
+            let len = read.section.data.len();
+            let offset = read.section.offset + (prefix + read.body.len() - len) as u64;
+            if read.verdict == cid::Verdict::Match {
+                let location = Location { segment, offset, len: len as u32 };
+                changes.push(IndexChange::Put(read.section.cid, location));
+            }
+        }
+        Ok(())
+    });
+    if let Err(error) = read {
+        tracing::warn!(%error, path = %path.display(), "the end of a pack is not readable");
+    }
+    // The mark covers the whole file, so that opening the store cuts nothing off.
+    changes.push(IndexChange::Mark(segment, size));
+    changes.chunks(BATCH).try_for_each(|batch| index.apply(batch))
+}
