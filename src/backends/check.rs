@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::{BackendError, ErrorKind};
-use crate::types::{Block, Cid};
+use crate::types::{Block, Cid, cid};
 
 /// The longest name, in bytes.
 pub(crate) const NAME_MAX: usize = 200;
@@ -41,6 +41,13 @@ pub(crate) fn range(
             range.start, range.end
         ),
     ))
+}
+
+/// The CID that a name's file holds, or [`cid::of_nothing`] if it holds none. A damaged name stays
+/// in listings: callers must know that it exists, and it must not hide the others.
+pub(crate) fn name_value(content: &[u8]) -> Cid {
+    let text = std::str::from_utf8(content).ok();
+    text.and_then(|text| text.trim_end().parse().ok()).unwrap_or_else(cid::of_nothing)
 }
 
 /// Refuses a name that some place could not keep: 1 to 200 bytes of

@@ -44,6 +44,7 @@ pub use self::overlap::{overlaps, refuse_overlap};
 pub use self::pinning::PinningBackend;
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
+pub(crate) use self::spec::has_flag;
 
 use std::ops::Range;
 
@@ -189,7 +190,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Points `name` (of `a-z0-9-_./`, at most 200 bytes) at a CID, durably.
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError>;
 
-    /// Names that begin with `prefix`, sorted, with their CIDs.
+    /// Names that begin with `prefix`, sorted, with their CIDs. A damaged name, or a foreign file
+    /// among the names, is listed with [`of_nothing`](crate::types::cid::of_nothing).
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError>;
 
     /// Removes a name; one that is not there is success.

@@ -210,7 +210,7 @@ impl Kind {
 
     /// Whether it has a setting of this name; its own may be taken as if it was empty.
     pub(super) fn has_setting(&mut self, key: &str) -> bool {
-        matches!(key, "domain" | "capacity" | "read_only" | "as_is")
+        matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
             || PlaceSettings::default().set(key, "").is_some()
             || self.set(key, "").is_some()
     }
@@ -220,7 +220,7 @@ impl Kind {
         format!(
             "`{}` is not a setting: use id, domain, capacity, read_only, {}tier, host, site, \
              provider, priority, price_gb_month, price_gb_out, price_request, alarm, stop, \
-             bandwidth, requests, parallel, gather, collect or scrub",
+             bandwidth, requests, parallel, gather, complete, collect or scrub",
             printable(key),
             self.known()
         )
@@ -385,6 +385,7 @@ fn settings(
                     other => return Err(invalid(format!("read_only={other}: write 1 or 0"))),
                 };
             }
+            "complete" => drop(flag("complete", &value).map_err(invalid)?),
             "as_is" => options.as_is = flag("as_is", &value).map_err(invalid)?,
             other => {
                 let taken = place.set(other, &value).or_else(|| kind.set(other, &value));

@@ -35,6 +35,13 @@ const KEYS: [&str; 7] =
 /// `gather=` of a place where small blocks share objects, or what keeps them.
 const GATHER: Duration = Duration::from_secs(1);
 
+/// Whether a URL, which was validated when it was added, turns on the setting `key`.
+pub(crate) fn has_flag(url: &str, key: &str) -> bool {
+    Url::parse(url).is_ok_and(|url| {
+        url.query_pairs().any(|(name, value)| name == key && matches!(&*value, "1" | "true" | ""))
+    })
+}
+
 /// A backend as the configuration names it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -115,6 +122,11 @@ impl BackendSpec {
         self.keeping(|key| key != "read_only", &[("read_only".into(), "1".into())])
     }
 
+    /// Whether the URL itself forbids writes.
+    pub(crate) fn is_read_only(&self) -> bool {
+        has_flag(&self.url, "as_is") || has_flag(&self.url, "read_only")
+    }
+
     /// What the volume knows of its place.
     #[must_use]
     pub fn settings(&self) -> PlaceSettings {
@@ -144,6 +156,11 @@ impl BackendSpec {
     pub fn is_same_place(&self, other: &Self) -> bool {
         let (Ok(one), Ok(two)) = (parse(&self.url), parse(&other.url)) else { return false };
         one.kind.is_same_place(&two.kind)
+    }
+
+    /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
+    pub(crate) fn is_same_backend(&self, other: &Self) -> bool {
+        self.is_same_place(other) && has_flag(&self.url, "as_is") == has_flag(&other.url, "as_is")
     }
 
     /// The same place, without a word of where its keys are: what a manifest says of that
@@ -176,7 +193,7 @@ impl BackendSpec {
         let one_kind = kind_of(&self.url) == kind_of(&other.url);
         // `endpoint` is a part of the address; the rest says what the place is to the volume.
         let stays = |key: &str, value: &str| {
-            matches!(key, "domain" | "capacity" | "read_only" | "as_is")
+            matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
                 || PlaceSettings::default().set(key, value).is_some()
                 || one_kind && key != "endpoint" && !ACCESS.contains(&key)
         };

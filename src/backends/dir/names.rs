@@ -6,7 +6,7 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::place::{Place, entries, make_dir, open_dir};
-use crate::backends::{BackendError, ErrorKind, check};
+use crate::backends::{BackendError, check};
 use crate::runtime::failpoint;
 use crate::types::Cid;
 
@@ -41,8 +41,7 @@ pub(super) fn put(place: &Place, name: &str, cid: &Cid) -> Result<(), BackendErr
     place.sync.dir(&dir).map_err(fail)
 }
 
-/// Names that begin with `prefix`, sorted. A file that holds no CID is an error
-/// and not left out: a collector would take its content for unreferenced.
+/// Names that begin with `prefix`, sorted.
 pub(super) fn list(place: &Place, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut found = Vec::new();
     walk(place, "", prefix, 0, &mut found)?;
@@ -70,11 +69,12 @@ fn walk(
             continue;
         }
         if check::name(&name).is_err() {
-            tracing::warn!(name, "a file in `names` that is not a name is ignored");
+            tracing::debug!(name, "a file in `names` that is not a name is ignored");
             continue;
         }
         let stat = match rustix::fs::statat(&place.names, &name, AtFlags::empty()) {
-            Err(Errno::NOENT) => continue,
+            // Removed meanwhile, or a broken symbolic link.
+            Err(Errno::NOENT | Errno::LOOP) => continue,
             other => other.map_err(fail)?,
         };
         match rustix::fs::FileType::from_raw_mode(stat.st_mode) {
@@ -100,12 +100,7 @@ fn read(place: &Place, name: &str) -> Result<Option<Cid>, BackendError> {
     File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| {
         place.fail(&format!("read the name `{name}` of"), super::errno::errno_of(&error))
     })?;
-    let cid = std::str::from_utf8(&text).ok().and_then(|text| text.trim_end().parse().ok());
-    cid.map(Some).ok_or_else(|| {
-        let path = place.path.join("names").join(name);
-        let message = format!("{} does not hold a CID: restore it or remove it", path.display());
-        BackendError::new(ErrorKind::Corrupt, message)
-    })
+    Ok(Some(check::name_value(&text)))
 }
 
 /// Removes a name; its folders stay.

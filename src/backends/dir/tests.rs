@@ -288,12 +288,13 @@ async fn a_read_only_place_is_read_and_not_written() {
 }
 
 #[tokio::test]
-async fn a_name_whose_file_is_damaged_is_an_error_and_not_left_out() {
+async fn a_damaged_name_is_listed_with_the_empty_cid() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     backend.put_name("volumes/v/1", &block("1").cid).await.unwrap();
     fs::write(scene.root().join("names/volumes/v/2"), "").unwrap();
-    assert_eq!(kind(backend.names("").await), ErrorKind::Corrupt);
+    let values: Vec<_> = backend.names("").await.unwrap().into_iter().map(|(_, id)| id).collect();
+    assert_eq!(values, [block("1").cid, crate::types::cid::of_nothing()]);
     assert_eq!(backend.names("other").await.unwrap(), []);
     // One name is not the folder of another.
     assert_eq!(kind(backend.put_name("volumes", &block("1").cid).await), ErrorKind::Invalid);

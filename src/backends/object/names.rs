@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::failure::{status_of, was_there};
 use super::{AT_ONCE, Place};
 use crate::backends::{BackendError, ErrorKind, check};
-use crate::types::{Cid, printable};
+use crate::types::{Cid, cid, printable};
 
 const NAMES: &str = "names/";
 /// A name's object holds one CID; more bytes are not ours.
@@ -100,27 +100,17 @@ impl Place {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.fail(&format!("read the name `{name}` of"), error)),
         };
-        let text = std::str::from_utf8(&data).ok();
-        let cid = text.and_then(|text| text.trim_end().parse().ok());
-        cid.map(Some).ok_or_else(|| self.not_a_name(name))
+        Ok(Some(check::name_value(&data)))
     }
 
-    fn not_a_name(&self, name: &str) -> BackendError {
-        let place = &self.store.about.location;
-        let message =
-            format!("{NAMES}{name} in {place} does not hold a CID: restore it or remove it");
-        BackendError::new(ErrorKind::Corrupt, message)
-    }
-
-    /// Names that begin with `prefix`, sorted. An object that holds no CID is an error
-    /// and not left out: a collector would take its content for unreferenced.
+    /// Names that begin with `prefix`, sorted.
     pub(super) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
         let at = if folder.is_empty() { NAMES.to_owned() } else { format!("{NAMES}{folder}/") };
         let options = ListOptions { recursive: true, ..ListOptions::default() };
         let mut lister = self.store.small.lister_options(&at, options).await.map_err(fail)?;
-        let mut listed = Vec::new();
+        let (mut listed, mut oversized) = (Vec::new(), Vec::new());
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             let name = entry.path().strip_prefix(NAMES).unwrap_or_default();
             if !name.starts_with(prefix) || name.is_empty() || name.ends_with('/') {
@@ -128,13 +118,14 @@ impl Place {
             }
             if check::name(name).is_err() {
                 let name = printable(name);
-                tracing::warn!(name, "an object in `names` that is not a name is ignored");
+                tracing::debug!(name, "an object in `names` that is not a name is ignored");
                 continue;
             }
             if entry.metadata().content_length() > OBJECT_MAX {
-                return Err(self.not_a_name(name));
+                oversized.push((name.to_owned(), cid::of_nothing()));
+                continue;
             }
-            if listed.len() == NAMES_MAX {
+            if listed.len() + oversized.len() >= NAMES_MAX {
                 let place = &self.store.about.location;
                 let message = format!("{place} has more than {NAMES_MAX} names under `{prefix}`");
                 return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -167,7 +158,7 @@ impl Place {
         });
         let reads: Vec<_> = reads.collect();
         let read: Vec<_> = stream::iter(reads).buffered(AT_ONCE).try_collect().await?;
-        let mut found: Vec<(String, Cid)> = read.into_iter().flatten().collect();
+        let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
         found.sort();
         Ok(found)
     }

@@ -47,8 +47,7 @@ impl Place {
         }
     }
 
-    /// Names that begin with `prefix`, sorted. A file that holds no CID is an error and
-    /// not left out: a collector would take its content for unreferenced.
+    /// Names that begin with `prefix`, sorted.
     pub(super) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let mut listed = Vec::new();
         let walked = self.walk("", prefix, 0, &mut listed).await;
@@ -84,7 +83,7 @@ impl Place {
                 }
                 if check::name(&name).is_err() {
                     let name = printable(&name);
-                    tracing::warn!(name, "a file in `names` that is not a name is ignored");
+                    tracing::debug!(name, "a file in `names` that is not a name is ignored");
                     continue;
                 }
                 if found.file_type().is_dir() && depth < DEPTH_MAX {
@@ -109,13 +108,7 @@ impl Place {
             Err(Failure::TooLong) => None,
             Err(failure) => return Err(self.fail(&format!("read the name `{name}` of"), failure)),
         };
-        let cid = text.as_deref().and_then(|text| std::str::from_utf8(text).ok());
-        let cid = cid.and_then(|text| text.trim_end().parse().ok());
-        cid.map(|cid| Some((name.clone(), cid))).ok_or_else(|| {
-            let message =
-                format!("names/{name} in {} does not hold a CID: restore it or remove it", self.at);
-            BackendError::new(ErrorKind::Corrupt, message)
-        })
+        Ok(Some((name, check::name_value(text.as_deref().unwrap_or_default()))))
     }
 
     /// Removes a name; its folders stay.

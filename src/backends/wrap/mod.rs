@@ -2,8 +2,9 @@
 //!
 //! Every method is forwarded once, in `Wrapped`; a wrapper is what it does
 //! around a call. The usual order, outermost first: metered, retry, limit,
-//! timeout.
+//! credential check, timeout.
 
+mod credentials;
 mod fault;
 mod limit;
 mod metered;
@@ -206,11 +207,13 @@ pub fn standard(
     let parallel = inner.capabilities().parallel_puts.max(1) * 2;
     let kind = inner.kind();
     let timed = Arc::new(Wrapped::new(inner, Timeout::new(call_deadline)));
+    let check = credentials::CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
+    let checked = Arc::new(Wrapped::new(timed, check));
     let mut limit = Limit::new(parallel);
     if let Some(requests) = settings.requests {
         limit = limit.requests_per_second(requests);
     }
-    let limited = Arc::new(Wrapped::new(timed, limit));
+    let limited = Arc::new(Wrapped::new(checked, limit));
     let retried = Arc::new(Wrapped::new(limited, Retry::default()));
     Arc::new(Wrapped::new(retried, Metered::new(kind)))
 }

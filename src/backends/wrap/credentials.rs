@@ -1,0 +1,57 @@
+//! Tells rejected credentials from a missing permission.
+//!
+//! Backends report both as [`ErrorKind::Denied`]. A backend that still allows reads is read-only,
+//! and its copies count. One that denies reads too is unreachable, and its copies must be
+//! replaced after the grace period.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use super::{Around, Attempt, Operation};
+use crate::backends::{Backend, BackendError, ErrorKind};
+
+/// A prefix that matches no name, so listing it is the cheapest authenticated read.
+const NO_NAMES: &str = "access-check/";
+
+/// Reports a denied call as [`ErrorKind::Unavailable`] unless the backend can still be read.
+pub(super) struct CredentialCheck(pub Arc<dyn Backend>);
+
+#[async_trait]
+impl Around for CredentialCheck {
+    async fn around<T: Send + 'static>(
+        &self,
+        _: Operation,
+        _: u64,
+        attempt: Attempt<'_, T>,
+    ) -> Result<T, BackendError> {
+        match attempt().await {
+            Err(mut error) if error.kind == ErrorKind::Denied => {
+                if self.0.names(NO_NAMES).await.is_err() {
+                    error.kind = ErrorKind::Unavailable;
+                }
+                Err(error)
+            }
+            result => result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::MemoryBackend;
+    use crate::backends::wrap::Wrapped;
+    use crate::types::Block;
+
+    #[tokio::test]
+    async fn denied_reads_mean_unreachable() {
+        let inner = Arc::new(MemoryBackend::new("m"));
+        let backend = Wrapped::new(inner.clone(), CredentialCheck(inner.clone()));
+        let block = Block::raw("data".into());
+        inner.fail_times(Operation::Put, ErrorKind::Denied, 2);
+        assert_eq!(backend.put(&block).await.unwrap_err().kind, ErrorKind::Denied);
+        inner.fail_times(Operation::Names, ErrorKind::Denied, 1);
+        assert_eq!(backend.put(&block).await.unwrap_err().kind, ErrorKind::Unavailable);
+    }
+}
