@@ -456,9 +456,15 @@ pub struct ProgressReport {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Request {
+struct Request<T = Command> {
     version: u32,
-    request: Command,
+    request: T,
+}
+
+/// A request that is not a [`Command`]. That enum is released, and cannot get new variants.
+#[derive(Serialize, Deserialize)]
+struct Extension {
+    extension: Value,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -531,6 +537,14 @@ pub trait Handler: Send + Sync + 'static {
         client: i32,
         progress: &mut dyn FnMut(ProgressReport),
     ) -> Result<Value, Failure>;
+
+    /// Answers a request that has no [`Command`], such as those of `cairn conflict`.
+    ///
+    /// # Errors
+    /// `Usage` for an unknown request.
+    fn extension(&self, _request: Value) -> Result<Value, Failure> {
+        Err(Failure::new(ErrorCode::Usage, "the request is unknown"))
+    }
 
     /// What clients did so far: the same as before while none of them changed anything, by a
     /// command or through the mount. `None`: that is not known.
@@ -644,6 +658,11 @@ fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
     std::io::Read::take(BufReader::new(stream), MAX_REQUEST).read_line_into(&mut line)?;
+    if let Ok(Request { version: VERSION, request: Extension { extension } }) =
+        serde_json::from_str(&line)
+    {
+        return send(stream, &handler.extension(extension).map_or_else(Answer::Error, Answer::Ok));
+    }
     let request: Request = match serde_json::from_str(&line) {
         Ok(request) => request,
         Err(error) => {
@@ -733,9 +752,16 @@ pub fn connect_stream(
     Some(converse(&stream, command, &mut |_| {}, item))
 }
 
+/// Sends a request for [`Handler::extension`]; `None` when no daemon is running there.
+pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
+    let (_dir, path) = short_path(volume).ok()?;
+    let stream = UnixStream::connect(path).ok()?;
+    Some(converse(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
+}
+
 fn converse(
     mut stream: &UnixStream,
-    command: &Command,
+    request: &impl Serialize,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Result<Value, Failure> {
@@ -745,7 +771,7 @@ fn converse(
             format!("the daemon went away ({error}); see daemon.log in the volume"),
         )
     };
-    let mut line = serde_json::to_vec(&Request { version: VERSION, request: command.clone() })
+    let mut line = serde_json::to_vec(&Request { version: VERSION, request })
         .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
     line.push(b'\n');
     stream.write_all(&line).map_err(broken)?;

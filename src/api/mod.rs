@@ -40,6 +40,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 
 pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
+pub(crate) use self::control::connect_extension;
 pub use self::control::{
     Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload, Written, connect,
     connect_stream, serve,

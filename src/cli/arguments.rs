@@ -5,6 +5,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 use super::backend::BackendVerb;
+use super::conflict::ConflictVerb;
 use super::gc::{GcArguments, TrashVerb};
 use super::http::{Http, TokenVerb};
 use super::local::Local;
@@ -87,9 +88,10 @@ pub(super) struct Init {
     pub local: Local,
 }
 
-#[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[derive(Debug, Default, Args)]
 #[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (a line of fstab)\n\nOptions of -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts by itself, unchecked; needs root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync; what fstab has for others (defaults, auto, user, nofail, _netdev, x-*) is passed over."
+    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (a line of fstab)\n\nOptions of -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts by itself, unchecked; needs root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume); what fstab has for others (defaults, auto, user, nofail, _netdev, x-*) is passed over."
 )]
 pub(super) struct Mount {
     /// Where.
@@ -107,9 +109,15 @@ pub(super) struct Mount {
     /// Stay in the foreground.
     #[arg(long, short = 'f')]
     pub foreground: bool,
-    /// Allow no changes.
+    /// Allow no changes, and write nothing to any backend.
     #[arg(long)]
     pub read_only: bool,
+    /// Take the volume from a mount elsewhere, which then stops accepting writes.
+    #[arg(long, conflicts_with = "read_only")]
+    pub take_over: bool,
+    /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
+    #[arg(long, hide = true)]
+    pub must_exist: bool,
     /// Mount options, as fstab passes them.
     #[arg(short = 'o', value_name = "OPTS")]
     pub options: Vec<String>,
@@ -126,7 +134,7 @@ pub(super) struct Mount {
     after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full"
 )]
 pub(super) struct Recover {
-    /// The backend that has everything.
+    /// One of the volume's backends. The others are found through it; none is written to.
     #[arg(long, value_name = "URL")]
     pub from: String,
     /// The new volume's folder.
@@ -276,11 +284,14 @@ pub(super) enum Verb {
     },
     /// Show the volume's state; costs the same whatever the number of files.
     #[command(
-        after_help = "Examples:\n  cairn status ~/data\n  cairn status --volume ~/volume --json"
+        after_help = "Examples:\n  cairn status ~/data\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
     )]
     Status {
         #[command(flatten)]
         target: MountOrVolume,
+        /// Exit with 4 unless the state is ok; with 6 if fenced, in conflict, or files are unreadable.
+        #[arg(long)]
+        check: bool,
     },
     /// Show a file's CID, size, blocks and copies.
     #[command(after_help = "Example:\n  cairn info ~/data/thesis.pdf")]
@@ -414,6 +425,11 @@ pub(super) enum Verb {
     },
     /// Make a volume from what a backend holds.
     Recover(Recover),
+    /// Compare and resolve copies of the volume that have diverged.
+    Conflict {
+        #[command(subcommand)]
+        verb: ConflictVerb,
+    },
     /// Check metadata, blocks, contents, checkpoints and events.
     #[command(
         after_help = "Examples:\n  cairn fsck ~/data\n  cairn fsck --volume ~/volume --deep     (re-hashes every block)\n  cairn fsck --volume ~/volume --repair   (not mounted)"
@@ -421,7 +437,7 @@ pub(super) enum Verb {
     Fsck {
         #[command(flatten)]
         target: MountOrVolume,
-        /// Repair what another copy allows.
+        /// Repair from other copies; rebuild unreadable metadata from the last checkpoint.
         #[arg(long)]
         repair: bool,
         /// Re-hash every block.

@@ -8,8 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 
 use super::output::Output;
-use crate::api::{Command, ErrorCode, Failure, Handler, connect, connect_stream};
-use crate::daemon::{Lock, Volume, VolumeMode, default_volume, offline};
+use crate::api::{
+    Command, ErrorCode, Failure, Handler, PinCommand, QueueCommand, SnapshotCommand, connect,
+    connect_extension, connect_stream,
+};
+use crate::daemon::{
+    ConflictRequest, Intent, Lock, StartOptions, Volume, VolumeMode, default_volume, offline,
+    repair_metadata,
+};
 
 /// A cairn mount of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,7 +159,7 @@ impl Target {
             return answer;
         }
         let told = told_to_end()?;
-        let commands = offline(self.open()?);
+        let commands = offline(self.open(intent(command))?);
         let answer = commands.stream(command, &mut |said| {
             said.is_none_or(&mut *item) && !told.load(Ordering::Acquire)
         });
@@ -162,13 +168,47 @@ impl Target {
     }
 
     /// The volume, opened by this process.
-    fn open(&self) -> Result<Volume, Failure> {
+    fn open(&self, intent: Intent) -> Result<Volume, Failure> {
         if Lock::is_held(&self.volume) {
             // Its holder has no socket yet: the lock says who. Or has none any more:
             // it is free in a moment.
             drop(Lock::take(&self.volume)?);
         }
-        Volume::open(&self.volume, &VolumeMode::default())
+        Volume::start(&self.volume, &VolumeMode::default(), &StartOptions::new(intent))
+    }
+
+    /// Like [`Target::send`], for a request about a conflict.
+    pub fn conflict(&self, request: &ConflictRequest) -> Result<Value, Failure> {
+        let value = serde_json::to_value(request).map_err(super::failed)?;
+        if let Some(answer) = connect_extension(&self.volume, value.clone()) {
+            return answer;
+        }
+        let resolves = matches!(request, ConflictRequest::Discard { .. });
+        let commands = offline(self.open(if resolves { Intent::Own } else { Intent::Inspect })?);
+        let answer = commands.extension(value);
+        commands.close()?;
+        answer
+    }
+
+    /// Checks the volume. With `repair`, metadata that cannot be opened is rebuilt first.
+    pub fn fsck(&self, repair: bool, mut deep: bool, output: &Output) -> Result<Value, Failure> {
+        let mut rebuilt = None;
+        if repair && !Lock::is_held(&self.volume) {
+            match self.open(Intent::Inspect) {
+                Ok(volume) => volume.close()?,
+                Err(failure) if failure.code == ErrorCode::Damaged => {
+                    let done = repair_metadata(&self.volume)?;
+                    output.note(&done);
+                    (rebuilt, deep) = (Some(done), true);
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        let mut answer = self.send(&Command::Fsck { repair, deep }, output)?;
+        if let Some(done) = rebuilt {
+            answer["rebuilt"] = done.into();
+        }
+        Ok(answer)
     }
 
     /// Sends a command to the daemon; carries it out here when none runs.
@@ -178,13 +218,62 @@ impl Target {
             bar.clear();
             return answer;
         }
-        let commands = offline(self.open()?);
+        let commands = offline(self.open(intent(command))?);
         let pid = i32::try_from(std::process::id()).unwrap_or(0);
         let answer = commands.handle(command.clone(), pid, &mut |report| bar.show(&report));
         bar.clear();
         commands.close()?;
         answer
     }
+}
+
+/// How a command opens an unmounted volume. One that only reads, or changes only this folder's
+/// settings, takes no ownership: it works on a restore drill beside the running original.
+fn intent(command: &Command) -> Intent {
+    let reads = match command {
+        Command::Status
+        | Command::Info { .. }
+        | Command::List { .. }
+        | Command::Cid { .. }
+        | Command::BackendList
+        | Command::BackendSet { .. }
+        | Command::BackendTest { .. }
+        | Command::BackendExport { .. }
+        | Command::Query { .. }
+        | Command::SimulateLoss { .. }
+        | Command::Settings
+        | Command::PolicyShow { .. }
+        | Command::PolicyList
+        | Command::PolicyExplain { .. }
+        | Command::QuotaShow { .. }
+        | Command::QuotaList { .. }
+        | Command::Export { .. }
+        | Command::TrashList { .. }
+        | Command::Events { .. }
+        | Command::History { .. }
+        | Command::Gateway { .. }
+        | Command::HooksTest
+        | Command::Token { .. }
+        | Command::Open
+        | Command::Stats
+        | Command::Fetch
+        | Command::Pin {
+            pin: PinCommand::List { .. } | PinCommand::Map { .. } | PinCommand::Status { .. },
+        }
+        | Command::Queue { queue: QueueCommand::List { .. } }
+        | Command::Snapshot { snapshot: SnapshotCommand::List | SnapshotCommand::Show { .. } } => {
+            true
+        }
+        Command::BackendImport { dry_run, .. }
+        | Command::BackendRebalance { dry_run, .. }
+        | Command::Migrate { dry_run, .. }
+        | Command::PolicySet { dry_run, .. }
+        | Command::Pin { pin: PinCommand::Unpin { dry_run, .. } } => *dry_run,
+        Command::Fsck { repair: writes, .. } | Command::Gc { run: writes, .. } => !writes,
+        Command::Set { policy, .. } => policy.is_empty(),
+        _ => false,
+    };
+    if reads { Intent::Inspect } else { Intent::Own }
 }
 
 /// Becomes true with SIGINT or SIGTERM, which end nothing by themselves any more.

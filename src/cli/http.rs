@@ -12,7 +12,7 @@ use super::output::Output;
 use crate::api::{Command, Failure, Role, TokenCommand};
 
 /// Where a mount answers over HTTP.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct Http {
     /// Serve the API and the dashboard there, as 127.0.0.1:7182 (`cairn open`).
     #[arg(long, value_name = "ADDRESS:PORT")]

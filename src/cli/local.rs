@@ -6,7 +6,7 @@ use crate::config::{LocalChange, LocalRole};
 use crate::types::ByteSize;
 
 /// What the local store is.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct Local {
     /// replica: the first copy of everything; cache: it keeps for a while what backends
     /// have, and counts as no copy.

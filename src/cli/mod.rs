@@ -11,6 +11,7 @@ mod backend;
 mod car;
 mod cid;
 mod client;
+mod conflict;
 mod events;
 mod gc;
 mod history;
@@ -24,10 +25,12 @@ mod policy;
 mod publish;
 mod queue;
 mod quota;
+mod recover;
 mod serve;
 mod setup;
 mod snapshot;
 mod sql;
+mod status;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -94,7 +97,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         let usual = match arguments.verb {
             Verb::Serve(_) => "info",
             // These call it an error that a compaction is left to the mount (decision 0027).
-            Verb::Recover(_) => {
+            Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
                 "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
                  fjall::worker_pool=off"
             }
@@ -110,12 +113,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Umount { target, timeout, force, volume } => {
             mount::umount(target, volume, timeout, force, &output)
         }
-        Verb::Status { target } => {
-            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let value = target.send(&Command::Status, &output)?;
-            output.status(&value);
-            Ok(())
-        }
+        Verb::Status { target, check } => status::status(target, check, &output),
         Verb::Info { path } => {
             let (target, path) = Target::of_path(&path)?;
             let value = target.send(&Command::Info { path }, &output)?;
@@ -160,10 +158,11 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             output.fields(&value, &["sequence", "cid", "copies"]);
             Ok(())
         }
-        Verb::Recover(request) => setup::recover(&request, &output),
+        Verb::Recover(request) => recover::recover(&request, &output),
+        Verb::Conflict { verb } => conflict::conflict(verb, &output),
         Verb::Fsck { target, repair, deep } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let value = target.send(&Command::Fsck { repair, deep }, &output)?;
+            let value = target.fsck(repair, deep, &output)?;
             output.fields(
                 &value,
                 &["problems", "repaired", "remaining", "deep", "reclaimable_bytes"],

@@ -1,21 +1,25 @@
 //! `cairn mount` and `cairn umount`.
 
 use std::ffi::OsString;
-use std::io::Read;
+use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::arguments::Mount;
 use super::client::{Target, mounts};
-use super::output::Output;
+use super::output::{Output, say};
 use super::setup::{create_options, volume_dir};
 use crate::api::{Command, ErrorCode, Failure};
 use crate::config::{Config, LocalChange};
-use crate::daemon::{Identity, Lock, MountRequest, Volume, VolumeMode, check_local, run_mount};
+use crate::daemon::{
+    Identity, Intent, Lock, MountRequest, StartOptions, Volume, VolumeMode, add_to_unmounted,
+    check_local, run_mount_with,
+};
 use crate::fuse::MountOptions;
 use crate::runtime::Shutdown;
 use crate::telemetry::{LogFormat, init_logging};
@@ -27,6 +31,11 @@ const LOG_BYTES: u64 = 16 << 20;
 const REMOUNT_PATIENCE: Duration = Duration::from_secs(1);
 /// How long an unmount waits for the daemon to end.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
+
+/// Starts a line in the `ready` pipe that does not end the wait.
+const NOTICE: &str = "notice";
+/// Stands for a newline within a message in the `ready` pipe.
+const LINE_BREAK: &str = "\u{1f}";
 
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
@@ -50,7 +59,7 @@ pub(super) fn helper_arguments(words: &[OsString]) -> Result<Vec<OsString>, Fail
     let [source, mountpoint] = places.as_slice() else {
         return Err(usage("usage: mount.cairn VOLUME MOUNTPOINT [-o OPTS]"));
     };
-    let mut out = ["cairn", "mount", "--quiet"].map(OsString::from).to_vec();
+    let mut out = ["cairn", "mount", "--quiet", "--must-exist"].map(OsString::from).to_vec();
     out.extend([mountpoint.clone(), "--volume".into(), source.clone()]);
     for option in options {
         out.extend(["-o".into(), option]);
@@ -59,12 +68,15 @@ pub(super) fn helper_arguments(words: &[OsString]) -> Result<Vec<OsString>, Fail
 }
 
 /// What `-o` said.
+#[expect(clippy::struct_excessive_bools, reason = "each is an option")]
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Options {
     policy: Vec<String>,
     kernel: Vec<String>,
     read_only: bool,
     remount: bool,
+    create: bool,
+    take_over: bool,
     passthrough: bool,
     allow_other: Option<bool>,
     volume: Option<PathBuf>,
@@ -94,6 +106,8 @@ fn parse_options(lists: &[String]) -> Result<Options, Failure> {
             }
             ("volume", Some(dir)) => options.volume = Some(dir.into()),
             ("remount", None) => options.remount = true,
+            ("create", None) => options.create = true,
+            ("take_over", None) => options.take_over = true,
             ("ro", None) => options.read_only = true,
             ("rw", None) => options.read_only = false,
             ("allow_other", None) => options.allow_other = Some(true),
@@ -153,7 +167,7 @@ fn parse_options(lists: &[String]) -> Result<Options, Failure> {
             (other, _) if other.starts_with("x-") || other.starts_with("X-") => {}
             _ => {
                 return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, passthrough=unverified, ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, create, take_over, passthrough=unverified, ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
                 )));
             }
         }
@@ -190,7 +204,14 @@ pub(super) fn mount(
             mountpoint.display()
         )));
     }
-    let result = prepare(&dir, request).and_then(|()| {
+    let intent = match (mode.read_only, request.take_over || options.take_over) {
+        (true, _) => Intent::Follow,
+        (false, true) => Intent::TakeOver,
+        (false, false) => Intent::Own,
+    };
+    let start =
+        StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
+    let result = prepare(&dir, request, &options, &start).and_then(|()| {
         if request.foreground {
             let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
             let filter = level.unwrap_or(&config.log.level);
@@ -201,14 +222,15 @@ pub(super) fn mount(
                 passthrough: options.passthrough,
                 ..MountOptions::default()
             };
-            run_mount(&MountRequest {
+            let mount = MountRequest {
                 volume: dir.clone(),
                 mountpoint: mountpoint.clone(),
                 mode: mode.clone(),
                 options: kernel,
                 ready: request.ready.clone(),
                 http: request.http.http,
-            })
+            };
+            run_mount_with(&mount, &start)
         } else {
             spawn(&dir, request, level, format)?;
             let value = json!({ "mountpoint": mountpoint.display().to_string(), "volume": dir.display().to_string() });
@@ -220,10 +242,39 @@ pub(super) fn mount(
     });
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
         // The process that waits prints it; ours goes to the log.
-        let text = format!("{} {}\n", super::exit_code(failure.code), failure.message);
+        let text = format!("{} {}\n", super::exit_code(failure.code), one_line(&failure.message));
         crate::daemon::tell(ready, &text).map_err(super::failed)?;
     }
     result
+}
+
+/// Mounts an existing volume read-only, in the background.
+pub(super) fn mount_read_only(
+    volume: PathBuf,
+    mountpoint: PathBuf,
+    output: &Output,
+) -> Result<(), Failure> {
+    let volume = Some(volume);
+    let request =
+        Mount { mountpoint, volume, read_only: true, must_exist: true, ..Mount::default() };
+    mount(&request, Some("error"), None, output)
+}
+
+/// The daemon sends one line per message through the `ready` pipe.
+fn one_line(text: &str) -> String {
+    text.replace('\n', LINE_BREAK)
+}
+
+/// Shows notices to the user, through the `ready` pipe if this process is the daemon.
+fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
+    Arc::new(move |notice| {
+        let Some(ready) = &ready else { return say(format_args!("cairn: {notice}")) };
+        tracing::warn!("{notice}");
+        if let Err(error) = crate::daemon::tell(ready, &format!("{NOTICE} {}\n", one_line(notice)))
+        {
+            tracing::warn!(%error, "nobody waits for this mount");
+        }
+    })
 }
 
 /// `-o remount`: flags of the kernel's mount, and times of access, which the daemon
@@ -274,14 +325,29 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
 }
 
 /// Makes the volume when there is none; adds backends that it does not have.
-fn prepare(dir: &Path, request: &Mount) -> Result<(), Failure> {
+fn prepare(
+    dir: &Path,
+    request: &Mount,
+    options: &Options,
+    start: &StartOptions,
+) -> Result<(), Failure> {
     if request.ready.is_some() {
         return Ok(());
     }
     if !Identity::exists(dir) {
+        if request.must_exist && !options.create {
+            let text = format!(
+                "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
+                 run `cairn recover`; the option `create` makes a new, empty volume",
+                dir.display()
+            );
+            return Err(Failure::new(ErrorCode::NotFound, text));
+        }
         let local = request.local.change();
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
+        super::recover::warn_of_existing(dir, &request.backends, true)?;
         Volume::create(dir, &options)?;
+        say(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
     }
     let target = Target::of_volume(Some(dir.to_owned()))?;
@@ -290,12 +356,21 @@ fn prepare(dir: &Path, request: &Mount) -> Result<(), Failure> {
         drop(Lock::take(dir)?);
     }
     let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+    let mut new = Vec::new();
     for url in &request.backends {
         let spec =
             crate::backends::BackendSpec::parse(url, &[]).map_err(|e| usage(e.to_string()))?;
-        if !config.backends.iter().any(|known| known.url == spec.url) {
-            target.send(&Command::BackendAdd { url: url.clone() }, &Output::new(true))?;
+        match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
+            Some(known) if known.url == spec.url => {}
+            Some(known) => (start.notify)(&format!(
+                "{} is the volume's backend \"{}\"; its settings stay",
+                spec.url, known.id
+            )),
+            None => new.push(url),
         }
+    }
+    if !new.is_empty() {
+        add_to_unmounted(dir, &new, start)?;
     }
     let change = request.local.change();
     if change != LocalChange::default() {
@@ -327,7 +402,7 @@ fn spawn(
     rustix::fs::mknodat(rustix::fs::CWD, &ready, rustix::fs::FileType::Fifo, 0o600.into(), 0)
         .map_err(super::failed)?;
     // Opened for both ways: reading does not end before the daemon has written.
-    let mut reader =
+    let reader =
         std::fs::File::options().read(true).write(true).open(&ready).map_err(super::failed)?;
     let binary = std::env::current_exe().map_err(super::failed)?;
     let mut command = Process::new(binary);
@@ -339,6 +414,9 @@ fn spawn(
     command.arg("--volume").arg(dir).arg("--foreground").arg("--ready").arg(&ready);
     if request.read_only {
         command.arg("--read-only");
+    }
+    if request.take_over {
+        command.arg("--take-over");
     }
     for option in &request.options {
         command.arg("-o").arg(option);
@@ -362,12 +440,14 @@ fn spawn(
     let mut child = command.spawn().map_err(super::failed)?;
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let mut text = Vec::new();
-        let mut byte = [0u8];
-        while reader.read_exact(&mut byte).is_ok() && byte[0] != b'\n' {
-            text.push(byte[0]);
+        let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
+        for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
+            match line.strip_prefix(NOTICE) {
+                Some(notice) => say(format_args!("cairn:{notice}")),
+                None => return sender.send(line),
+            }
         }
-        sender.send(String::from_utf8_lossy(&text).into_owned())
+        Ok(())
     });
     let mut ended = None;
     loop {
@@ -486,8 +566,18 @@ mod tests {
         let out = helper_arguments(&words).unwrap();
         assert_eq!(
             out,
-            ["cairn", "mount", "--quiet", "/mnt", "--volume", "/srv/volume", "-o", "rw,noatime"]
-                .map(OsString::from)
+            [
+                "cairn",
+                "mount",
+                "--quiet",
+                "--must-exist",
+                "/mnt",
+                "--volume",
+                "/srv/volume",
+                "-o",
+                "rw,noatime"
+            ]
+            .map(OsString::from)
         );
     }
 }

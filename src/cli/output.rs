@@ -7,6 +7,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
 use crate::api::ProgressReport;
+use crate::api::answers::{Safety, VolumeState};
 use crate::types::{ByteSize, printable};
 
 /// Prints answers as text or as JSON.
@@ -145,8 +146,18 @@ impl Output {
         }
         let (pins, queue, checkpoint) = (&value["pins"], &value["queue"], &value["checkpoint"]);
         line(&format!("volume      {}", plain(&value["volume"])));
-        line(&format!("state       {}", plain(&value["state"])));
+        // A daemon of an earlier release does not send it.
+        let safety: Option<Safety> = serde_json::from_value(value["safety"].clone()).ok();
+        let conditions = safety.iter().flat_map(|safety| &safety.conditions);
+        let serious = conditions.clone().filter(|one| one.kind.state() == VolumeState::AtRisk);
+        let names: Vec<String> = serious.map(|one| one.kind.as_str().to_uppercase()).collect();
+        let names =
+            if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+        line(&format!("state       {}{names}", plain(&value["state"])));
         line(&format!("            {}", plain(&value["summary"])));
+        for condition in conditions.filter(|one| value["summary"] != one.detail) {
+            line(&format!("            {}", printable(&condition.detail)));
+        }
         line(&format!("files       {} ({})", plain(&value["files"]), size(&value["bytes"])));
         line(&format!("policy      {}", plain(&value["policy"])));
         for name in value["undefined_policies"].as_array().into_iter().flatten() {
@@ -186,6 +197,18 @@ impl Output {
             size(&memory["most_resident_bytes"]),
         ));
         self.backends(&value["backends"]);
+        if let Some(safety) = &safety {
+            for (number, backend) in safety.backends.iter().enumerate() {
+                let label = if number == 0 { "restores" } else { "" };
+                line(&format!("{label:11} {} alone: {backend}", backend.id));
+            }
+            for conflict in &safety.conflicts {
+                line(&format!("CONFLICT    {}", super::conflict::describe(conflict)));
+            }
+            for warning in &safety.warnings {
+                line(&format!("warning     {warning}"));
+            }
+        }
         for one in value["moves"].as_array().into_iter().flatten() {
             line(&format!(
                 "moving      {}: {} contents ({}) moved, {} left",
@@ -262,7 +285,7 @@ impl Output {
                 line(&format!("{:16} {text}; writes go on", ""));
             }
             if backend["copies_count"] == false {
-                let text = "away for too long: copies there do not count, others are made";
+                let text = "copies there do not count";
                 line(&format!("{:16} {text}", ""));
             }
         }

@@ -1,4 +1,4 @@
-//! `cairn init`, `recover`, `config` and `backend test`.
+//! `cairn init`, `config` and `backend test`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -6,16 +6,14 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::arguments::{Init, Recover};
+use super::arguments::Init;
 use super::client::Target;
-use super::output::{Output, say};
+use super::output::Output;
 use crate::api::{Command, ErrorCode, Failure};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::content::Profile;
-use crate::daemon::{
-    CreateOptions, Identity, RecoverOptions, Volume, default_volume, hook_name, test_backend,
-};
-use crate::replication::{NamedFiles, Policy, Unsent};
+use crate::daemon::{CreateOptions, Identity, Volume, default_volume, hook_name, test_backend};
+use crate::replication::Policy;
 
 fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
@@ -58,6 +56,9 @@ pub(super) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
     let dir = volume_dir(request.volume.as_ref())?;
     let local = request.local.change();
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
+    if !Identity::exists(&dir) {
+        super::recover::warn_of_existing(&dir, &request.backends, false)?;
+    }
     let identity = Volume::create(&dir, &options)?;
     let value = json!({ "volume": identity.id, "dir": dir.display().to_string(), "profile": identity.profile });
     output.fields(&value, &["volume", "dir", "profile"]);
@@ -68,49 +69,6 @@ pub(super) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
         ));
     }
     Ok(())
-}
-
-pub(super) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {
-    let dir = volume_dir(request.volume.as_ref())?;
-    let volume_id = request.volume_id.as_deref().map(str::parse).transpose().map_err(usage)?;
-    let local = request.local.change();
-    if request.full && local.role == Some(LocalRole::Cache) {
-        return Err(usage(
-            "--full brings all contents here, which a cache does not keep: leave one of the two out",
-        ));
-    }
-    let options = RecoverOptions { from: request.from.clone(), volume_id, local };
-    let recovered = Volume::recover(&dir, &options)?;
-    for skipped in &recovered.skipped {
-        say(format_args!("cairn: passed over an incomplete checkpoint: {skipped}"));
-    }
-    let Unsent { earlier, missing } = &recovered.unsent;
-    say_files(earlier, "have the content before their last one, which only the lost disk had");
-    say_files(missing, "cannot be read from there: another backend may have them, or nobody");
-    let mut value = json!({
-        "volume": recovered.manifest.volume, "dir": dir.display().to_string(), "checkpoint": recovered.manifest.sequence,
-        "cid": recovered.cid.to_string(), "rows": recovered.rows, "files": recovered.manifest.files,
-        "bytes": recovered.manifest.bytes, "skipped": recovered.skipped,
-        "earlier": { "files": earlier.count, "paths": earlier.paths },
-        "missing": { "files": missing.count, "paths": missing.paths },
-    });
-    if request.full {
-        let fetched = Target::of_volume(Some(dir))?.send(&Command::Fetch, output)?;
-        value["fetched"] = fetched;
-    }
-    output.fields(&value, &["volume", "dir", "checkpoint", "cid", "rows", "files", "bytes"]);
-    Ok(())
-}
-
-fn say_files(files: &NamedFiles, what: &str) {
-    if files.count == 0 {
-        return;
-    }
-    say(format_args!("cairn: files that {what}: {}", files.count));
-    files.paths.iter().for_each(|path| say(format_args!("  {path}")));
-    if files.count > files.paths.len() as u64 {
-        say(format_args!("  and {} more", files.count - files.paths.len() as u64));
-    }
 }
 
 pub(super) fn config(

@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::aliases;
 use super::handler::{event, known_backend};
-use super::volume::{self, Volume, failed, parse_backends};
+use super::startup::StartOptions;
+use super::volume::{self, RECONCILE_DEADLINE, Volume, VolumeMode, failed};
 use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::archive::Shelf;
 use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, wrap};
@@ -66,16 +68,81 @@ fn clear(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
     namespace.engine().persist().map_err(failed)
 }
 
+/// What became of a URL that the user wanted to add.
+enum Addition {
+    /// The response to the user.
+    Done(Value),
+    /// The URL leads to this backend of the volume.
+    Known(BackendId),
+}
+
 pub(super) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Value, Failure> {
-    let known = volume.registry.specs();
-    let specs = parse_backends(&[url.to_owned()], &known)?;
-    let Some(spec) = specs.get(known.len()).cloned() else {
-        return Err(Failure::new(
+    match try_add(volume, url, mountpoint)? {
+        Addition::Done(answer) => Ok(answer),
+        Addition::Known(id) => Err(Failure::new(
             ErrorCode::Usage,
-            format!("{url} is a backend of this volume already"),
-        ));
+            format!(
+                "{url} is a backend of this volume already, as \"{id}\"; `cairn backend set {id}` \
+                 changes its settings"
+            ),
+        )),
+    }
+}
+
+/// Adds the backends of a mount command that the volume does not have yet.
+pub(crate) fn add_to_unmounted(
+    dir: &Path,
+    urls: &[&String],
+    start: &StartOptions,
+) -> Result<(), Failure> {
+    let volume = Volume::start(dir, &VolumeMode::default(), start)?;
+    let added = urls.iter().try_for_each(|url| {
+        if let Addition::Known(id) = try_add(&volume, url, None)? {
+            (start.notify)(&format!("{url} is the volume's backend \"{id}\"; its settings stay"));
+        }
+        Ok(())
+    });
+    volume.close()?;
+    added
+}
+
+fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addition, Failure> {
+    let known = volume.registry.specs();
+    let usage = |error: InvalidBackendUrl| Failure::new(ErrorCode::Usage, error.to_string());
+    let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
+    if let Some(same) = known.iter().find(|spec| spec.is_same_backend(&wanted)) {
+        return Ok(Addition::Known(same.id.clone()));
+    }
+    // The id may be taken by the very backend that the URL leads to, so it is checked later.
+    let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
+    let spec = BackendSpec::parse(url, &taken).map_err(usage);
+    let as_opened = spec.clone().unwrap_or_else(|_| wanted.clone());
+    let as_opened = match volume.registry.write_refusal() {
+        Some(_) => as_opened.read_only(),
+        None => as_opened,
     };
-    let opened = volume::reach(&spec, &volume.dir, mountpoint, true)?.map_err(failed)?;
+    let opened = match volume::reach(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
+        Ok(opened) => opened,
+        Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
+    };
+    let markers = volume.registry.markers();
+    let twins =
+        known.iter().filter(|one| markers.get(&one.id).is_some_and(|id| Some(*id) == opened.id()));
+    let mut moved = None;
+    for twin in twins {
+        let Some(backend) = volume.registry.get(&twin.id) else {
+            moved = moved.or(Some(twin));
+            continue;
+        };
+        if aliases::is_alias((twin, &backend), (&wanted, &opened), &volume.bridge) != Some(false) {
+            return Ok(Addition::Known(twin.id.clone()));
+        }
+    }
+    if let Some(twin) = moved {
+        drop(opened);
+        return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
+    }
+    let spec = spec?;
     {
         let _alone = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -93,12 +160,38 @@ pub(super) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Resu
     }
     volume.replicator.look_at_space();
     volume.checkpointer.serve_backends();
+    volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
     event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
-    Ok(
+    Ok(Addition::Done(
         json!({ "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": twin }),
-    )
+    ))
+}
+
+/// Gives an unreachable backend the address at which its marker was found.
+fn relocate(
+    volume: &Volume,
+    spec: &BackendSpec,
+    mountpoint: Option<&Path>,
+) -> Result<Value, Failure> {
+    let writes = volume.registry.write_refusal().is_none();
+    let as_opened = if writes { spec.clone() } else { spec.read_only() };
+    let opened = volume::reach(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
+    {
+        let _alone = volume.registry.arrange();
+        let mut specs = volume.registry.specs();
+        specs.iter_mut().filter(|one| one.id == spec.id).for_each(|one| one.clone_from(spec));
+        Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+        volume.registry.change(spec.clone(), Ok(wrapped(volume, opened, spec)));
+    }
+    volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
+    event(volume, EventKind::BackendBack, spec.id.as_str(), &format!("moved to {}", spec.url));
+    let contents = volume.replicator.replan().map_err(failed)?;
+    Ok(json!({
+        "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": null,
+        "moved": true,
+    }))
 }
 
 fn wrapped(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
@@ -128,6 +221,7 @@ pub(super) fn set(
     }
     // Nothing is written by opening it where the user lets nothing be written.
     let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
+    let closed = closed || volume.registry.write_refusal().is_some();
     let wanted = if closed { changed.read_only() } else { changed.clone() };
     let opened = match volume::reach(&wanted, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => {
@@ -154,14 +248,10 @@ pub(super) fn add_or_known(
     url: &str,
     mountpoint: Option<&Path>,
 ) -> Result<BackendId, Failure> {
-    let wanted = parse_backends(&[url.to_owned()], &[])?;
-    let known = volume.registry.specs();
-    let same = known.iter().find(|spec| wanted.iter().any(|one| one.url == spec.url));
-    if let Some(spec) = same {
-        return Ok(spec.id.clone());
+    match try_add(volume, url, mountpoint)? {
+        Addition::Done(added) => serde_json::from_value(added["id"].clone()).map_err(failed),
+        Addition::Known(id) => Ok(id),
     }
-    let added = add(volume, url, mountpoint)?;
-    serde_json::from_value(added["id"].clone()).map_err(failed)
 }
 
 /// Another place in the same failure domain: copies on both count as one.

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::handler::Commands;
-use super::volume::failed;
+use super::volume::{Volume, failed};
 use crate::api::{ErrorCode, Failure};
 use crate::config::EventsConfig;
-use crate::metadata::{EventKind, EventLog, EventQuery, NumberedEvent, Retention};
+use crate::metadata::{
+    EventKind, EventLog, EventPage, EventQuery, NumberedEvent, PathFinder, Retention,
+};
 use crate::replication::{Alarm, EventFiles, Events};
 use crate::runtime::{Clock, Shutdown};
 
@@ -92,7 +94,7 @@ pub(super) fn alarm_json(alarm: &Alarm) -> Value {
     json!({
         "alarm": alarm.kind, "subject": alarm.subject, "detail": alarm.detail,
         "since": humantime::format_rfc3339_seconds(alarm.since.to_system()).to_string(),
-        "advice": alarm.kind.advice(),
+        "advice": super::safety::advice(alarm),
     })
 }
 
@@ -108,12 +110,23 @@ fn known(query: &EventQuery) -> Result<(), Failure> {
 }
 
 /// A page of events.
-pub(super) fn page(events: &Events, log: &EventLog, query: &EventQuery) -> Result<Value, Failure> {
+pub(super) fn page(volume: &Volume, query: &EventQuery) -> Result<Value, Failure> {
     known(query)?;
-    events.flush();
-    let page = log.query(query).map_err(failed)?;
+    volume.events.flush();
+    let page = query_with_paths(&volume.log, &volume.paths, query)?;
     let events: Vec<Value> = page.events.iter().map(event_json).collect();
     Ok(json!({ "events": events, "next": page.next, "more": page.more }))
+}
+
+fn query_with_paths(
+    log: &EventLog,
+    paths: &PathFinder,
+    query: &EventQuery,
+) -> Result<EventPage, Failure> {
+    let mut page = log.query(query).map_err(failed)?;
+    let mut events: Vec<_> = page.events.iter_mut().map(|numbered| &mut numbered.event).collect();
+    super::file_names::name_in_events(paths, &mut events);
+    Ok(page)
 }
 
 /// One of those who follow.
@@ -149,10 +162,11 @@ impl Commands {
         loop {
             let Some(volume) = self.volume.lock().clone() else { return ended() };
             let (events, log) = (volume.events.clone(), Arc::clone(&volume.log));
+            let paths = Arc::clone(&volume.paths);
             drop(volume);
             events.flush();
-            let page = log.query(&query).map_err(failed)?;
-            drop(log);
+            let page = query_with_paths(&log, &paths, &query)?;
+            drop((log, paths));
             for event in &page.events {
                 if !item(Some(event_json(event))) {
                     return Ok(Value::Null);

@@ -11,8 +11,10 @@ use super::gateway::GatewayRequest;
 use super::moves::Manner;
 use super::requests::Requests;
 use super::run::Ending;
+use super::safety::Assessor;
 use super::sql::Questions;
 use super::stats::stats;
+use super::summary::verdict;
 use super::through::Through;
 use super::unmount::umount;
 use super::upload::{Sent, SentArchive, remove};
@@ -21,11 +23,12 @@ use super::{
     backends, drain, events, evict, gc, heal, history, hooks, listing, loss, moves, pins, policy,
     preview, queue, quota, settings, snapshots, transfer,
 };
+use super::{conflicts, file_names};
 use crate::api::{
     Access, Auth, Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload,
 };
 use crate::metadata::{EventKind, MetadataError};
-use crate::replication::{BackendState, WriteResult};
+use crate::replication::WriteResult;
 use crate::types::{AccessTimes, BackendId, Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 
@@ -118,6 +121,9 @@ pub(super) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Fai
 /// The fields of `cairn status`. Costs the same whatever the number of files.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
+    // A backend that has just come back is usually checked within this time.
+    volume.checkpointer.await_reconciled(Duration::from_millis(200));
+    let safety = Assessor::new(volume).assess();
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
@@ -141,7 +147,7 @@ pub fn status_json(volume: &Volume) -> Value {
             "capacity_bytes": status.usage.capacity_bytes,
             "domain": status.domain, "last_error": status.last_error,
             "draining": status.draining, "read_only": status.read_only, "paused": status.paused,
-            "copies_count": !status.given_up,
+            "copies_count": !status.given_up && !volume.registry.is_fenced(),
             "alarm_bytes": status.settings.alarm_bytes, "stop_bytes": status.settings.stop_bytes,
             "stopped": status.stopped, "cost_per_month": status.cost.to_string(),
             "spent_this_month": status.used_up.to_string(),
@@ -155,14 +161,10 @@ pub fn status_json(volume: &Volume) -> Value {
             "answers_by_ms": histogram(&status.latencies), "errors": status.errors,
         }));
     }
-    let backend_trouble =
-        statuses.iter().any(|s| !matches!(s.state, BackendState::Up | BackendState::ReadOnly));
-    let state = match () {
-        () if below_min > 0 => "at_risk",
-        () if below_target > 0 || progress.failed > 0 || backend_trouble => "degraded",
-        () if backends[0]["cache"]["above_budget"].is_string() => "degraded",
-        () => "ok",
-    };
+    let over_budget = backends[0]["cache"]["above_budget"].as_str();
+    let (state, summary) = verdict(volume, &stats, &safety, &statuses, over_budget);
+    let mut alarms = volume.events.alarms();
+    file_names::name_in_alarms(&volume.paths, &mut alarms);
     let checkpoint = volume.checkpointer.status();
     let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
     if !volume.registry.is_local_cache() {
@@ -177,7 +179,7 @@ pub fn status_json(volume: &Volume) -> Value {
     };
     json!({
         "volume": volume.identity.id, "state": state,
-        "summary": super::summary::summary(volume, &stats), "files": stats.files,
+        "summary": summary, "safety": safety, "files": stats.files,
         "directories": stats.directories, "bytes": stats.bytes,
         "policy": volume.policy.read().to_string(),
         "undefined_policies": volume.vfs.undefined_policies(),
@@ -197,10 +199,10 @@ pub fn status_json(volume: &Volume) -> Value {
             "age_s": checkpoint.age_s, "copies": checkpoint.copies, "places": checkpoint.places,
             "refused": checkpoint.refused,
         },
-        "alarms": volume.events.alarms().iter().map(events::alarm_json).collect::<Vec<_>>(),
+        "alarms": alarms.iter().map(events::alarm_json).collect::<Vec<_>>(),
         "moves": moves::moves_json(volume),
         "capacity": {
-            "used_bytes": stats.bytes, "alarm_bytes": upkeep.capacity.alarm_bytes.0,
+            "used_bytes": volume.namespace.bytes_without_holes(), "alarm_bytes": upkeep.capacity.alarm_bytes.0,
             "cost_per_month": costs.to_string(), "spent_this_month": used_up.to_string(),
             "cost_forecast": volume.registry.cost_forecast().to_string(),
             "cost_ceiling": ceiling.map(|ceiling| ceiling.to_string()),
@@ -317,7 +319,7 @@ impl Commands {
                 checkpoint(&volume, base, at_once, progress)
             }
             Command::Fsck { repair, deep } => fsck(&volume, repair, deep, progress),
-            Command::Events { query, .. } => events::page(&volume.events, &volume.log, &query),
+            Command::Events { query, .. } => events::page(&volume, &query),
             Command::History { metrics, from, to, points } => {
                 history::ask(&volume, &metrics, (from, to), points)
             }
@@ -358,6 +360,13 @@ impl Handler for Commands {
         if !asks {
             self.ended.fetch_add(1, Ordering::Release);
         }
+        answer
+    }
+
+    fn extension(&self, request: Value) -> Result<Value, Failure> {
+        let request = serde_json::from_value(request).map_err(super::volume::usage)?;
+        let answer = conflicts::handle(self.volume()?.as_ref(), request);
+        self.ended.fetch_add(1, Ordering::Release);
         answer
     }
 
@@ -596,6 +605,10 @@ impl Handler for Offline {
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
         self.commands.handle(command, client, progress)
+    }
+
+    fn extension(&self, request: Value) -> Result<Value, Failure> {
+        self.commands.extension(request)
     }
 
     fn stream(

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::handler::{event, known_backend, resolve};
 use super::tree::each_file;
-use super::volume::{Volume, failed};
+use super::volume::{RECONCILE_DEADLINE, Volume, failed};
 use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::replication::BackendState;
@@ -113,6 +113,7 @@ pub(super) fn heal(
     };
     volume.replicator.look_at_space();
     volume.replicator.ask_those_away();
+    volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
     let upkeep = volume.upkeep.read().replication.clone();
     if !upkeep.automatic {
         // Nothing else does.

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use super::volume::Volume;
 use super::webhook;
 use crate::config::HookConfig;
-use crate::metadata::EventKind;
+use crate::metadata::{EventKind, PathFinder};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::telemetry::metrics;
@@ -58,15 +58,17 @@ impl Ended {
 }
 
 /// What a hook is told.
-fn message(volume: &VolumeId, name: &str, notice: &Notice) -> Value {
-    let Alarm { kind, subject, detail, since, .. } = &notice.fire.alarm;
+fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Value {
+    let mut alarms = [notice.fire.alarm.clone()];
+    let paths = super::file_names::name_in_alarms(finder, &mut alarms).concat();
+    let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
     json!({
         "version": 1,
         "volume": volume, "volume_dir": name,
         "alarm": kind, "state": if notice.fire.cleared { "cleared" } else { "raised" },
-        "subject": subject, "detail": detail,
+        "subject": subject, "detail": detail, "paths": paths,
         "since": humantime::format_rfc3339_seconds(since.to_system()).to_string(),
-        "held_back": notice.held_back, "advice": kind.advice(),
+        "held_back": notice.held_back, "advice": super::safety::advice(alarm),
     })
 }
 
@@ -199,6 +201,7 @@ pub(super) struct Hooks {
     bridge: Bridge,
     volume: VolumeId,
     dir: String,
+    paths: Arc<PathFinder>,
     running: Arc<Semaphore>,
     /// What runs holds nothing of the volume: it says here how it ended.
     told: (Sender<Told>, Receiver<Told>),
@@ -216,6 +219,7 @@ impl Hooks {
             bridge: volume.bridge.clone(),
             volume: volume.identity.id,
             dir: volume.dir.display().to_string(),
+            paths: Arc::clone(&volume.paths),
             running: Arc::new(Semaphore::new(RUNNING)),
             told: channel(),
         };
@@ -275,7 +279,7 @@ impl Hooks {
 
     fn tell(&self, index: usize, notice: Notice) {
         let Some((hook, _)) = self.all.get(index) else { return };
-        let message = message(&self.volume, &self.dir, &notice);
+        let message = message(&self.volume, &self.dir, &notice, &self.paths);
         let (hook, running, sender) =
             (Arc::clone(hook), Arc::clone(&self.running), self.told.0.clone());
         self.bridge.spawn(async move {
@@ -306,7 +310,8 @@ pub(super) fn test(volume: &Volume) -> Value {
         told: false,
     };
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
-    let message = message(&volume.identity.id, &volume.dir.display().to_string(), &notice);
+    let message =
+        message(&volume.identity.id, &volume.dir.display().to_string(), &notice, &volume.paths);
     let results: Vec<Value> = volume
         .config
         .hooks

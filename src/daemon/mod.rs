@@ -6,15 +6,18 @@
 //! volume at a time: the daemon of a mount, or a verb that works offline.
 
 mod access;
+mod aliases;
 mod backend_test;
 mod backends;
 mod check;
 mod collect;
 #[cfg(test)]
 mod collect_tests;
+mod conflicts;
 mod drain;
 mod events;
 mod evict;
+mod file_names;
 mod gateway;
 mod gc;
 mod handler;
@@ -34,13 +37,18 @@ mod policy;
 mod preview;
 mod queue;
 mod quota;
+mod rebuild;
+mod recovery;
 mod requests;
 mod run;
+mod safety;
+mod saved_settings;
 mod settings;
 mod snapshots;
 mod spending;
 mod spool;
 mod sql;
+mod startup;
 mod stats;
 mod summary;
 mod through;
@@ -55,10 +63,15 @@ mod watch;
 mod webhook;
 
 pub use self::backend_test::test_backend;
+pub(crate) use self::backends::add_to_unmounted;
+pub(crate) use self::conflicts::{Comparison, ConflictRequest, Difference, keep_theirs};
 pub use self::handler::{Offline, offline, status_json};
 pub use self::hooks::hook_name;
 pub use self::identity::{Identity, Lock, default_volume};
-pub(crate) use self::run::tell;
+pub(crate) use self::rebuild::repair_metadata;
+pub(crate) use self::recovery::{Recovery, existing_volumes, recover};
 pub use self::run::{MountRequest, run_mount, run_serve};
+pub(crate) use self::run::{run_mount_with, tell};
+pub(crate) use self::startup::{Intent, StartOptions};
 pub(crate) use self::volume::check_local;
 pub use self::volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};

@@ -45,10 +45,10 @@ pub(super) fn carry_out(
     // Nobody would go on with it on a volume that is closed again.
     let waits = |wait: &bool| *wait || !volume.is_served();
     match command {
-        PinCommand::List { .. } => list(volume, command),
+        PinCommand::List { .. } => with_paths(volume, list(volume, command)?),
         PinCommand::Map { path } => super::pin_map::map(volume, path, progress),
         PinCommand::Status { of } if of.is_empty() => Ok(totals(volume)),
-        PinCommand::Status { of } => status(volume, of),
+        PinCommand::Status { of } => with_paths(volume, status(volume, of)?),
         PinCommand::Verify { of, backend, audit, older_s, wait } => {
             let which = (backend.as_deref(), older_s.map(Duration::from_secs));
             verify(volume, of, which, (*audit, waits(wait)), progress)
@@ -61,6 +61,18 @@ pub(super) fn carry_out(
             super::unpin::unpin(volume, of, (*files, *dry_run), progress)
         }
     }
+}
+
+/// Gives each pin that was not asked for by path the path of one of its files.
+fn with_paths(volume: &Volume, mut answer: Value) -> Result<Value, Failure> {
+    let pins = answer["pins"].as_array_mut().into_iter().flatten();
+    let root = |pin: &Value| pin["cid"].as_str()?.parse::<Cid>().ok();
+    let unnamed: Vec<&mut Value> = pins.filter(|pin| pin["path"].is_null()).collect();
+    let paths = volume.paths.paths(unnamed.iter().filter_map(|pin| root(pin))).map_err(failed)?;
+    for pin in unnamed {
+        pin["path"] = json!(root(pin).and_then(|root| paths.get(&root)));
+    }
+    Ok(answer)
 }
 
 pub(super) fn text_of(path: &[u8]) -> String {

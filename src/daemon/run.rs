@@ -12,6 +12,7 @@ use super::collect::Collector;
 use super::handler::Commands;
 use super::hooks::Hooks;
 use super::moves::Mover;
+use super::startup::StartOptions;
 use super::volume::{Volume, VolumeMode, failed};
 use super::watch::Watch;
 use super::{evict, gc, http};
@@ -79,9 +80,25 @@ struct Daemon {
 
 impl Daemon {
     /// Opens it and answers over HTTP. What is wrong with that is said before there is a mount.
-    fn open(dir: &Path, mode: &VolumeMode, http: Option<SocketAddr>) -> Result<Self, Failure> {
+    fn open(
+        dir: &Path,
+        mode: &VolumeMode,
+        start: &StartOptions,
+        http: Option<SocketAddr>,
+    ) -> Result<Self, Failure> {
         raise_descriptor_limit();
-        let volume = Arc::new(Volume::open(dir, mode)?);
+        let volume = Arc::new(Volume::start(dir, mode, start)?);
+        let safety = super::safety::Assessor::new(&volume).assess();
+        for warning in &safety.warnings {
+            (start.notify)(&format!("warning: {warning}"));
+        }
+        for conflict in &safety.conflicts {
+            (start.notify)(&format!(
+                "CONFLICT {}: another copy of this volume has diverged (last written {}); both \
+                 sides are kept, see `cairn conflict show`",
+                conflict.id, conflict.written
+            ));
+        }
         let ending = Ending::default();
         let commands = Commands::new(&volume, mode.mountpoint.clone(), ending.clone());
         let http = http::start(&commands, &volume, http).inspect_err(|_| volume.say_ending())?;
@@ -141,9 +158,14 @@ impl Daemon {
 /// # Errors
 /// Of opening, mounting and closing.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
+    run_mount_with(request, &StartOptions::of(&request.mode))
+}
+
+/// Like [`run_mount`], with a choice of how to treat other owners.
+pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Result<(), Failure> {
     let mountpoint = Some(request.mountpoint.clone());
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
-    let daemon = Daemon::open(&request.volume, &mode, request.http)?;
+    let daemon = Daemon::open(&request.volume, &mode, start, request.http)?;
     let volume = &daemon.volume;
     let mut options = request.options.clone();
     options.source = request.volume.display().to_string();
@@ -196,7 +218,7 @@ pub fn run_serve(
     ready: impl FnOnce(&str),
 ) -> Result<(), Failure> {
     let mode = VolumeMode { is_served: true, ..VolumeMode::default() };
-    let daemon = Daemon::open(volume, &mode, Some(listen))?;
+    let daemon = Daemon::open(volume, &mode, &StartOptions::of(&mode), Some(listen))?;
     let ending = daemon.ending.clone();
     on_signals(&daemon.volume, move || ending.begin());
     daemon.start(mode.read_only)?;

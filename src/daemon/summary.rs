@@ -1,8 +1,10 @@
-//! One sentence that is true about the volume's files.
+//! The volume's state, and a headline that agrees with it.
 
 use super::volume::Volume;
+use crate::api::answers::{ConditionKind, Safety, VolumeState};
 use crate::metadata::Stats;
-use crate::types::{ByteSize, grouped};
+use crate::replication::{BackendState, BackendStatus};
+use crate::types::{ByteSize, counted, grouped};
 
 /// What the sentence is made of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -18,10 +20,6 @@ struct Facts {
     everywhere: usize,
     /// Written and in no content yet.
     writing: u64,
-}
-
-fn counted(number: u64, one: &str, more: &str) -> String {
-    if number == 1 { format!("1 {one}") } else { format!("{} {more}", grouped(number)) }
 }
 
 impl Facts {
@@ -56,8 +54,47 @@ impl Facts {
     }
 }
 
-/// Says how safe the files are. Looks at counters alone.
-pub(super) fn summary(volume: &Volume, stats: &Stats) -> String {
+/// The state, and the sentence for its most serious cause. Looks at counters alone.
+pub(super) fn verdict(
+    volume: &Volume,
+    stats: &Stats,
+    safety: &Safety,
+    backends: &[BackendStatus],
+    cache_over_budget: Option<&str>,
+) -> (VolumeState, String) {
+    let [below_min, below_target, ..] = stats.pins_by_state;
+    let condition = |matches: fn(ConditionKind) -> bool| {
+        let found = safety.conditions.iter().find(|condition| matches(condition.kind));
+        found.map(|condition| (condition.kind.state(), condition.detail.clone()))
+    };
+    let degraded = |sentence: String| (VolumeState::Degraded, sentence);
+    let failed = || {
+        let failed = counted(stats.failed, "file", "files");
+        (stats.failed > 0).then(|| format!("The replication of {failed} is failing or blocked."))
+    };
+    let cache = || cache_over_budget.map(|why| format!("The cache is over its budget: {why}."));
+    condition(ConditionKind::needs_operator)
+        .or_else(|| (below_min > 0).then(|| (VolumeState::AtRisk, summary(volume, stats))))
+        .or_else(|| condition(|kind| kind.state() == VolumeState::AtRisk))
+        .or_else(|| (below_target > 0).then(|| degraded(summary(volume, stats))))
+        .or_else(|| backends.iter().find_map(backend_trouble).map(degraded))
+        .or_else(|| condition(|_| true))
+        .or_else(|| failed().or_else(cache).map(degraded))
+        .unwrap_or_else(|| (VolumeState::Ok, summary(volume, stats)))
+}
+
+fn backend_trouble(backend: &BackendStatus) -> Option<String> {
+    let trouble = match backend.state {
+        BackendState::Up | BackendState::ReadOnly => return None,
+        BackendState::Degraded => "is returning errors",
+        BackendState::Down => "is unreachable",
+        BackendState::Full => "is full",
+    };
+    Some(format!("Backend \"{}\" {trouble}.", backend.id))
+}
+
+/// Describes the copies that the files have.
+fn summary(volume: &Volume, stats: &Stats) -> String {
     let [below_min, below_target, ..] = stats.pins_by_state;
     let (target, distinct) = {
         let policy = volume.policy.read();

@@ -74,6 +74,9 @@ fn reasons(places: &[String], why: &[String]) -> String {
 
 /// Backends that take no writes, or failed lately.
 fn places(volume: &Volume) -> Vec<String> {
+    if let Some(refusal) = volume.registry.write_refusal() {
+        return vec![refusal];
+    }
     let statuses = volume.registry.statuses().into_iter();
     let away = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
     away.map(|s| {
@@ -163,7 +166,8 @@ pub(super) fn umount(
     let mut given_up = None;
     match drained {
         Ok(true) => {}
-        Ok(false) if force => {}
+        // A session without ownership cannot send anything, however long it waits.
+        Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         Ok(false) => {
             let text = format!(
                 "{} contents still wait for copies: {}.{} Everything is durable locally. Unmount with --force: they stay queued, and the next mount goes on with them",

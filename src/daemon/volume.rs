@@ -1,3 +1,5 @@
+//! Creates, opens and closes a volume.
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,35 +10,34 @@ use parking_lot::RwLock;
 use super::events::Keeper;
 use super::identity::{Identity, Lock};
 use super::policy::{mark, mount_rule};
-use super::settings;
+use super::startup::{Attached, StartOptions, Started, Startup, unusable};
+use super::{aliases, rebuild, recovery, settings};
 use crate::api::{ErrorCode, Failure};
-use crate::backends::{
-    Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap, wrap,
-};
+use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap};
 use crate::config::{Config, LocalChange, LocalRole, MemoryPlan, TEMPLATE, Upkeep};
 use crate::content::Profile;
 use crate::metadata::{
-    BackendRecord, CopyRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventLog, EventRecord,
-    History, MetadataError, Namespace, VerifyMethod,
+    CopyRecord, CopyState, EventKind, EventLog, History, Namespace, PathFinder, VerifyMethod,
 };
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
     BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Policy,
-    Progress, RecoverSource, Recovered, Registry, ReplicationError, Replicator, ReplicatorOptions,
-    recover, recover_events,
+    Progress, Recovered, Registry, Replicator, ReplicatorOptions, Session,
 };
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock, failpoint, within};
 use crate::store::{LocalStore, StoreOptions};
-use crate::types::{AccessTimes, BackendId, Ino, Timestamp, VolumeId};
+use crate::types::{AccessTimes, BackendId, Ino, Timestamp, VolumeId, WriterId};
 use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 
+/// How long opening a volume waits for its backends to be claimed and compared.
+pub(super) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 /// A backend that does not open in this time is opened by a probe later.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a volume that is closed waits for its last checkpoint to reach the
 /// backends; the next opening goes on with it.
 const LAST_CHECKPOINT: Duration = Duration::from_secs(5);
 /// Folder of a volume for what is known of places with packs: a cache.
-const PLACES: &str = "places";
+pub(super) const PLACES: &str = "places";
 
 /// How a volume is opened.
 #[derive(Debug, Clone, Default)]
@@ -98,6 +99,7 @@ pub struct Volume {
     /// Makes room in a local store that is a cache.
     pub(super) evictor: Arc<Evictor>,
     pub(super) vfs: Arc<Vfs>,
+    pub(super) paths: Arc<PathFinder>,
     /// Takes what happens.
     pub(super) events: Events,
     /// Has what happened.
@@ -119,21 +121,8 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Failed, error.to_string())
 }
 
-fn usage(error: impl std::fmt::Display) -> Failure {
+pub(super) fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
-}
-
-/// Why the metadata cannot be used.
-fn unusable(volume: &Path, error: &MetadataError) -> Failure {
-    let text = format!("{}: {error}", volume.join("meta").display());
-    match error {
-        MetadataError::Unopenable(_) => Failure::new(ErrorCode::Damaged, text),
-        MetadataError::Damaged { .. } => Failure::new(
-            ErrorCode::Damaged,
-            format!("{text}; or `cairn recover --from` a backend, into a new folder"),
-        ),
-        _ => Failure::new(ErrorCode::Failed, text),
-    }
 }
 
 /// Reads backend URLs; each gets an id of its own.
@@ -158,85 +147,80 @@ impl Volume {
     /// # Errors
     /// `Usage` for a folder with other things in it, a bad URL, an overlap.
     pub fn create(dir: &Path, options: &CreateOptions) -> Result<Identity, Failure> {
-        Self::prepare_folder(dir)?;
+        prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
         check_local(&options.local, LocalRole::Replica, specs.len())?;
-        for spec in &specs {
-            reach(spec, dir, None, true)?.map_err(|e| {
-                Failure::new(ErrorCode::Failed, format!("backend {}: {e}", spec.id))
-            })?;
+        let bridge = Bridge::start(1).map_err(failed)?;
+        let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
+        for spec in specs {
+            let backend = reach(&spec, dir, None, true)?;
+            let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
+            let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
+                aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
+            };
+            match distinct.iter().find(|known| is_alias(known)) {
+                Some((known, _)) => {
+                    tracing::warn!("{} is the same backend as {}", spec.url, known.url);
+                }
+                None => distinct.push((spec, backend)),
+            }
         }
+        let specs: Vec<BackendSpec> = distinct.into_iter().map(|(spec, _)| spec).collect();
         let identity =
             Identity::new(VolumeId::random(), options.profile.name.to_owned(), SystemClock.now());
-        Self::write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
+        write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
         Config::set_local(dir, &options.local).map_err(failed)?;
         identity.store(dir)?;
         Ok(identity)
     }
 
-    fn prepare_folder(dir: &Path) -> Result<(), Failure> {
-        if Identity::exists(dir) {
-            let text = format!("{} is a cairn volume already", dir.display());
-            return Err(Failure::new(ErrorCode::Usage, text));
-        }
-        let io = |e| failed(format!("{}: {e}", dir.display()));
-        std::fs::create_dir_all(dir).map_err(io)?;
-        let occupied =
-            std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
-                // What an earlier try that failed may have left.
-                !matches!(
-                    entry.file_name().to_str(),
-                    Some("lock" | "cairn.toml" | "daemon.log" | "lost+found")
-                )
-            });
-        if occupied {
-            let text =
-                format!("{} has other files in it: name an empty or new folder", dir.display());
-            return Err(Failure::new(ErrorCode::Usage, text));
-        }
-        // It holds every file's bytes, whatever the modes inside of the mount say.
-        std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))
-            .map_err(io)?;
-        Ok(())
-    }
-
-    fn write_settings(
-        dir: &Path,
-        specs: &[BackendSpec],
-        policy: &Policy,
-        definitions: &BTreeMap<String, String>,
-    ) -> Result<(), Failure> {
-        std::fs::write(Config::path(dir), TEMPLATE).map_err(failed)?;
-        Config::set_policy(dir, policy).map_err(failed)?;
-        for (name, text) in definitions {
-            Config::set_definition(dir, name, Some(text)).map_err(failed)?;
-        }
-        Config::set_backends(dir, specs).map_err(failed)
-    }
-
-    /// Opens a volume and starts its background work. Backends that do not
-    /// answer are opened again later: they never stop a mount.
+    /// Opens a volume and starts its background work. Unreachable backends are retried later, and
+    /// never stop a mount. If the backends have newer changes and this folder has none of its own,
+    /// it is fast-forwarded. In read-only mode nothing is written to any backend.
     ///
     /// # Errors
-    /// `NotFound`, `Busy`; `Failed` for damage that needs `fsck` or `recover`.
+    /// `NotFound`; `Busy` while the folder is in use or another owner of the volume is running;
+    /// `Damaged` for damage that needs `fsck` or `recover`.
     pub fn open(dir: &Path, mode: &VolumeMode) -> Result<Self, Failure> {
+        Self::start(dir, mode, &StartOptions::of(mode))
+    }
+
+    /// Like [`Volume::open`], with a choice of how to treat other owners.
+    pub(crate) fn start(
+        dir: &Path,
+        mode: &VolumeMode,
+        start: &StartOptions,
+    ) -> Result<Self, Failure> {
         let identity = Identity::load(dir)?;
         let lock = Lock::take(dir)?;
+        rebuild::finish(dir)?;
         let (config, _) = Config::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of(&config).map_err(usage)?;
-        let policy = config.policy();
-        let mount_policy = policy.overridden_by(&mode.policy_override).map_err(usage)?;
+        // Checked before the volume is taken from another owner.
+        config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
         let bridge = Bridge::start(2).map_err(failed)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let shutdown = Shutdown::default();
         let identity = identity.upgrade(dir)?;
-        let engine: Arc<dyn Engine> = Arc::new(
-            EmbeddedEngine::open_sized(&dir.join("meta"), memory.engine_cache, memory.memtable())
-                .map_err(|e| unusable(dir, &e))?,
-        );
-        let namespace = Namespace::open(Arc::clone(&engine), clock.now());
-        let namespace = Arc::new(namespace.map_err(|e| unusable(dir, &e))?);
+        let grace = settings::grace(&config.replication);
+        let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(&clock)));
+        if !start.intent.writes() {
+            registry.forbid_writes();
+        }
+        let startup = Startup {
+            dir,
+            identity: &identity,
+            mode,
+            options: start,
+            memory: &memory,
+            bridge: &bridge,
+        };
+        let Started { namespace, backends, session, slow } = startup.run(&config, &registry)?;
+        let (config, _) = Config::load(dir).map_err(usage)?;
+        let policy = config.policy();
+        let mount_policy = policy.overridden_by(&mode.policy_override).map_err(usage)?;
+        let engine = Arc::clone(namespace.engine());
         // The store cuts what the index does not name: that must not come back.
         engine.persist().map_err(failed)?;
         let log = EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?;
@@ -258,26 +242,14 @@ impl Volume {
         let upkeep = config.upkeep();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
         settings::tell(&upkeep, &mut machine).map_err(usage)?;
-        let grace = settings::grace(&upkeep.replication);
-        let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(&clock)));
         let paused = namespace.is_queue_paused().map_err(failed)?;
         registry.fleet().write().set_paused(None, paused);
         registry.fleet().write().set_local_cache(cache);
         registry.fleet().write().set_newest_proofs(namespace.stats().newest);
         let new_role = !mode.read_only && take_role(&namespace, cache, &events)?;
-        let mut known: BTreeMap<BackendId, BackendRecord> =
-            namespace.backend_records().map_err(failed)?.into_iter().collect();
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
-        for spec in &config.backends {
-            let record = known.remove(&spec.id).unwrap_or_default();
-            let as_set = if record.read_only { &spec.read_only() } else { spec };
-            let opened = reach(as_set, dir, mode.mountpoint.as_deref(), false)?;
-            let opened =
-                opened.map(|backend| wrap::standard(backend, call_deadline, &spec.settings()));
-            if let Err(error) = &opened {
-                tracing::warn!(backend = %spec.id, %error, "a backend is not in reach; it is tried again");
-            }
-            registry.add(spec.clone(), record, opened);
+        for Attached { spec, record, opened } in backends {
+            registry.add(spec, record, opened);
         }
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
@@ -316,17 +288,16 @@ impl Volume {
             namespace.request_walk(Ino::ROOT).map_err(failed)?;
             namespace.note_policies(mark).map_err(failed)?;
         }
-        let checkpointer = Checkpointer::start(
+        let checkpointer = Checkpointer::start_session(
             Arc::clone(&namespace),
             Arc::clone(&registry),
             policy.clone(),
             bridge.clone(),
-            Arc::clone(&clock),
-            shutdown.clone(),
+            (Arc::clone(&clock), shutdown.clone()),
             CheckpointerOptions {
                 dir: dir.join("checkpoints"),
                 volume: identity.id,
-                writer: identity.writer,
+                writer: WriterId::random(),
                 profile: identity.profile.clone(),
                 delta_interval: Duration::from_secs(config.checkpoint.delta_interval_s.max(1)),
                 base_interval: Duration::from_secs(config.checkpoint.base_interval_s.max(1)),
@@ -335,11 +306,9 @@ impl Volume {
                 level_deadline,
                 definitions,
             },
+            Session { events: events.clone(), ..session },
         )
-        .map_err(|error| match error {
-            ReplicationError::Behind { .. } => Failure::new(ErrorCode::Damaged, error.to_string()),
-            other => failed(other),
-        })?;
+        .map_err(failed)?;
         let vfs = Vfs::open(VfsParts {
             namespace: Arc::clone(&namespace),
             store: Arc::clone(&store),
@@ -392,6 +361,7 @@ impl Volume {
             memory,
             bridge,
             clock,
+            paths: Arc::new(PathFinder::new(Arc::clone(&namespace))),
             namespace,
             store,
             registry,
@@ -409,6 +379,15 @@ impl Volume {
             is_served: mode.is_served,
             lock,
         };
+        volume.checkpointer.await_reconciled(if slow {
+            Duration::ZERO
+        } else {
+            RECONCILE_DEADLINE
+        });
+        if let Some(reason) = volume.registry.fence_reason() {
+            volume.close()?;
+            return Err(Failure::new(ErrorCode::Busy, format!("cannot own the volume: {reason}")));
+        }
         if !mode.read_only
             && let Err(error) = volume.clear_spool()
         {
@@ -477,8 +456,23 @@ impl Volume {
             &mut super::spending::Spending::new(),
         );
         super::history::save(&self.history);
+        if let Err(error) = self.namespace.save_coverage() {
+            tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
+        }
         let persisted = self.namespace.engine().persist();
         failpoint::reach("daemon.end.persisted");
+        self.shutdown.trigger();
+        self.replicator.stop();
+        let released = self.checkpointer.release();
+        self.stop();
+        committed.map_err(failed)?;
+        written.map_err(failed)?;
+        released.map_err(failed)?;
+        persisted.map_err(failed)
+    }
+
+    /// Ends the background threads and closes the files. Commits nothing.
+    pub(super) fn stop(self) {
         self.shutdown.trigger();
         self.events.hurry();
         let Self {
@@ -490,12 +484,15 @@ impl Volume {
             collector,
             evictor,
             vfs,
+            paths,
             events,
             log,
             ..
         } = self;
         replicator.stop();
+        checkpointer.retire();
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
+        drop(paths);
         // The background threads end; then the engine's files are free again.
         let pause = Shutdown::default();
         for _ in 0..200 {
@@ -504,139 +501,56 @@ impl Volume {
             }
         }
         drop(namespace);
-        committed.map_err(failed)?;
-        written.map_err(failed)?;
-        persisted.map_err(failed)
     }
 
-    /// Makes a volume from what a backend holds.
+    /// Makes a volume from the newest complete checkpoint on a backend and on the others that it
+    /// names. Writes to none of them, so it does not disturb a running owner.
     ///
     /// # Errors
     /// `Usage` for an occupied folder; `NotFound` when there is no complete
     /// checkpoint.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
-        check_local(&options.local, LocalRole::Replica, 1)?;
-        Self::prepare_folder(dir)?;
-        let spec = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
-        let backend = reach(&spec, dir, None, false)?.map_err(failed)?;
-        let lock = Lock::take(dir)?;
-        let clock = SystemClock;
-        let bridge = Bridge::start(2).map_err(failed)?;
-        let (recovered, specs) = {
-            let engine: Arc<dyn Engine> =
-                Arc::new(EmbeddedEngine::open(&dir.join("meta"), 64 << 20).map_err(failed)?);
-            let namespace = Namespace::open(Arc::clone(&engine), clock.now()).map_err(failed)?;
-            let source = RecoverSource { backend, volume: options.volume_id };
-            let checkpoints = dir.join("checkpoints");
-            let result = recover(&source, &namespace, &checkpoints, &bridge);
-            let result = result.and_then(|recovered| {
-                let places = (checkpoints.as_path(), &*dir.join("events"));
-                recover_events(&source.backend, &recovered.manifest, places, &namespace, &bridge)?;
-                Ok(recovered)
-            });
-            let recovered = match result {
-                Ok(recovered) => recovered,
-                Err(error) => {
-                    drop(namespace);
-                    drop(engine);
-                    for left in ["meta", "checkpoints", "events", PLACES] {
-                        match std::fs::remove_dir_all(dir.join(left)) {
-                            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                                return Err(failed(e));
-                            }
-                            _ => {}
-                        }
-                    }
-                    return Err(Failure::new(ErrorCode::NotFound, error.to_string()));
-                }
-            };
-            let event = EventRecord::new(clock.now(), EventKind::Recover, spec.id.as_str())
-                .detail(recovered.to_string());
-            namespace.append_event(&event).map_err(failed)?;
-            let places = Places::known(&options.from, &spec, recovered.backends.clone())?;
-            places.note(&namespace, clock.now()).map_err(failed)?;
-            engine.persist().map_err(failed)?;
-            (recovered, places.specs)
-        };
-        Self::write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
-        Config::set_local(dir, &options.local).map_err(failed)?;
-        failpoint::reach("recover.settled");
-        let identity = Identity::new(
-            recovered.manifest.volume,
-            recovered.manifest.profile.clone(),
-            clock.now(),
-        );
-        identity.store(dir)?;
-        failpoint::reach("recover.identified");
-        drop(lock);
-        // Policies are found again, all is judged anew (the local copies are gone), and this
-        // life's writer takes the backends over with a checkpoint. Its first base is the mount's.
-        let volume = Self::open(dir, &VolumeMode::default())?;
-        // Copies are the mount's to make: here they would only keep it waiting.
-        volume.replicator.stop();
-        volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
-        failpoint::reach("recover.replanned");
-        volume.checkpointer.checkpoint(false).map_err(failed)?;
-        volume.close()?;
-        Ok(recovered)
+        recovery::recover(dir, options).map(|recovery| recovery.recovered)
     }
 }
 
-/// The backends of a volume that is made again.
-struct Places {
-    specs: Vec<BackendSpec>,
-    /// The one that has another address than the checkpoint says.
-    moved: Option<BackendId>,
-    /// What was known at its new address: the same place by another name.
-    dropped: Vec<BackendId>,
+/// Creates the folder of a new volume, or checks that it is empty.
+pub(super) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
+    if Identity::exists(dir) {
+        let text = format!("{} is a cairn volume already", dir.display());
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let io = |e| failed(format!("{}: {e}", dir.display()));
+    std::fs::create_dir_all(dir).map_err(io)?;
+    let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
+        // What an earlier try that failed may have left.
+        !matches!(
+            entry.file_name().to_str(),
+            Some("lock" | "cairn.toml" | "daemon.log" | "lost+found")
+        )
+    });
+    if occupied {
+        let text = format!("{} has other files in it: name an empty or new folder", dir.display());
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    // It holds every file's bytes, whatever the modes inside of the mount say.
+    std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))
+        .map_err(io)?;
+    Ok(())
 }
 
-impl Places {
-    /// The backends that a checkpoint names, with the one that it was read `from`: known by
-    /// the id that the user gave, or by its place; else it is one more.
-    fn known(from: &str, spec: &BackendSpec, mut specs: Vec<BackendSpec>) -> Result<Self, Failure> {
-        let (mut moved, mut dropped) = (None, Vec::new());
-        let given = BackendSpec::given_id(from).map_err(usage)?;
-        if let Some(known) = specs.iter_mut().find(|known| Some(&known.id) == given.as_ref()) {
-            if known.is_same_place(spec) {
-                *known = known.with_auth_of(spec);
-            } else {
-                let id = known.id.clone();
-                *known = known.moved_to(spec);
-                let twins = specs.iter().filter(|twin| twin.is_same_place(spec) && twin.id != id);
-                dropped.extend(twins.map(|twin| twin.id.clone()));
-                specs.retain(|spec| !dropped.contains(&spec.id));
-                moved = Some(id);
-            }
-        } else if let Some(known) = specs.iter_mut().find(|known| known.is_same_place(spec)) {
-            *known = known.with_auth_of(spec);
-        } else {
-            let taken: Vec<_> = specs.iter().map(|known| known.id.clone()).collect();
-            let one_more = BackendSpec::parse(from, &taken).map_err(usage)?;
-            let known = taken.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            tracing::warn!(
-                backend = %one_more.id, %known,
-                "the volume does not know this place: it is one more backend; was it one of \
-                 those that are known, at another address, recover into a new folder with id=ID \
-                 in the URL"
-            );
-            specs.push(one_more);
-        }
-        Ok(Self { specs, moved, dropped })
+pub(super) fn write_settings(
+    dir: &Path,
+    specs: &[BackendSpec],
+    policy: &Policy,
+    definitions: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    std::fs::write(Config::path(dir), TEMPLATE).map_err(failed)?;
+    Config::set_policy(dir, policy).map_err(failed)?;
+    for (name, text) in definitions {
+        Config::set_definition(dir, name, Some(text)).map_err(failed)?;
     }
-
-    /// What they held before is looked at before it counts.
-    fn note(&self, namespace: &Namespace, now: Timestamp) -> Result<(), MetadataError> {
-        for id in &self.dropped {
-            namespace.forget_backend(id)?;
-            namespace.set_backend_record(id, None)?;
-        }
-        let Some(moved) = &self.moved else { return Ok(()) };
-        let known = namespace.backend_records()?.into_iter().find(|(id, _)| id == moved);
-        let known = known.map_or_else(BackendRecord::default, |(_, record)| record);
-        let record = BackendRecord { trusted_since: now, ..known };
-        namespace.set_backend_record(moved, Some(&record))
-    }
+    Config::set_backends(dir, specs).map_err(failed)
 }
 
 /// Opens a backend that does not overlap the volume. The outer error is that of

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 
 use super::evict;
 use super::history::Measurer;
+use super::safety::Assessor;
 use super::spending::{self, Spending};
 use super::volume::Volume;
 use crate::backends::Usage;
@@ -42,6 +43,7 @@ pub(super) struct Watch {
     spent: Spending,
     kept: Instant,
     measurer: Measurer,
+    assessor: Assessor,
 }
 
 /// The event that a new state of a backend is. At the first look, what is as it
@@ -140,6 +142,7 @@ impl Watch {
             spent: Spending::new(),
             kept: Instant::now(),
             measurer: Measurer::new(volume),
+            assessor: Assessor::new(volume),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
         std::thread::Builder::new().name("cairn-watch".into()).spawn(move || {
@@ -159,6 +162,7 @@ impl Watch {
         let statuses = self.registry.statuses();
         self.backends(&statuses);
         self.below_min();
+        self.assessor.observe(&self.events, Duration::from_secs(self.config.alarm_after_s));
         let local = || local_space(&self.store);
         self.measurer.look(&self.namespace, &self.registry, &statuses, local);
         if self.slow.is_none_or(|at| at.elapsed() >= SLOW) {
@@ -234,7 +238,7 @@ impl Watch {
             let cause = crowded(&status.usage, status.used, limits, most);
             self.tell(AlarmKind::Capacity, status.id.as_str(), &cause);
         }
-        let bytes = self.namespace.stats().bytes;
+        let bytes = self.namespace.bytes_without_holes();
         let limit = capacity.alarm_bytes.0;
         let said = || {
             let (bytes, limit) = (ByteSize(bytes), ByteSize(limit));

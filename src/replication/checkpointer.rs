@@ -2,44 +2,57 @@
 //!
 //! One writer at a time takes all changes so far into a delta (or a base),
 //! makes it and the manifest durable locally, and clears the marks; callers of
-//! [`Checkpointer::acknowledge`] that came meanwhile share the next one. A
-//! thread a backend brings the newest manifest there: files, then the manifest
-//! block, then the name that points to it; a backend that was away catches up by
-//! the same loop. Locks: `state`, never held over a file or a backend.
+//! [`Checkpointer::acknowledge`] that came meanwhile share the next one. One `publisher` thread
+//! per backend uploads the newest manifest. Locks: `state`, never held over a file or a backend.
 
 mod level;
+mod peers;
 mod proof;
+mod publisher;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::fence::Fence;
-use super::files::{Source, upload};
-use super::local_manifests::{entry, highest_local, newest_local, newest_number, remove_before};
+use self::peers::{Opening, Peer};
+use self::publisher::Publisher;
+use super::files::Source;
+use super::history::{BackendNote, Conflict, Conflicts, LocalHistory, Version};
+use super::local_manifests::{entry, highest_local, newest_local, remove_before};
 use super::looks::Looks;
-use super::{Policy, Registry, ReplicationError};
-use crate::backends::{Backend, BackendError, ErrorKind};
+use super::machine::BackendAccess;
+use super::ownership::Ownership;
+use super::{Events, Policy, Registry, ReplicationError};
 use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
-use crate::metadata::{MarkToken, Namespace};
+use crate::metadata::{MarkToken, Namespace, Note};
 use crate::runtime::{Bridge, Clock, Shutdown, failpoint};
 use crate::telemetry;
-use crate::types::{BackendId, Block, Cid, VolumeId, WriterId, cid};
+use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
 
-/// Manifest names that a backend keeps.
-const KEPT_NAMES: usize = 8;
 /// How often who waits looks at the places.
 const LOOK: Duration = Duration::from_millis(500);
-/// Until a backend with a checkpoint that is not ours is looked at again.
-const REFUSED_PAUSE: Duration = Duration::from_mins(1);
+/// A file in the checkpoint folder that says that the base came from another volume folder.
+pub(super) const INHERITED: &str = "inherited";
+
+/// The writer session that a checkpointer works for.
+pub(crate) struct Session {
+    pub ownership: Arc<Ownership>,
+    /// The previous session of this volume folder.
+    pub previous: Option<String>,
+    /// How often each backend's head is read again although nothing else asks for it.
+    pub recheck: Duration,
+    /// Sequences up to this one must not be used.
+    pub floor: u64,
+    pub events: Events,
+}
 
 /// Times and limits of checkpoints.
 #[derive(Debug, Clone)]
@@ -48,7 +61,8 @@ pub struct CheckpointerOptions {
     pub dir: PathBuf,
     /// Whose metadata this is.
     pub volume: VolumeId,
-    /// Which life of the volume writes.
+    /// Identifies this session in manifests. Use a new one for each session: histories are
+    /// compared by these ids.
     pub writer: WriterId,
     /// Content profile name, for the manifest.
     pub profile: String,
@@ -93,8 +107,12 @@ struct State {
     inherited: bool,
     /// Newest sequence that each backend holds whole.
     complete: BTreeMap<BackendId, u64>,
-    /// Backends that no metadata is written to, and why.
-    refused: BTreeMap<BackendId, String>,
+    peers: BTreeMap<BackendId, Peer>,
+    history: LocalHistory,
+    /// A backend needs this checkpoint to restore everything that was acknowledged.
+    required: u64,
+    /// The value of `local_syncs` that the last checkpoint contains.
+    local_syncs_written: u64,
     /// Backends with a thread.
     served: BTreeSet<BackendId>,
     /// Group commit: writes begun and ended, and whether one runs.
@@ -119,7 +137,10 @@ pub struct Checkpointer {
     clock: Arc<dyn Clock>,
     shutdown: Shutdown,
     options: CheckpointerOptions,
-    fence: Arc<Fence>,
+    session: Session,
+    conflicts: Conflicts,
+    /// Counts the syncs that were acknowledged without a checkpoint.
+    local_syncs: AtomicU64,
     looks: Looks,
     state: Mutex<State>,
     changed: Condvar,
@@ -129,11 +150,6 @@ pub struct Checkpointer {
 
 fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
-}
-
-/// Names of a volume's manifests on a backend.
-pub(super) fn name_prefix(volume: &VolumeId) -> String {
-    format!("volumes/{volume}/manifest-")
 }
 
 impl Checkpointer {
@@ -150,30 +166,69 @@ impl Checkpointer {
         shutdown: Shutdown,
         options: CheckpointerOptions,
     ) -> Result<Arc<Self>, ReplicationError> {
-        fs::create_dir_all(&options.dir)?;
-        let known = namespace.noted_checkpoint()?;
-        let found = newest_number(&options.dir)?;
-        if found > known {
-            let location = options.dir.display().to_string();
-            return Err(ReplicationError::Behind { known, found, location });
-        }
-        let floor = known.max(highest_local(&options.dir)?);
-        let definitions = options.definitions.clone();
-        let mut state = State { policy, definitions, floor, ..State::default() };
+        let session = Session {
+            ownership: Arc::new(Ownership::anonymous(options.volume)),
+            previous: namespace.read_note(&Note::LastSession)?,
+            recheck: Duration::from_mins(5),
+            floor: 0,
+            events: Events::default(),
+        };
+        Self::start_session(
+            namespace,
+            registry,
+            policy,
+            bridge,
+            (clock, shutdown),
+            options,
+            session,
+        )
+    }
+
+    /// Like [`Checkpointer::start`], for a session that the caller has prepared.
+    pub(crate) fn start_session(
+        namespace: Arc<Namespace>,
+        registry: Arc<Registry>,
+        policy: Policy,
+        bridge: Bridge,
+        (clock, shutdown): (Arc<dyn Clock>, Shutdown),
+        options: CheckpointerOptions,
+        session: Session,
+    ) -> Result<Arc<Self>, ReplicationError> {
+        let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
+        let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
+        let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());
+        let mut state = State {
+            policy,
+            definitions: options.definitions.clone(),
+            floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
+            required: history.last_change.as_ref().map_or(0, |change| change.sequence),
+            inherited: options.dir.join(INHERITED).exists(),
+            history,
+            ..State::default()
+        };
         if let Some((manifest, id)) = newest_local(&options.dir)? {
-            state.inherited = manifest.writer == options.writer && manifest.has_inherited_base();
             state.manifest = Some(Arc::new(manifest));
             state.manifest_cid = Some(id);
         }
-        let fence = Arc::new(Fence::new(options.volume));
-        registry.set_fence(Arc::clone(&fence));
+        for spec in registry.specs() {
+            let note = BackendNote::load(&namespace, &spec.id)?;
+            registry.expect_marker(&spec.id, note.marker);
+            state.peers.insert(spec.id, Peer { note, ..Peer::default() });
+        }
+        if registry.access() == BackendAccess::Write && !registry.is_empty() {
+            namespace.write_note(&Note::LastSession, &session.ownership.session())?;
+            namespace.engine().persist()?;
+        }
+        registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
             namespace,
             registry,
             bridge,
             clock,
             shutdown,
-            fence,
+            session,
+            conflicts,
+            local_syncs,
             looks: Looks::default(),
             options,
             state: Mutex::new(state),
@@ -191,6 +246,14 @@ impl Checkpointer {
         self.events.send_modify(|events| *events = events.wrapping_add(1));
     }
 
+    /// Waits at most `time`, unless `notify` was called since the event counter was `seen`.
+    fn wait_for_change(&self, seen: u64, time: Duration) {
+        let mut state = self.state.lock();
+        if *self.events.borrow() == seen {
+            self.changed.wait_for(&mut state, time);
+        }
+    }
+
     fn tick(self: Arc<Self>) {
         loop {
             let stopped = self.shutdown.wait(self.options.delta_interval);
@@ -199,8 +262,16 @@ impl Checkpointer {
                 return;
             }
             self.serve_backends();
-            let base = self.state.lock().inherited;
-            match self.namespace.has_marks().map(|marks| marks || base) {
+            let base = {
+                let mut state = self.state.lock();
+                // Backends have had a whole interval to receive it.
+                let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
+                state.required = state.required.max(changed);
+                state.inherited
+            };
+            let synced =
+                self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
+            match self.namespace.has_marks().map(|marks| marks || base || synced) {
                 Ok(true) => {
                     if let Err(error) = self.write_shared(base) {
                         tracing::error!(%error, "a checkpoint failed; it is tried again");
@@ -220,7 +291,7 @@ impl Checkpointer {
                 let id = spec.id.clone();
                 let started = std::thread::Builder::new()
                     .name("cairn-metadata".into())
-                    .spawn(move || worker.serve(&id));
+                    .spawn(move || Publisher::new(&worker, &id).run());
                 if let Err(error) = started {
                     tracing::error!(%error, backend = %spec.id, "no thread for the metadata of a backend");
                     self.state.lock().served.remove(&spec.id);
@@ -229,195 +300,64 @@ impl Checkpointer {
         }
     }
 
-    /// Brings the newest manifest to one backend, for as long as it is there.
-    fn serve(&self, id: &BackendId) {
-        loop {
-            if self.shutdown.is_triggered() {
-                return;
-            }
-            let due = {
-                let mut state = self.state.lock();
-                let have = state.complete.get(id).copied().unwrap_or(0);
-                let due = state
-                    .manifest
-                    .clone()
-                    .filter(|m| m.sequence > have && !m.base.files.is_empty())
-                    .zip(state.manifest_cid);
-                if due.is_none() {
-                    self.changed.wait_for(&mut state, Duration::from_secs(1));
-                }
-                due.map(|due| (due, have))
-            };
-            if !self.registry.specs().iter().any(|spec| spec.id == *id) {
-                self.state.lock().served.remove(id);
-                return;
-            }
-            let Some(((manifest, manifest_cid), have)) = due else {
-                self.look_again(id);
-                continue;
-            };
-            let done = match self.registry.get(id) {
-                Some(backend) if backend.capabilities().read_only => {
-                    Err(BackendError::new(ErrorKind::ReadOnly, "read-only").into())
-                }
-                Some(backend) => {
-                    let tracker = self.registry.tracker(id);
-                    let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-                    self.upload((id, &backend), &manifest, &manifest_cid, have)
-                }
-                None => Err(BackendError::new(ErrorKind::Unavailable, "not in reach").into()),
-            };
-            match done {
-                Ok(true) => {
-                    let mut state = self.state.lock();
-                    state.complete.insert(id.clone(), manifest.sequence);
-                    state.refused.remove(id);
-                    drop(state);
-                    self.notify();
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    tracing::debug!(%error, backend = %id, "the metadata waits for a backend");
-                    // Of one that is down it is known why.
-                    if let ReplicationError::Backend(error) = &error
-                        && self.registry.get(id).is_some()
-                    {
-                        self.registry.failed(id, error);
-                    }
-                    self.notify();
-                    let refused = matches!(
-                        error,
-                        ReplicationError::Behind { .. } | ReplicationError::Fenced { .. }
-                    );
-                    let pause = if refused {
-                        tracing::error!(%error, backend = %id, "no metadata is written there");
-                        self.state.lock().refused.insert(id.clone(), error.to_string());
-                        REFUSED_PAUSE
-                    } else {
-                        Duration::from_millis(500)
-                    };
-                    if self.shutdown.wait(pause) {
-                        return;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Has a checkpoint that a backend lost brought there again.
-    fn look_again(&self, id: &BackendId) {
-        let (held, have) = {
-            let state = self.state.lock();
-            let held = state.manifest.clone().zip(state.manifest_cid);
-            (held, state.complete.get(id).copied())
-        };
-        let Some((manifest, cid)) = held.filter(|(m, _)| Some(m.sequence) == have) else { return };
-        let ways = (self.registry.as_ref(), &self.bridge);
-        if self.looks.is_lost(id, ways, (&manifest, &cid), self.clock.now()) {
-            self.state.lock().complete.remove(id);
-        }
-    }
-
     /// A backend is back: it may be another disk.
     pub fn doubt(&self, id: &BackendId) {
         self.looks.doubt(id);
-        self.notify();
+        self.request_reconcile(id);
     }
 
-    fn call<T>(
-        &self,
-        future: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, ReplicationError> {
-        match self.bridge.wait(Duration::from_mins(10), future) {
-            Ok(result) => Ok(result?),
-            Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
-        }
-    }
-
-    /// Brings a manifest and its files to a backend. False: it could not be
-    /// this one, and a new base was written instead.
-    fn upload(
-        &self,
-        (id, backend): (&BackendId, &Arc<dyn Backend>),
-        manifest: &Manifest,
-        manifest_cid: &Cid,
-        have: u64,
-    ) -> Result<bool, ReplicationError> {
-        let source = Source { backend, bridge: &self.bridge };
-        let is_there = have == 0 && self.refuse_to_bury(backend, manifest, manifest_cid)?;
-        if !is_there {
-            self.fence.hold(id, &source)?;
-        }
-        // A backend that holds manifest `have` whole holds all files up to it.
-        for file in manifest.files().filter(|file| file.sequence > have) {
-            let path = self.options.dir.join(Manifest::local_name(file));
-            match upload(&self.bridge, backend, &path) {
-                Ok(id) if id.to_string() == file.cid => {}
-                Err(error) if !is_missing(&error) => return Err(error),
-                _ => {
-                    tracing::error!(path = %path.display(), "a checkpoint is damaged here; a new base is written");
-                    self.state.lock().mended = Some(path);
-                    return self.begin_anew(manifest);
-                }
-            }
-        }
-        failpoint::reach("checkpoint.upload.files");
-        let block = Block { cid: *manifest_cid, data: Bytes::from(manifest.encode()?) };
-        self.call(backend.put(&block))?;
-        failpoint::reach("checkpoint.upload.manifest");
-        if is_there {
-            return Ok(true);
-        }
-        self.fence.hold(id, &source)?;
-        let prefix = name_prefix(&manifest.volume);
-        self.call(backend.put_name(&format!("{prefix}{:020}", manifest.sequence), manifest_cid))?;
-        failpoint::reach("checkpoint.upload.named");
-        if manifest.sequence.is_multiple_of(4) || have == 0 {
-            let names = self.call(backend.names(&prefix))?;
-            for (old, _) in names.iter().rev().skip(KEPT_NAMES) {
-                self.call(backend.delete_name(old))?;
-                failpoint::reach("checkpoint.upload.trimmed");
-            }
-        }
-        Ok(true)
-    }
-
-    /// Refuses a backend that has a checkpoint which this tree does not know:
-    /// a newer name here would bury it. True when this manifest is the newest there.
-    fn refuse_to_bury(
-        &self,
-        backend: &Arc<dyn Backend>,
-        manifest: &Manifest,
-        manifest_cid: &Cid,
-    ) -> Result<bool, ReplicationError> {
-        let prefix = name_prefix(&manifest.volume);
-        let names = self.call(backend.names(&prefix))?;
-        let number = |name: &str| name.strip_prefix(&prefix)?.parse::<u64>().ok();
-        let newest = names.iter().filter_map(|(name, id)| Some((number(name)?, *id))).max();
-        match newest {
-            Some((found, id))
-                if found > manifest.sequence
-                    || (found == manifest.sequence && id != *manifest_cid) =>
-            {
-                let location = backend.location();
-                Err(ReplicationError::Behind { known: manifest.sequence, found, location })
-            }
-            Some((found, _)) => Ok(found == manifest.sequence),
-            None => Ok(false),
-        }
-    }
-
-    /// Writes a base unless one was written after `seen`; its upload is next.
-    fn begin_anew(&self, seen: &Manifest) -> Result<bool, ReplicationError> {
+    /// Writes a new base in place of a damaged local file of `seen`, unless that was done already.
+    fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<(), ReplicationError> {
+        tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
         let done = {
-            let state = self.state.lock();
-            let base = state.manifest.as_ref().map_or(0, |manifest| manifest.base.sequence);
-            base > seen.sequence
+            let mut state = self.state.lock();
+            state.mended = Some(path);
+            state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > seen.sequence)
         };
-        if !done {
-            self.write_shared(true)?;
-        }
-        Ok(false)
+        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+    }
+
+    /// Makes sure that the newest manifest has a sequence above `sequence`.
+    fn rewrite_above(&self, sequence: u64) -> Result<(), ReplicationError> {
+        let mut state = self.state.lock();
+        state.floor = state.floor.max(sequence);
+        let done = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
+        drop(state);
+        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+    }
+
+    pub(crate) fn history(&self) -> LocalHistory {
+        self.state.lock().history.clone()
+    }
+
+    /// The unresolved conflicts, oldest first.
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        self.conflicts.list()
+    }
+
+    /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
+    pub(crate) fn discard(&self, conflict: &Conflict) -> Result<(), ReplicationError> {
+        let history = {
+            let mut state = self.state.lock();
+            state.history.merge(&conflict.head.manifest.versions);
+            state.floor = state.floor.max(state.history.highest());
+            state.history.clone()
+        };
+        self.checkpoint(true)?;
+        Ok(self.conflicts.remove_resolved(&history)?)
+    }
+
+    /// Writes a checkpoint whose files count as unchanged since `version`.
+    pub(crate) fn checkpoint_as(&self, version: Version) -> Result<(), ReplicationError> {
+        self.write_local()?;
+        self.namespace.write_note(&Note::LastChange, &Some(&version))?;
+        self.state.lock().history.last_change = Some(version);
+        Ok(())
+    }
+
+    /// Records that a sync was acknowledged from the local disk alone.
+    pub(crate) fn note_local_sync(&self) {
+        self.local_syncs.fetch_add(1, Ordering::Release);
     }
 
     /// The last file that was found damaged since the volume was opened, and gave way to a
@@ -448,11 +388,10 @@ impl Checkpointer {
         let sequence = self.write_shared(base)?;
         let start = Instant::now();
         let mut state = self.state.lock();
-        while start.elapsed() < most {
+        while start.elapsed() < most && self.registry.access() == BackendAccess::Write {
             let lagging = self.registry.places().all.iter().any(|c| {
                 c.available
                     && !c.id.is_local()
-                    && !state.refused.contains_key(&c.id)
                     && state.complete.get(&c.id).is_none_or(|held| *held < sequence)
             });
             if !lagging {
@@ -516,23 +455,38 @@ impl Checkpointer {
         state.manifest.clone().zip(state.manifest_cid)
     }
 
-    /// Why no metadata is written to a backend.
-    pub(super) fn refusal_of(&self, id: &BackendId) -> Option<String> {
-        self.state.lock().refused.get(id).cloned()
-    }
-
-    /// Whether this opening may change backends.
-    pub(super) fn fence(&self) -> &Fence {
-        &self.fence
+    /// Fails unless this session owns the backend, and fences it if another one does.
+    pub(super) fn verify_claim(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+    ) -> Result<(), ReplicationError> {
+        let verified = self.session.ownership.verify(id, source);
+        if let Err(ReplicationError::Fenced { .. }) = &verified {
+            self.fence(self.session.ownership.describe_loss(id, source));
+        } else if verified.is_err() {
+            self.request_reconcile(id);
+        }
+        verified.map(drop)
     }
 
     /// The last checkpoint. Asks nobody.
     pub fn status(&self) -> CheckpointStatus {
+        let refusal = |spec: crate::backends::BackendSpec| {
+            self.registry.fence_reason().map(|reason| format!("{}: {reason}", spec.id))
+        };
+        let refused = self.registry.specs().into_iter().filter_map(refusal).collect();
         let state = self.state.lock();
-        let Some(manifest) = &state.manifest else { return CheckpointStatus::default() };
+        let Some(manifest) = &state.manifest else {
+            return CheckpointStatus { refused, ..CheckpointStatus::default() };
+        };
         let age = self.clock.now().seconds.saturating_sub(manifest.created.seconds);
         let here = (!self.registry.is_local_cache()).then(BackendId::local);
-        let holders = state.complete.iter().filter(|(_, held)| **held >= manifest.sequence);
+        let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {
+            BackendAccess::Write => state.complete.get(*id) >= Some(&manifest.sequence),
+            BackendAccess::Read => peer.note.covers >= manifest.sequence,
+            BackendAccess::Fenced => false,
+        });
         let places: Vec<_> = here.into_iter().chain(holders.map(|(id, _)| id.clone())).collect();
         CheckpointStatus {
             sequence: manifest.sequence,
@@ -540,7 +494,7 @@ impl Checkpointer {
             age_s: u64::try_from(age).unwrap_or(0),
             copies: u32::try_from(places.len()).unwrap_or(u32::MAX),
             places,
-            refused: state.refused.iter().map(|(id, why)| format!("{id}: {why}")).collect(),
+            refused,
         }
     }
 
@@ -576,6 +530,7 @@ impl Checkpointer {
             let policies = (state.policy.clone(), state.definitions.clone());
             let newest = previous.as_ref().map_or(0, |manifest| manifest.sequence);
             let sequence = newest.max(state.floor) + 1;
+            let local_syncs = self.local_syncs.load(Ordering::Acquire);
             drop(state);
             let result = self.write(previous.as_deref(), need_base, sequence, policies);
             state = self.state.lock();
@@ -584,6 +539,11 @@ impl Checkpointer {
             match result {
                 Ok(written) => {
                     state.ended = number;
+                    if local_syncs > state.local_syncs_written {
+                        let change = state.history.last_change.as_ref();
+                        state.required = state.required.max(change.map_or(0, |last| last.sequence));
+                        state.local_syncs_written = local_syncs;
+                    }
                     if let Some((manifest, id)) = written {
                         if manifest.base.sequence == manifest.sequence {
                             (state.base_written, state.inherited) = (Some(Instant::now()), false);
@@ -632,6 +592,20 @@ impl Checkpointer {
         Ok((token, delta))
     }
 
+    /// Adds the next manifest to the stored history, and returns its version vector.
+    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>, ReplicationError> {
+        let vector = {
+            let mut state = self.state.lock();
+            let heads = state.peers.values().filter_map(|peer| peer.note.head.as_ref());
+            let on_backends: Vec<String> = heads.map(|head| head.writer.clone()).collect();
+            state.history.vector.insert(self.options.writer.to_string(), sequence);
+            state.history.prune(&on_backends);
+            state.history.vector.clone()
+        };
+        self.namespace.write_note(&Note::Lineage, &vector)?;
+        Ok(vector)
+    }
+
     /// One base or delta with its manifest, durable locally. `None` when there
     /// was nothing to write.
     fn write(
@@ -646,6 +620,7 @@ impl Checkpointer {
         }
         let start = Instant::now();
         let dir = &self.options.dir;
+        let versions = self.advance_history(sequence)?;
         self.namespace.note_checkpoint(sequence)?;
         failpoint::reach("checkpoint.write.noted");
         let (token, base_entry, deltas) = match previous {
@@ -680,8 +655,6 @@ impl Checkpointer {
             }
         };
         let stats = self.namespace.stats();
-        let mut versions = previous.map(|manifest| manifest.versions.clone()).unwrap_or_default();
-        versions.insert(self.options.writer.to_string(), sequence);
         let manifest = Manifest {
             format: Manifest::format_for(&policies, self.namespace.has_snapshots()?),
             volume: self.options.volume,
@@ -714,6 +687,12 @@ impl Checkpointer {
         fs::rename(&temporary, &path)?;
         sync_dir(dir)?;
         failpoint::reach("checkpoint.manifest.named");
+        if self.history().has_marked_changes(&self.namespace, Some(&token))? {
+            // Stored before the marks are cleared: one of the two always shows the change.
+            let change = Some(Version::of(&manifest));
+            self.namespace.write_note(&Note::LastChange, &change)?;
+            self.state.lock().history.last_change = change;
+        }
         self.namespace.clear_marks(&token)?;
         failpoint::reach("checkpoint.marks.cleared");
         let metrics = telemetry::metrics();
@@ -723,14 +702,12 @@ impl Checkpointer {
         metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
         metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
         if base {
+            if self.state.lock().inherited {
+                fs::remove_file(dir.join(INHERITED))?;
+            }
             remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
             failpoint::reach("checkpoint.old.removed");
         }
         Ok(Some((manifest, cid::of_raw(&bytes))))
     }
-}
-
-/// Whether a local file is not there.
-fn is_missing(error: &ReplicationError) -> bool {
-    matches!(error, ReplicationError::Io(e) if e.kind() == std::io::ErrorKind::NotFound)
 }

@@ -8,14 +8,10 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use super::ReplicationError;
-use super::files::Source;
-use crate::backends::Presence;
 use crate::content::inline_block;
 use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::types::{Cid, Ino, Name, cid};
 
-/// Blocks that a backend is asked for at a time.
-const ASKED: usize = 1000;
 /// Paths that are kept of many.
 const NAMED: usize = 100;
 
@@ -38,17 +34,12 @@ pub struct Unsent {
     pub missing: NamedFiles,
 }
 
-/// Gives files back what they had before, where their content is one of `unseen` (no row
-/// knows a place that has it) and not at the source either.
-///
-/// # Errors
-/// Of the source and the tree.
+/// Gives files back what they had before, where their content is one of `lost`.
 pub(super) fn bring_back(
-    from: &Source<'_>,
     namespace: &Namespace,
-    unseen: Vec<Cid>,
+    lost: &HashSet<Cid>,
 ) -> Result<Unsent, ReplicationError> {
-    let (lost, mut unsent) = (not_there(from, unseen)?, Unsent::default());
+    let mut unsent = Unsent::default();
     if lost.is_empty() {
         return Ok(unsent);
     }
@@ -66,18 +57,6 @@ pub(super) fn bring_back(
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(unsent)
-}
-
-/// Those that the source has not. A root is there after all that is below it.
-fn not_there(from: &Source<'_>, mut unseen: Vec<Cid>) -> Result<HashSet<Cid>, ReplicationError> {
-    unseen.retain(|root| inline_block(root).is_none());
-    let mut lost = HashSet::new();
-    for page in unseen.chunks(ASKED) {
-        let found = from.call(from.backend.presence(page))?;
-        let absent = page.iter().zip(found).filter(|(_, found)| *found == Presence::Absent);
-        lost.extend(absent.map(|(root, _)| *root));
-    }
-    Ok(lost)
 }
 
 /// Whether the file has its former content now.

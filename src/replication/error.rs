@@ -50,12 +50,11 @@ pub enum ReplicationError {
         /// What was found instead.
         reason: String,
     },
-    /// The tree does not know a checkpoint that it wrote (EIO): it is not the
-    /// newest state of the volume, and must not be taken for it.
+    /// The metadata is older than a checkpoint of the same volume (EIO).
     #[error(
-        "{location} has checkpoint {found}, which this volume's metadata does not know (it is at \
-         {known}): `meta` lost changes or is an old copy, or another life of the volume writes \
-         there; `cairn recover --from` a backend brings the newest state into a new folder"
+        "{location} has checkpoint {found}, but the metadata only knows checkpoint {known}: it lost \
+         changes or is an old copy; run `cairn fsck --repair` to rebuild it, or `cairn recover \
+         --from` a backend into a new folder"
     )]
     Behind {
         /// The newest checkpoint that the tree knows.
@@ -65,13 +64,8 @@ pub enum ReplicationError {
         /// Where.
         location: String,
     },
-    /// Another life of the volume took the backend over: nothing more is written or
-    /// deleted there (EIO).
-    #[error(
-        "another life of this volume (claim {epoch}) writes to {location}, and this one does not \
-         any more: unmount one of them; the one that is mounted next takes it over, if it knows \
-         the newest checkpoint"
-    )]
+    /// Another session took the backend over, so this one writes and deletes nothing there (EIO).
+    #[error("another mount of this volume has taken over {location} (epoch {epoch})")]
     Fenced {
         /// Where.
         location: String,

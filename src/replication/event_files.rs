@@ -16,7 +16,7 @@ use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{Manifest, load_events};
 use crate::metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};
 use crate::runtime::{Bridge, Shutdown};
-use crate::types::{BackendId, Cid, VolumeId};
+use crate::types::{BackendId, Cid, VolumeId, cid};
 
 /// Deadline of one call.
 const CALL: Duration = Duration::from_mins(2);
@@ -67,6 +67,9 @@ impl EventFiles {
 
     /// Looks at every backend in reach once. Asks none that has all.
     pub fn bring(&self, log: &EventLog) {
+        if self.registry.write_refusal().is_some() {
+            return;
+        }
         let files = log.files();
         let ids: Vec<BackendId> = self.registry.specs().into_iter().map(|spec| spec.id).collect();
         self.state.lock().retain(|id, _| ids.contains(id));
@@ -110,7 +113,8 @@ impl EventFiles {
         files: &[EventFile],
     ) -> Result<(), ReplicationError> {
         let names = self.call(backend.names(&prefix(&self.volume)))?;
-        let there: BTreeSet<&str> = names.iter().map(|(name, _)| name.as_str()).collect();
+        let intact = names.iter().filter(|(_, root)| *root != cid::of_nothing());
+        let there: BTreeSet<&str> = intact.map(|(name, _)| name.as_str()).collect();
         for file in files {
             let name = name_of(&self.volume, file);
             if there.contains(name.as_str()) {
@@ -166,6 +170,16 @@ pub fn recover_events(
             Err(error) => tracing::warn!(name, %error, "an event file is passed over"),
         }
     }
+    load_checkpoint_events(manifest, checkpoints, sealed, namespace)
+}
+
+/// Loads the events of a checkpoint from number `sealed` on; event files hold the earlier ones.
+pub(crate) fn load_checkpoint_events(
+    manifest: &Manifest,
+    checkpoints: &Path,
+    sealed: u64,
+    namespace: &Namespace,
+) -> Result<(), ReplicationError> {
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();

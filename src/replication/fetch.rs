@@ -10,10 +10,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::calls::Calls;
 use super::doubts::Doubts;
-use super::fence::Fence;
 use super::files::Source;
 use super::hedges::Hedges;
 use super::keep::Keep;
+use super::ownership::Ownership;
 use super::race::{Race, Raced};
 use super::registry::Place;
 use super::send::Met;
@@ -333,7 +333,7 @@ impl Fetcher {
 
     /// Puts good bytes in the place of wrong ones that no row knows.
     fn mend(&self, place: Place, block: Block) -> impl Future<Output = ()> + use<> {
-        let (bridge, fence) = (self.calls.bridge.clone(), self.registry.fence());
+        let (bridge, fence) = (self.calls.bridge.clone(), self.registry.ownership());
         let (events, Place { id, backend, .. }) = (self.events.clone(), place);
         async move {
             let cid = block.cid;
@@ -391,7 +391,7 @@ async fn fly(mut pilot: Pilot, urgent: watch::Receiver<bool>) {
 async fn replace(
     bridge: &Bridge,
     (id, backend): (&BackendId, &Arc<dyn Backend>),
-    fence: Option<Arc<Fence>>,
+    fence: Option<Arc<Ownership>>,
     block: &Block,
 ) -> Result<Mended, ReplicationError> {
     let again = backend.get(&block.cid, None).await;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::ReplicationError;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
+use crate::metadata::MetadataError;
 use crate::runtime::Bridge;
 use crate::types::{Block, Cid, cid};
 
@@ -59,11 +60,24 @@ pub(super) fn upload(
     }
 }
 
+/// Whether stored data is missing or wrong, as opposed to a failure that a retry may overcome.
+pub(crate) fn is_damage(error: &ReplicationError) -> bool {
+    match error {
+        ReplicationError::Backend(error) => {
+            matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt)
+        }
+        ReplicationError::Metadata(MetadataError::Checkpoint(_)) | ReplicationError::Content(_) => {
+            true
+        }
+        _ => false,
+    }
+}
+
 /// So often a block comes wrong before it counts as bad.
 const READS: usize = 3;
 
 /// A backend to read from.
-pub(super) struct Source<'s> {
+pub(crate) struct Source<'s> {
     pub backend: &'s Arc<dyn Backend>,
     pub bridge: &'s Bridge,
 }
@@ -77,6 +91,16 @@ impl Source<'_> {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }
+    }
+
+    /// Lists the names under two prefixes concurrently.
+    pub fn names_of_both(
+        &self,
+        first: &str,
+        second: &str,
+    ) -> Result<(Vec<(String, Cid)>, Vec<(String, Cid)>), ReplicationError> {
+        let (first, second) = (self.backend.names(first), self.backend.names(second));
+        self.call(futures_util::future::try_join(first, second))
     }
 
     /// A block that matches its CID. One wrong answer may be the network's: on `Corrupt` a
@@ -103,17 +127,24 @@ impl Source<'_> {
 
     /// Streams a file of a known length into a local one.
     pub fn file(&self, root: Cid, size: u64, to: &Path) -> Result<(), ReplicationError> {
-        let other = |e: ContentError| ReplicationError::Io(std::io::Error::other(e));
         let link = Link { cid: root, size, tsize: 0 };
-        let io = |e: ReplicationError| ContentError::Io(std::io::Error::other(e.to_string()));
+        let failure = std::cell::Cell::new(None);
+        let block = |id: &Cid| {
+            self.block(id).map_err(|error| {
+                failure.set(Some(error));
+                ContentError::Missing(*id)
+            })
+        };
         let mut out = File::create(to)?;
-        leaves(&link, 0..size, &mut |id| self.block(id).map_err(io), &mut |leaf| {
-            let data = self.block(&leaf.cid).map_err(io)?;
-            out.write_all(&data).map_err(ContentError::Io)
-        })
-        .map_err(other)?;
-        out.sync_all()?;
-        Ok(())
+        let copied = leaves(&link, 0..size, &mut |id| block(id), &mut |leaf| {
+            out.write_all(&block(&leaf.cid)?).map_err(ContentError::Io)
+        });
+        match (failure.take(), copied) {
+            (Some(error), _) => Err(error),
+            (None, Err(ContentError::Io(error))) => Err(error.into()),
+            (None, Err(error)) => Err(error.into()),
+            (None, Ok(())) => Ok(out.sync_all()?),
+        }
     }
 
     /// The same, of the length that its root says.
@@ -129,4 +160,20 @@ impl Source<'_> {
         };
         self.file(*root, size, to)
     }
+}
+
+/// Lists again, a few times, while the result lacks what is `expected`. A listing can omit an
+/// entry that is being replaced, and concluding that the backend lost it is expensive.
+pub(super) fn relist<T>(
+    list: impl Fn() -> Result<T, ReplicationError>,
+    expected: impl Fn(&T) -> bool,
+) -> Result<T, ReplicationError> {
+    const ATTEMPTS: usize = 4;
+    for _ in 1..ATTEMPTS {
+        let listed = list()?;
+        if expected(&listed) {
+            return Ok(listed);
+        }
+    }
+    list()
 }

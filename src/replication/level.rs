@@ -22,6 +22,7 @@ pub(super) async fn wait(
     let mut changes = core.waiters.of(&root).watch();
     let mut looks = 1u32;
     loop {
+        core.registry.refuse_if_fenced()?;
         let record = core.namespace.content(&root)?;
         let Some(mut record) = record.filter(|record| record.refs > 0) else {
             // Unlinked or replaced meanwhile: nobody is left to wait for it.
@@ -47,8 +48,10 @@ pub(super) async fn wait(
                 reachable < want && (have >= reachable || policy.on_degraded == OnDegraded::Fail);
             let row = core.namespace.queue_row(&root)?;
             let cancelled = row.is_some_and(|row| core.machine.is_cancelled(&row));
-            let late = cancelled || start.elapsed() >= core.options.level_deadline;
+            let never = cancelled || core.registry.write_refusal().is_some();
+            let late = never || start.elapsed() >= core.options.level_deadline;
             if no_place || late || core.is_stopped() {
+                core.registry.refuse_if_fenced()?;
                 return degraded(&core, &policy, (have, want), (no_place, &places));
             }
         }

@@ -127,12 +127,8 @@ impl LocalBackend {
             if check::name(&name).is_err() || !name.starts_with(prefix) {
                 continue;
             }
-            let text = std::fs::read_to_string(entry.path()).map_err(fail)?;
-            let cid = text.trim_end().parse().map_err(|_| {
-                let message = format!("{} does not hold a CID", entry.path().display());
-                BackendError::new(ErrorKind::Corrupt, message)
-            })?;
-            found.push((name, cid));
+            let bytes = std::fs::read(entry.path()).map_err(fail)?;
+            found.push((name, check::name_value(&bytes)));
         }
         found.sort();
         Ok(found)

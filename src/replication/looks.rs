@@ -110,7 +110,7 @@ fn has(
         return Ok(false);
     }
     let names =
-        source.call(source.backend.names(&super::checkpointer::name_prefix(&manifest.volume)))?;
+        source.call(source.backend.names(&super::history::manifest_prefix(&manifest.volume)))?;
     Ok(names.iter().any(|(_, id)| id == manifest_cid))
 }
 

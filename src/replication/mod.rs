@@ -13,6 +13,7 @@ mod adopt;
 mod alarms;
 mod assign;
 mod audit;
+mod availability;
 mod bell;
 mod calls;
 mod checkpointer;
@@ -27,11 +28,12 @@ mod events;
 mod evict;
 mod executor;
 mod explain;
-mod fence;
 mod fetch;
 mod files;
+mod gate;
 mod health;
 mod hedges;
+mod history;
 mod keep;
 mod level;
 mod local;
@@ -41,6 +43,7 @@ pub mod loss;
 pub mod machine;
 mod moves;
 mod outlook;
+mod ownership;
 mod pace;
 mod pins;
 mod policy;
@@ -57,6 +60,7 @@ mod scrubbed;
 mod send;
 mod sorted;
 mod status;
+mod survey;
 mod upcoming;
 mod upkeep;
 mod verify;
@@ -67,17 +71,25 @@ mod whole;
 pub use self::adopt::{Adopted, BlockSource, block_of_folder};
 pub use self::alarms::{Alarm, AlarmKind, Fire, Notice, RateLimit};
 pub use self::assign::Assignment;
+pub(crate) use self::availability::{Unreadable, unreadable};
+pub(crate) use self::checkpointer::Session;
 pub use self::checkpointer::{CheckpointStatus, Checkpointer, CheckpointerOptions};
 pub use self::collect::{BackendCollector, CollectMode, Collected, Mark};
 pub use self::earlier::{NamedFiles, Unsent};
 pub use self::error::ReplicationError;
+pub(crate) use self::event_files::load_checkpoint_events;
 pub use self::event_files::{EventFiles, recover_events, repair_event_file};
 pub use self::events::Events;
 pub use self::evict::{CacheState, Evicted, Evictor, staged_files};
 pub use self::explain::{ExplainedPlace, ExplainedWait, Explanation};
 pub use self::fetch::Wanted;
+pub(crate) use self::files::is_damage;
 pub use self::health::{BackendState, BackendStatus};
+pub(crate) use self::history::{
+    BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Version, VolumeSummary,
+};
 pub use self::local::LocalBackend;
+pub(crate) use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::pins::{CopyStatus, PinFilter, PinQuery, ShownCopy, ShownPin, ShownPins, ShownRow};
 pub use self::policy::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
@@ -89,10 +101,15 @@ pub use self::policy_book::{
 };
 pub use self::queue::{ShownItem, ShownQueue, ShownWork};
 pub use self::recover::{RecoverSource, Recovered, recover};
+pub(crate) use self::recover::{
+    choose_volume, load_head, load_newest, newest_local_head, volumes_on_backend,
+};
 pub use self::registry::Registry;
+pub(crate) use self::registry::alias_error;
 pub use self::replicator::{Progress, Replicator, ReplicatorOptions};
 pub use self::sorted::PinSort;
 pub use self::status::ReplicationStatus;
+pub(crate) use self::survey::{Survey, Surveyed, Takeover};
 pub use self::whereabouts::Whereabouts;
 
 #[cfg(test)]

@@ -90,7 +90,8 @@ async fn probe(core: &Core, spec: &BackendSpec, backend: Option<Arc<dyn Backend>
 async fn reopen(core: &Core, spec: &BackendSpec) {
     let (wanted, dir) = (spec.clone(), core.options.places_dir.clone());
     let open = move || open_in(&wanted, false, dir.as_deref());
-    match core.calls.bridge.spawn_blocking(open).await {
+    let opened = core.calls.bridge.spawn_blocking(open).await;
+    match opened.map(|opened| core.registry.admit(&spec.id, opened)) {
         Ok(Ok(backend)) => {
             let wrapped = wrap::standard(backend, core.calls.deadline, &spec.settings());
             core.registry.succeeded(&spec.id, Some(wrapped));

@@ -1,19 +1,23 @@
-//! Finds the newest complete checkpoint on a backend and loads it.
+//! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::checkpointer::name_prefix;
+use super::availability::check_copies;
+use super::checkpointer::INHERITED;
 use super::earlier::{Unsent, bring_back};
 use super::files::Source;
+use super::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
+use super::local_manifests::newest_local;
+use super::survey::{Survey, Surveyed, ranked};
 use super::{Policy, ReplicationError};
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::checkpoint::{Manifest, Table, load_tables};
 use crate::metadata::{Change, Namespace};
-use crate::runtime::{Bridge, failpoint, side_by_side};
-use crate::types::{Cid, VolumeId};
+use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
+use crate::types::{BackendId, Cid, VolumeId};
 
 /// Where to recover from.
 pub struct RecoverSource {
@@ -74,79 +78,125 @@ pub fn recover(
     checkpoints: &Path,
     bridge: &Bridge,
 ) -> Result<Recovered, ReplicationError> {
-    let from = Source { backend: &source.backend, bridge };
-    let location = source.backend.location();
-    let none =
-        |reason: String| ReplicationError::NoCheckpoint { location: location.clone(), reason };
-    let names = from.call(source.backend.names("volumes/"))?;
-    let mut volumes: BTreeMap<String, Vec<(String, Cid)>> = BTreeMap::new();
-    for (name, id) in names {
-        if let Some(volume) = name.split('/').nth(1) {
-            volumes.entry(volume.to_owned()).or_default().push((name, id));
-        }
+    let volume = choose_volume(source, bridge)?;
+    // The backend's id in the volume is unknown, so what is found there is recorded under a
+    // placeholder, and forgotten again.
+    let only = Surveyed::read(BackendId::local(), Arc::clone(&source.backend), volume, bridge)?;
+    let survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
+    let loaded = load_newest(&survey, namespace, checkpoints, &source.backend.location())?;
+    let recovered = loaded.check(namespace, &survey)?;
+    namespace.forget_backend(&BackendId::local())?;
+    Ok(recovered)
+}
+
+/// The volumes that have checkpoints on a backend.
+pub(crate) fn volumes_on_backend(
+    backend: &Arc<dyn Backend>,
+    bridge: &Bridge,
+) -> Result<Vec<VolumeSummary>, ReplicationError> {
+    volumes_on(&Source { backend, bridge })
+}
+
+/// The volume that the user named, or the only one on the backend.
+pub(crate) fn choose_volume(
+    source: &RecoverSource,
+    bridge: &Bridge,
+) -> Result<VolumeId, ReplicationError> {
+    if let Some(volume) = source.volume {
+        return Ok(volume);
     }
-    let wanted = match (&source.volume, volumes.len()) {
-        (Some(volume), _) => volume.to_string(),
-        (None, 1) => volumes.keys().next().cloned().unwrap_or_default(),
-        (None, 0) => return Err(none("no volume has written its metadata there".into())),
-        (None, _) => {
-            let ids: Vec<&str> = volumes.keys().map(String::as_str).collect();
-            return Err(none(format!(
-                "several volumes lie there ({}); choose one with --volume-id",
-                ids.join(", ")
-            )));
+    let reason = match volumes_on_backend(&source.backend, bridge)?.as_slice() {
+        [only] => return Ok(only.id),
+        [] => "no volume has written its metadata there".to_owned(),
+        several => {
+            let lines: Vec<String> = several.iter().map(|volume| format!("\n  {volume}")).collect();
+            format!("it holds several volumes; choose one with --volume-id:{}", lines.concat())
         }
     };
-    let mut manifests = volumes.remove(&wanted).unwrap_or_default();
-    manifests.retain(|(name, _)| {
-        wanted.parse().is_ok_and(|volume: VolumeId| name.starts_with(&name_prefix(&volume)))
-    });
-    manifests.sort();
-    fs::create_dir_all(checkpoints)?;
-    let mut skipped = Vec::new();
-    for (name, id) in manifests.into_iter().rev() {
-        match fetch(&from, &id, checkpoints) {
-            Ok(manifest) => {
-                failpoint::reach("recover.fetched");
-                let (mut recovered, unseen) = load(namespace, manifest, id, checkpoints, skipped)?;
-                recovered.unsent = bring_back(&from, namespace, unseen)?;
-                return Ok(recovered);
-            }
-            Err(error) => skipped.push(format!("{name}: {error}")),
-        }
-    }
-    let reason =
-        if skipped.is_empty() { format!("none of volume {wanted}") } else { skipped.join("; ") };
-    Err(none(reason))
+    Err(ReplicationError::NoCheckpoint { location: source.backend.location(), reason })
 }
 
-fn fetch(from: &Source<'_>, id: &Cid, checkpoints: &Path) -> Result<Manifest, ReplicationError> {
-    let bytes = from.block(id)?;
-    let manifest = Manifest::decode(&bytes)?;
-    for file in manifest.files() {
-        let path = checkpoints.join(Manifest::local_name(file));
-        if let Some(dir) = path.parent() {
-            fs::create_dir_all(dir)?;
-        }
-        let root = file.cid.parse().map_err(std::io::Error::other)?;
-        from.file(root, file.bytes, &path)?;
-    }
-    let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
-    fs::write(&path, &bytes)?;
-    File::open(&path)?.sync_all()?;
-    Ok(manifest)
+/// A tree that was loaded from a checkpoint, with replica records that are not checked yet.
+pub(crate) struct Loaded {
+    pub recovered: Recovered,
 }
 
-/// Loads the rows; also says which contents that files have are nowhere, as far as the
-/// rows know.
-fn load(
+impl Loaded {
+    /// Checks the replica records against the backends. A file whose content never reached a
+    /// backend gets its previous content back.
+    pub fn check(
+        mut self,
+        namespace: &Namespace,
+        survey: &Survey,
+    ) -> Result<Recovered, ReplicationError> {
+        let unsent = check_copies(namespace, survey, SystemClock.now())?;
+        self.recovered.unsent = bring_back(namespace, &unsent)?;
+        Ok(self.recovered)
+    }
+}
+
+/// Loads the newest head on the surveyed backends whose files are all intact on one of them.
+pub(crate) fn load_newest(
+    survey: &Survey,
     namespace: &Namespace,
-    manifest: Manifest,
-    id: Cid,
     checkpoints: &Path,
-    skipped: Vec<String>,
-) -> Result<(Recovered, Vec<Cid>), ReplicationError> {
-    let mut unseen = Vec::new();
+    location: &str,
+) -> Result<Loaded, ReplicationError> {
+    let name = |sequence: u64| format!("{}{sequence:020}", manifest_prefix(&survey.volume));
+    let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
+    for one in &survey.backends {
+        for (sequence, id) in &one.heads.names {
+            if heads.iter().all(|head| head.cid != *id) {
+                match Head::read(&survey.source(one), id) {
+                    Ok(head) => heads.push(head),
+                    Err(error) => failures.push((*sequence, error)),
+                }
+            }
+        }
+    }
+    let describe = |failures: &[(u64, ReplicationError)], after: u64| -> Vec<String> {
+        let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
+        newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
+    };
+    for head in ranked(heads) {
+        match head.download(&survey.sources_of(&head), checkpoints) {
+            Ok(()) => {
+                failpoint::reach("recover.fetched");
+                let mut loaded = load_head(&head, (namespace, checkpoints), false)?;
+                loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
+                return Ok(loaded);
+            }
+            Err(error) => failures.push((head.manifest.sequence, error)),
+        }
+    }
+    let reason = match describe(&failures, 0) {
+        none if none.is_empty() => format!("none of volume {}", survey.volume),
+        all => all.join("; "),
+    };
+    Err(ReplicationError::NoCheckpoint { location: location.to_owned(), reason })
+}
+
+/// The newest checkpoint in a volume's own folder, if its files are all there.
+pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>, ReplicationError> {
+    let newest = newest_local(checkpoints)?.filter(|(manifest, _)| !manifest.base.files.is_empty());
+    Ok(newest.map(|(manifest, _)| Head::decode(manifest.encode()?.into())).transpose()?)
+}
+
+/// Loads a head, whose files are in `checkpoints`, into an empty tree. With `own`, this folder
+/// wrote the head, so its records of local copies stay.
+pub(crate) fn load_head(
+    head: &Head,
+    (namespace, checkpoints): (&Namespace, &Path),
+    own: bool,
+) -> Result<Loaded, ReplicationError> {
+    let manifest = Manifest::clone(&head.manifest);
+    let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
+    replace_file(&path, &head.bytes, 0o644)?;
+    // Creating the empty tree marked its root as changed.
+    namespace.clear_marks(&namespace.snapshot_rows(true, &mut |_| Ok(()))?)?;
+    if !own {
+        fs::write(checkpoints.join(INHERITED), "")?;
+    }
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
@@ -160,11 +210,8 @@ fn load(
     let contents = || {
         let rows = load_tables(&base, &deltas, &[Table::Contents])?;
         namespace.load_in_bulk(&mut rows.map(|mut row| {
-            if let Ok(Change::Content(root, Some(record))) = &mut row {
-                record.copies.retain(|copy| !copy.backend.is_local());
-                if record.refs > 0 && record.good_copies().next().is_none() {
-                    unseen.push(*root);
-                }
+            if let Ok(Change::Content(_, Some(record))) = &mut row {
+                record.copies.retain(|copy| own || !copy.backend.is_local());
             }
             row
         }))
@@ -172,6 +219,7 @@ fn load(
     let loaded = side_by_side(tree, contents)?;
     let count = loaded.0? + loaded.1?;
     failpoint::reach("recover.loaded");
+    LocalHistory::of(&manifest).store(namespace)?;
     namespace.note_checkpoint(manifest.sequence)?;
     let policy =
         manifest.policy.parse().map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;
@@ -183,15 +231,15 @@ fn load(
         .collect();
     let definitions = manifest.policies.clone();
     let recovered = Recovered {
-        cid: id,
+        cid: head.cid,
         policy,
         definitions,
         backends,
         rows: count,
         ruled,
-        skipped,
+        skipped: Vec::new(),
         manifest,
         unsent: Unsent::default(),
     };
-    Ok((recovered, unseen))
+    Ok(Loaded { recovered })
 }

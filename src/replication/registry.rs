@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Semaphore;
+use uuid::Uuid;
 
 use super::collect::Tracker;
-use super::fence::Fence;
-use super::machine::{Facts, Fleet, Holds, Misled, Places, Source, Spent, order};
+use super::gate::{Gate, GateState};
+use super::machine::{BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, order};
+use super::ownership::Ownership;
 use super::pace::Pace;
 use super::{BackendState, BackendStatus, Policy, Whereabouts};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
@@ -37,6 +39,9 @@ struct Entry {
     /// Turns of reads that nobody waits for: half of the calls that it takes
     /// (`wrap::standard`), so that others have theirs at once.
     ahead: Arc<Semaphore>,
+    gate: Arc<GateState>,
+    /// The id in its marker, when it was last open.
+    marker: Option<Uuid>,
 }
 
 /// A backend that is asked for a block.
@@ -75,8 +80,20 @@ impl Drop for Busy {
 impl Entry {
     /// How it is opened now.
     fn spec_now(&self) -> BackendSpec {
-        let closed = self.closed.load(Ordering::Acquire);
+        let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
         if closed { self.spec.read_only() } else { self.spec.clone() }
+    }
+
+    fn facts(&self, backend: &dyn Backend) -> Facts {
+        let capabilities = backend.capabilities();
+        // A session without ownership opens all backends read-only, which says nothing about them.
+        let forced = self.gate.refusal().is_some() && !self.spec.is_read_only();
+        Facts {
+            kind: backend.kind().to_owned(),
+            domain: capabilities.failure_domain,
+            durable: capabilities.durable,
+            read_only: capabilities.read_only && !forced,
+        }
     }
 
     /// Uses the place as it was opened, or notes why it is not. `fleet`, and what is locked of it.
@@ -88,7 +105,7 @@ impl Entry {
     ) {
         match backend {
             Ok(backend) => {
-                locked.opened(&self.spec.id, facts(backend.as_ref()), now);
+                locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
                 self.opened(backend, fleet);
                 // It is back: calls that begin now do not end at once.
                 if self.down.is_cancelled() {
@@ -96,7 +113,7 @@ impl Entry {
                 }
             }
             Err(error) => {
-                locked.failed(&self.spec.id, &error, now);
+                locked.failed(&self.spec.id, &unreachable(&error), now);
             }
         }
     }
@@ -106,10 +123,18 @@ impl Entry {
         self.ahead = Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
-        let tracked = self.tracker.wrap(switched);
-        let pace = Pace::new(&self.spec, tracked.as_ref(), Arc::clone(fleet));
-        self.paced = Some(Arc::new(Wrapped::new(Arc::clone(&tracked), pace)));
-        self.backend = Some(tracked);
+        let gated = Arc::new(Wrapped::new(switched, Gate(Arc::clone(&self.gate))));
+        self.marker = gated.id();
+        self.backend = Some(self.tracker.wrap(gated));
+        self.renew_paced(fleet);
+    }
+
+    /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
+    fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
+        self.paced = self.backend.as_ref().map(|backend| {
+            let pace = Pace::new(&self.spec, backend.as_ref(), Arc::clone(fleet));
+            Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
+        });
     }
 }
 
@@ -120,19 +145,36 @@ pub struct Registry {
     fleet: Arc<RwLock<Fleet>>,
     entries: RwLock<BTreeMap<BackendId, Entry>>,
     clock: Arc<dyn Clock>,
-    /// Says where this life of the volume may delete.
-    fence: RwLock<Option<Arc<Fence>>>,
+    ownership: RwLock<Option<Arc<Ownership>>>,
+    gate: Arc<GateState>,
     arranging: Mutex<()>,
 }
 
-fn facts(backend: &dyn Backend) -> Facts {
-    let capabilities = backend.capabilities();
-    Facts {
-        kind: backend.kind().to_owned(),
-        domain: capabilities.failure_domain,
-        durable: capabilities.durable,
-        read_only: capabilities.read_only,
+/// Whatever the cause, a backend that cannot be opened cannot be read either.
+fn unreachable(error: &BackendError) -> BackendError {
+    let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
+    BackendError::new(if readable { ErrorKind::Unavailable } else { error.kind }, &*error.message)
+}
+
+/// Refuses a backend whose URL has come to lead to another backend of the volume.
+fn refuse_alias(
+    entries: &BTreeMap<BackendId, Entry>,
+    id: &BackendId,
+    backend: &dyn Backend,
+) -> Result<(), BackendError> {
+    let marker = backend.id().filter(|new| entries.get(id).is_some_and(|e| e.marker != Some(*new)));
+    match entries.iter().find(|(_, other)| marker.is_some() && other.marker == marker) {
+        Some((other, _)) => Err(alias_error(other)),
+        None => Ok(()),
     }
+}
+
+/// The error of a backend that is another path to `other`.
+pub(crate) fn alias_error(other: &BackendId) -> BackendError {
+    let text = format!(
+        "its URL leads to backend \"{other}\" (same marker id); check the path and what is mounted there"
+    );
+    BackendError::new(ErrorKind::Unavailable, text)
 }
 
 impl Registry {
@@ -145,19 +187,93 @@ impl Registry {
             fleet,
             entries: RwLock::default(),
             clock,
-            fence: RwLock::default(),
+            ownership: RwLock::default(),
+            gate: Arc::default(),
             arranging: Mutex::default(),
         }
     }
 
-    /// From now on this says where the volume holds its claim.
-    pub(super) fn set_fence(&self, fence: Arc<Fence>) {
-        *self.fence.write() = Some(fence);
+    pub(super) fn set_ownership(&self, ownership: Arc<Ownership>) {
+        *self.ownership.write() = Some(ownership);
     }
 
-    /// `None` while nothing of the volume's metadata is written anywhere.
-    pub(super) fn fence(&self) -> Option<Arc<Fence>> {
-        self.fence.read().clone()
+    /// The session's claims; `None` until the checkpointer has started.
+    pub(super) fn ownership(&self) -> Option<Arc<Ownership>> {
+        self.ownership.read().clone()
+    }
+
+    pub(crate) fn access(&self) -> BackendAccess {
+        self.fleet.read().access()
+    }
+
+    /// Makes this a session that never writes to a backend. Call it before adding backends.
+    pub(crate) fn forbid_writes(&self) {
+        self.gate.read_only.get_or_init(|| ());
+        self.fleet.write().set_access(BackendAccess::Read);
+    }
+
+    /// Ends the session's writes, and stops counting copies on backends. Returns false if it was
+    /// already fenced.
+    pub(super) fn fence(&self, reason: String) -> bool {
+        let first = self.gate.fenced.set(reason).is_ok();
+        if first {
+            self.fleet.write().set_access(BackendAccess::Fenced);
+        }
+        first
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.gate.fenced.get().is_some()
+    }
+
+    pub(crate) fn fence_reason(&self) -> Option<String> {
+        self.gate.fenced.get().cloned()
+    }
+
+    /// Why this session may not write to its backends, if it may not.
+    pub(crate) fn write_refusal(&self) -> Option<String> {
+        self.gate.refusal()
+    }
+
+    /// Fails in a fenced session, which must acknowledge nothing.
+    pub(crate) fn refuse_if_fenced(&self) -> Result<(), BackendError> {
+        match self.gate.refusal().filter(|_| self.is_fenced()) {
+            Some(refusal) => Err(BackendError::new(ErrorKind::ReadOnly, refusal)),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes a backend's copies suspect, and returns its record, which the caller stores.
+    pub(crate) fn distrust(&self, id: &BackendId) -> Option<BackendRecord> {
+        let mut entries = self.entries.write();
+        entries.get_mut(id)?.renew_paced(&self.fleet);
+        let mut fleet = self.fleet.write();
+        fleet.distrust(id, self.clock.now());
+        fleet.get(id).map(|member| member.record.clone())
+    }
+
+    /// Remembers the marker id of a backend that is not open, so that no other takes its place.
+    pub(crate) fn expect_marker(&self, id: &BackendId, marker: Option<Uuid>) {
+        if let Some(entry) = self.entries.write().get_mut(id) {
+            entry.marker = entry.marker.or(marker);
+        }
+    }
+
+    /// The marker id of each backend that has one.
+    pub(crate) fn markers(&self) -> BTreeMap<BackendId, Uuid> {
+        let entries = self.entries.read();
+        entries.iter().filter_map(|(id, entry)| Some((id.clone(), entry.marker?))).collect()
+    }
+
+    /// Checks a backend that was opened again, and classifies a failure to open it.
+    pub(super) fn admit(
+        &self,
+        id: &BackendId,
+        opened: Result<Arc<dyn Backend>, BackendError>,
+    ) -> Result<Arc<dyn Backend>, BackendError> {
+        let backend = opened.map_err(|error| unreachable(&error))?;
+        refuse_alias(&self.entries.read(), id, backend.as_ref())?;
+        Ok(backend)
     }
 
     /// The places with their health.
@@ -195,6 +311,8 @@ impl Registry {
             closed,
             busy: Arc::default(),
             ahead: Arc::new(Semaphore::new(1)),
+            gate: Arc::clone(&self.gate),
+            marker: None,
         };
         entry.take(backend, (&self.fleet, &mut *fleet), now);
         entries.insert(id, entry);
@@ -210,6 +328,7 @@ impl Registry {
     /// is known of its health and its copies stays.
     pub fn change(&self, spec: BackendSpec, backend: Result<Arc<dyn Backend>, BackendError>) {
         let now = self.clock.now();
+        let backend = self.admit(&spec.id, backend);
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(&spec.id) else { return };
         let mut fleet = self.fleet.write();
@@ -424,13 +543,13 @@ impl Registry {
         let Some(entry) = entries.get_mut(id) else { return false };
         let mut fleet = self.fleet.write();
         let back = if let Some(backend) = opened {
-            let facts = facts(backend.as_ref());
+            let facts = entry.facts(backend.as_ref());
             entry.opened(backend, &self.fleet);
             fleet.opened(id, facts, now)
         } else {
             // Whether it takes writes may have changed.
             if let Some(backend) = &entry.backend {
-                fleet.set_facts(id, facts(backend.as_ref()));
+                fleet.set_facts(id, entry.facts(backend.as_ref()));
             }
             fleet.reached(id, now)
         };
@@ -450,7 +569,7 @@ impl Registry {
         let now = self.clock.now();
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return false };
-        let facts = facts(opened.as_ref());
+        let facts = entry.facts(opened.as_ref());
         entry.opened(opened, &self.fleet);
         entry.down = Cancel::default();
         self.fleet.write().recovered(id, facts, now)
@@ -463,7 +582,7 @@ impl Registry {
         entry.closed.store(on, Ordering::Release);
         let mut fleet = self.fleet.write();
         if let Some(backend) = &entry.backend {
-            fleet.set_facts(id, facts(backend.as_ref()));
+            fleet.set_facts(id, entry.facts(backend.as_ref()));
         }
         fleet.set_read_only(id, on, self.clock.now())
     }
@@ -515,139 +634,4 @@ impl Registry {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::machine::DomainSet;
-    use super::*;
-    use crate::backends::MemoryBackend;
-    use crate::runtime::SystemClock;
-
-    fn registry() -> Registry {
-        Registry::new("here".into(), Duration::from_mins(15), Arc::new(SystemClock))
-    }
-
-    fn with_one() -> (Registry, BackendId, Arc<MemoryBackend>) {
-        let registry = registry();
-        let (id, place): (BackendId, _) = ("a".parse().unwrap(), Arc::new(MemoryBackend::new("a")));
-        place.set_durable(true);
-        let spec = BackendSpec { id: id.clone(), url: "memory:a".into() };
-        let backend = Arc::clone(&place) as Arc<dyn Backend>;
-        registry.add(spec, BackendRecord::default(), Ok(backend));
-        (registry, id, place)
-    }
-
-    fn epoch_of(registry: &Registry) -> u64 {
-        registry.fleet().read().epoch()
-    }
-
-    fn fail(registry: &Registry, id: &BackendId, kind: ErrorKind) -> BackendState {
-        registry.failed(id, &BackendError::new(kind, "no"));
-        registry.statuses()[0].state
-    }
-
-    #[test]
-    fn the_breaker_opens_after_failures_in_a_row_and_closes_at_an_answer() {
-        let (registry, id, _) = with_one();
-        for _ in 0..4 {
-            assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Degraded);
-        }
-        registry.answered(&id, 1, Duration::from_millis(1));
-        assert_eq!(registry.statuses()[0].state, BackendState::Up);
-        for _ in 0..4 {
-            fail(&registry, &id, ErrorKind::Throttled);
-        }
-        assert!(registry.get(&id).is_some());
-        assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Down);
-        assert!(registry.get(&id).is_none());
-        assert_eq!(registry.places_now(), 1);
-        let epoch = epoch_of(&registry);
-        assert!(registry.succeeded(&id, None));
-        assert!(epoch_of(&registry) > epoch && registry.places_now() == 2);
-    }
-
-    #[test]
-    fn a_place_that_was_down_is_used_at_once_when_other_settings_open_it() {
-        let (registry, id, place) = with_one();
-        fail(&registry, &id, ErrorKind::Timeout);
-        assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
-        assert!(registry.until_down(&id).is_none());
-        let spec = BackendSpec { id: id.clone(), url: "file:///a?tier=disk".into() };
-        registry.change(spec.clone(), Ok(place as Arc<dyn Backend>));
-        let (_, down) = registry.until_down(&id).unwrap();
-        assert!(!down.is_cancelled());
-        assert_eq!(
-            (registry.statuses()[0].settings.tier.as_deref(), registry.specs()),
-            (Some("disk"), vec![spec])
-        );
-    }
-
-    #[test]
-    fn hanging_opens_the_breaker_sooner_and_a_missing_block_never() {
-        let (registry, id, _) = with_one();
-        assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Degraded);
-        assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
-        let (registry, id, _) = with_one();
-        for _ in 0..100 {
-            assert_eq!(fail(&registry, &id, ErrorKind::NotFound), BackendState::Up);
-        }
-    }
-
-    #[test]
-    fn a_place_that_takes_no_writes_is_still_read() {
-        let (registry, id, place) = with_one();
-        place.set_read_only(true);
-        assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
-        assert!(registry.get(&id).is_some() && registry.places_now() == 1);
-        assert!(!registry.succeeded(&id, None), "a probe of a read-only place brings no place");
-        place.set_read_only(false);
-        assert!(registry.succeeded(&id, None));
-    }
-
-    #[test]
-    fn a_full_place_returns_when_it_has_room() {
-        let (registry, id, _) = with_one();
-        assert_eq!(fail(&registry, &id, ErrorKind::Full), BackendState::Full);
-        let space = |free| Usage {
-            used_bytes: None,
-            capacity_bytes: Some(1 << 30),
-            available_bytes: Some(free),
-        };
-        registry.set_usage(&id, space(1 << 20));
-        assert!(!registry.succeeded(&id, None));
-        registry.set_usage(&id, space(1 << 29));
-        assert!(registry.succeeded(&id, None));
-    }
-
-    #[test]
-    fn space_that_grows_by_and_by_makes_what_had_no_room_due() {
-        let (registry, id, _) = with_one();
-        let space = |free| Usage {
-            used_bytes: None,
-            capacity_bytes: Some(1 << 30),
-            available_bytes: Some(free),
-        };
-        registry.set_usage(&id, space(8 << 20));
-        registry.set_usage(&id, space(2 << 20));
-        let epoch = epoch_of(&registry);
-        registry.set_usage(&id, space((2 << 20) + (512 << 10)));
-        assert_eq!(epoch_of(&registry), epoch);
-        registry.set_usage(&id, space((3 << 20) + 1));
-        assert_eq!(epoch_of(&registry), epoch + 1);
-        registry.set_usage(&id, Usage::default());
-        assert_eq!(epoch_of(&registry), epoch + 2);
-    }
-
-    #[test]
-    fn a_backend_that_never_opened_counts_as_a_place_to_come() {
-        let registry = registry();
-        let spec = BackendSpec { id: "x".parse().unwrap(), url: "file:///x".into() };
-        let error = BackendError::new(ErrorKind::Unavailable, "not mounted");
-        registry.add(spec, BackendRecord::default(), Err(error));
-        let places = registry.places();
-        let (none, policy) = (DomainSet::default(), Policy::default());
-        assert_eq!(
-            (places.reachable(&none, 0, &policy), places.configured(&none, &policy)),
-            (1, 2)
-        );
-        assert_eq!(registry.statuses()[0].last_error, "not mounted");
-    }
-}
+mod tests;

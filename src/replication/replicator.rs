@@ -162,7 +162,7 @@ impl Replicator {
     pub fn wants_copies(&self, policy: &Policy) -> bool {
         let registry = &self.core.registry;
         let beyond = policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
-        beyond && !registry.is_empty()
+        (beyond || !registry.places().complete.is_empty()) && !registry.is_empty()
     }
 
     /// These contents were just committed with queue rows. They are planned at the
@@ -178,7 +178,7 @@ impl Replicator {
     /// `run` is held weakly, and only until it was tried everywhere: who drops it takes back
     /// what has not begun.
     pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-        early::send(&self.core, policy, file_bytes, run)
+        !self.core.registry.is_fenced() && early::send(&self.core, policy, file_bytes, run)
     }
 
     /// Waits as [`Replicator::level`] does, on this thread.
@@ -224,6 +224,9 @@ impl Replicator {
     /// failing or no backend in reach can take it.
     pub fn drain(&self, deadline: Option<Duration>, progress: &mut dyn FnMut(Progress)) -> bool {
         let core = &self.core;
+        if core.registry.write_refusal().is_some() {
+            return self.progress().pending == 0;
+        }
         let start = Instant::now();
         core.request_scan(true);
         let (mut last, mut moved) = (self.progress(), Instant::now());

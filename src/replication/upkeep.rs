@@ -24,7 +24,8 @@ impl Replicator {
         };
         let opened = calls.bridge.wait(OPEN_DEADLINE, opening).unwrap_or_else(|late| {
             Err(BackendError::new(ErrorKind::Timeout, format!("{late}: does its disk hang?")))
-        })?;
+        });
+        let opened = self.core.registry.admit(&spec.id, opened)?;
         let backend = wrap::standard(opened, calls.deadline, &spec.settings());
         calls.wait(backend.probe())?;
         if let Ok(usage) = calls.wait(backend.usage()) {

@@ -186,6 +186,7 @@ impl Vfs {
     pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
         handle.deliver()?;
+        self.refuse_fenced()?;
         self.write_to(&handle, handle.options.append, offset, data)
     }
 
@@ -352,6 +353,7 @@ impl Vfs {
         if !handle.options.write {
             return Err(Errno::BADF.into());
         }
+        self.refuse_fenced()?;
         let keep = flags.contains(F::KEEP_SIZE);
         handle.deliver()?;
         let mut state = self.write_node(&handle.node)?;
@@ -479,6 +481,7 @@ impl Vfs {
         };
         let Some(root) = record.content else { return Ok(None) };
         let Some(content) = self.namespace.content(&root)? else { return Ok(None) };
+        self.refuse_fenced()?;
         let mut state = self.write_node(target)?;
         if state.dirty || state.staging.is_some() || state.record.size > 0 {
             return Ok(None);

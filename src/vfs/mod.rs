@@ -287,7 +287,12 @@ impl Vfs {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());
         }
-        Ok(())
+        self.refuse_fenced()
+    }
+
+    /// A fenced mount accepts no new data, not even through descriptors that are already open.
+    fn refuse_fenced(&self) -> Result<(), VfsError> {
+        if self.checkpointer.is_fenced() { Err(rustix::io::Errno::ROFS.into()) } else { Ok(()) }
     }
 
     fn stripe(&self, directory: Ino) -> parking_lot::MutexGuard<'_, ()> {
@@ -473,6 +478,13 @@ impl Vfs {
         let written = self.write_access_times(usize::MAX);
         result.and(written).and(self.write_reads())?;
         self.persist()
+    }
+
+    /// Stops the threads and commits nothing, like a crash.
+    #[cfg(test)]
+    pub(crate) fn abandon(&self) {
+        self.committer.abandon();
+        self.policies.stop();
     }
 
     fn node(&self, ino: Ino) -> Result<Arc<Node>, VfsError> {

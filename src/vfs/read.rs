@@ -225,7 +225,7 @@ impl Vfs {
         ino: Ino,
         accept: impl FnOnce(&File) -> std::io::Result<T>,
     ) -> Result<Option<T>, VfsError> {
-        if self.refuse_read_only(&[ino]).is_ok() {
+        if !self.options.read_only && !ino.is_frozen() {
             return Ok(None);
         }
         let record = self.record(ino)?;

@@ -133,7 +133,8 @@ impl Syncing {
                     let local = self.policy.level == Level::LocalDurability;
                     if local && self.vfs.sync_staged(&self.handle)? {
                         self.vfs.persist()?;
-                        return Ok(self.synced());
+                        self.vfs.checkpointer.note_local_sync();
+                        return self.synced();
                     }
                     return Ok(self.commit());
                 }
@@ -150,7 +151,7 @@ impl Syncing {
                     }
                 }
                 Stage::Named if self.is_replaced() => self.stage = Stage::Committed,
-                Stage::Named => return Ok(self.synced()),
+                Stage::Named => return self.synced(),
             }
         }
     }
@@ -160,9 +161,10 @@ impl Syncing {
     }
 
     /// It waited to the end: no later close needs to say otherwise.
-    fn synced(&self) -> Step<(), VfsError> {
+    fn synced(&self) -> Next {
+        self.vfs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.cut.store(false, Ordering::Release);
-        Step::Done(())
+        Ok(Step::Done(()))
     }
 
     fn commit(&mut self) -> Step<(), VfsError> {

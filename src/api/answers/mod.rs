@@ -10,6 +10,7 @@ mod history;
 mod info;
 mod pins;
 mod policies;
+mod safety;
 mod status;
 
 pub use self::events::{Event, EventsPage};
@@ -20,6 +21,9 @@ pub use self::pins::{Copy, Paused, Pin, PinsOf, PinsPage, QueuePage, QueueRow, Q
 pub use self::policies::{
     ExplainedContent, ExplainedCost, ExplainedPlace, ExplainedWait, Explanation, NamedPolicy, Part,
     Policies, Rule, Step,
+};
+pub use self::safety::{
+    BackendCoverage, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
 };
 pub use self::status::{
     Alarm, Backend, CacheUse, Capacity, Checkpoint, Health, Memory, MemoryPart, Month, Move,

@@ -27,7 +27,8 @@ pub struct PinsOf {
 pub struct Pin {
     /// Its root; null for an empty file, which has no blocks.
     pub cid: Option<String>,
-    /// The path that was asked for; null where none was.
+    /// The path that was asked for, or else that of one file with this content; null if none
+    /// was found.
     pub path: Option<String>,
     /// Bytes that a reader gets.
     #[serde(default)]

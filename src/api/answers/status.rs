@@ -9,11 +9,11 @@ use crate::replication::BackendState;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
-    /// All as the policies ask for.
+    /// The policies are met, and everything acknowledged could be recovered without this machine.
     Ok,
     /// Nothing is at risk, and something is missing or away.
     Degraded,
-    /// Contents have fewer copies than the min of their policies.
+    /// Files have fewer copies than their minimum, or a serious [`super::Condition`] holds.
     AtRisk,
 }
 

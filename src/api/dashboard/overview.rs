@@ -9,7 +9,9 @@ use super::parts::{
 use super::view::View;
 use super::{Page, outcome};
 use crate::api::Command;
-use crate::api::answers::{Alarm, Backend, Event, EventsPage, Move, Status};
+use crate::api::answers::{
+    Alarm, Backend, Event, EventsPage, Move, Safety, Status, StatusReport, VolumeState,
+};
 use crate::metadata::{EventQuery, Severity};
 use crate::types::grouped;
 
@@ -18,17 +20,18 @@ const LATELY: usize = 6;
 
 /// `GET /`.
 pub(super) async fn overview(view: View) -> Page {
-    let status: Status = view.get(Command::Status).await?;
+    let StatusReport { status, safety: recovery } = view.get(Command::Status).await?;
     let query =
         EventQuery { severity: Some(Severity::Notice), limit: LATELY, ..EventQuery::default() };
     let events: EventsPage = view.get(Command::Events { query, follow: false }).await?;
-    let is_empty = status.files == 0;
+    let is_empty = status.files == 0 && status.state == VolumeState::Ok;
     let (class, word) = if is_empty { ("plain", "Empty") } else { of_volume(status.state) };
     let body = html! {
         div #state data-live {
             p.state { (badge(class, word)) }
             h1 { (status.summary) }
             (alarms(&status.alarms))
+            @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
             @if is_empty {
                 p { "Copy something into the mount, or " a href="/files" { "send files from here" } "." }
             }
@@ -38,7 +41,7 @@ pub(super) async fn overview(view: View) -> Page {
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backends(&status.backends))
+            (backends(&status.backends, &recovery))
             @if status.backends.len() == 1 {
                 p { "All data is on this disk alone. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
@@ -121,10 +124,10 @@ pub(super) fn moves(all: &[Move]) -> Markup {
     }
 }
 
-fn backends(all: &[Backend]) -> Markup {
+fn backends(all: &[Backend], recovery: &Safety) -> Markup {
     html! {
         table {
-            (head(&["Name", "State", "#Contents", "#Used", "#A read takes"]))
+            (head(&["Name", "State", "Restores alone", "#Contents", "#Used", "#A read takes"]))
             tbody {
                 @for backend in all {
                     @let (class, word) = of_backend(backend);
@@ -133,6 +136,9 @@ fn backends(all: &[Backend]) -> Markup {
                         (cell("State", html! {
                             (badge(class, word))
                             @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
+                        }))
+                        (cell("Restores alone", html! {
+                            @for coverage in recovery.backends.iter().filter(|one| one.id == backend.id) { (coverage) }
                         }))
                         (number("Contents", grouped(backend.copies)))
                         (number("Used", used(backend)))

@@ -17,10 +17,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     ByteSize(bytes).to_string()
 }
 
-/// A number with what is counted: `1 file`, `41,203 files`.
-pub(super) fn counted(count: u64, one: &str, many: &str) -> String {
-    format!("{} {}", grouped(count), if count == 1 { one } else { many })
-}
+pub(super) use crate::types::counted;
 
 /// A time in one unit.
 pub(super) fn lasts(seconds: u64) -> String {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::{Answer, Shared};
-use crate::api::answers::{PinsOf, PinsPage, QueuePage, Status};
+use crate::api::answers::{PinsOf, PinsPage, QueuePage, StatusReport};
 use crate::api::query::{Asked, Named, PathAsked};
 use crate::api::{Command, PinCommand, Problem, ProblemCode, QueueCommand, What, time_of};
 use crate::types::ByteSize;
@@ -34,7 +34,7 @@ fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
 }
 
 /// The volume's state: copies, queue, backends, checkpoint, alarms.
-#[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = Status)))]
+#[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = StatusReport)))]
 pub(super) async fn status(State(provider): Shared) -> Result<Response, Problem> {
     let handler = provider.handler();
     let seen = || handler.seen();

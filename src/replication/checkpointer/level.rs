@@ -40,7 +40,9 @@ impl Checkpointer {
     /// `Metadata`, `Io`.
     pub fn record(&self, policy: &Policy) -> Result<Option<u64>, ReplicationError> {
         self.namespace.engine().persist()?;
+        self.registry.refuse_if_fenced()?;
         if policy.level == Level::LocalDurability || self.registry.is_empty() {
+            self.note_local_sync();
             return Ok(None);
         }
         self.write_shared(false).map(Some)
@@ -62,11 +64,15 @@ impl Checkpointer {
             let mut changes = this.events.subscribe();
             loop {
                 let Standing { have, want, least } = this.standing(sequence, &policy);
+                this.registry.refuse_if_fenced()?;
                 if have >= want && have >= least {
+                    this.require(sequence);
                     return Ok(WriteResult::TargetAchieved);
                 }
-                let late = start.elapsed() >= this.options.level_deadline;
+                let late = start.elapsed() >= this.options.level_deadline
+                    || this.registry.write_refusal().is_some();
                 if have >= want || late || this.shutdown.is_triggered() {
+                    this.require(sequence);
                     let here = usize::from(!this.registry.is_local_cache());
                     return match policy.on_degraded {
                         OnDegraded::Queue if have > here => Ok(WriteResult::BelowQuorum),
@@ -84,19 +90,26 @@ impl Checkpointer {
         }
     }
 
+    /// From now on, the volume is safe only if a backend has the file changes up to `sequence`.
+    fn require(&self, sequence: u64) {
+        let mut state = self.state.lock();
+        let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
+        state.required = state.required.max(sequence.min(changed));
+    }
+
     fn standing(&self, sequence: u64, policy: &Policy) -> Standing {
         let configured = self.registry.places().configured(&DomainSet::default(), policy);
         let local_counts = !self.registry.is_local_cache();
         let least = policy.copies_to_wait_for(configured, local_counts).min(configured);
         let state = self.state.lock();
         let have = self.copies_of(&state, sequence);
-        Standing { have, want: self.wanted(&state, policy), least }
+        Standing { have, want: self.wanted(policy), least }
     }
 
     /// The metadata's quorum is `max(3, N/2 + 1)` of N places in reach, clipped
     /// to N.
-    fn wanted(&self, state: &State, policy: &Policy) -> usize {
-        let places = self.registry.places_now().saturating_sub(state.refused.len()).max(1);
+    fn wanted(&self, policy: &Policy) -> usize {
+        let places = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
         match policy.level {
             Level::LocalDurability => usize::from(local_counts),

@@ -31,7 +31,8 @@ impl Checkpointer {
                 return Ok(mended);
             }
             mended += bad;
-            self.state.lock().complete.remove(id);
+            let mut state = self.state.lock();
+            state.complete.remove(id);
             self.notify();
         }
         let text = "blocks of the metadata that were brought again are bad again";
@@ -41,7 +42,7 @@ impl Checkpointer {
     fn until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
         let start = Instant::now();
         while !self.is_complete_at(id) {
-            if let Some(why) = self.refusal_of(id) {
+            if let Some(why) = self.registry.write_refusal() {
                 return Err(BackendError::new(ErrorKind::Denied, why).into());
             }
             if start.elapsed() >= self.options.level_deadline {

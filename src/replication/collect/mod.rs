@@ -37,11 +37,13 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use self::sweep::{Owners, Sweep};
-use super::checkpointer::{Checkpointer, name_prefix};
+use super::checkpointer::Checkpointer;
 use super::core::Core;
 use super::event_files;
 use super::files::Source;
+use super::history::{manifest_names, manifest_prefix, volume_of};
 use super::machine::Content;
+use super::ownership::claim_prefix;
 use super::{ReplicationError, Replicator, executor};
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{inline_block, parse_node};
@@ -159,6 +161,8 @@ impl BackendCollector {
             checkpointer: &self.checkpointer,
             volume: self.volume,
         };
+        // A backend that was just added has to be reconciled first.
+        self.checkpointer.serve_backends();
         pass.refuse(mode)?;
         let _watch = tracker.watch().ok_or_else(|| no("another collection runs there"))?;
         // Who sends from now on asks for all that it relies on.
@@ -266,8 +270,9 @@ impl Pass<'_> {
         if matches!(mode, CollectMode::Delete(_)) && (can.read_only || set_so) {
             return Err(self.no("it is read-only"));
         }
-        if let Some(why) = self.checkpointer.refusal_of(self.id) {
-            return Err(self.no(why));
+        if matches!(mode, CollectMode::Delete(_)) {
+            self.checkpointer.await_reconciled(QUIET);
+            return self.hold();
         }
         self.refuse_others()
     }
@@ -275,10 +280,8 @@ impl Pass<'_> {
     /// Another volume's blocks are not known here.
     fn refuse_others(&self) -> Result<(), ReplicationError> {
         let names = self.source().call(self.backend.names("volumes/"))?;
-        let own = self.volume.to_string();
-        let other = names.iter().find_map(|(name, _)| {
-            name.split('/').nth(1).filter(|volume| *volume != own).map(str::to_owned)
-        });
+        let other =
+            names.iter().filter_map(|(name, _)| volume_of(name)).find(|id| *id != self.volume);
         match other {
             None => Ok(()),
             Some(other) => Err(self.no(format!(
@@ -288,10 +291,17 @@ impl Pass<'_> {
         }
     }
 
-    /// This life may still change the place, and no other volume came there.
+    /// Fails unless this session still owns the backend, and knows every history that uses it.
     fn hold(&self) -> Result<(), ReplicationError> {
         self.check_running()?;
-        self.checkpointer.fence().hold(self.id, &self.source())?;
+        if self.checkpointer.collection_blocker().is_some() {
+            // A backend that just came back is reconciled within moments.
+            self.checkpointer.await_reconciled(QUIET);
+        }
+        if let Some(reason) = self.checkpointer.collection_blocker() {
+            return Err(self.no(reason));
+        }
+        self.checkpointer.verify_claim(self.id, &self.source())?;
         self.refuse_others()
     }
 
@@ -313,7 +323,7 @@ impl Pass<'_> {
         let start = Instant::now();
         while self.checkpointer.held_by(self.id) < sequence {
             self.check_running()?;
-            if let Some(why) = self.checkpointer.refusal_of(self.id) {
+            if let Some(why) = self.core.registry.write_refusal() {
                 return Err(self.no(why));
             }
             if start.elapsed() >= CHECKPOINT {
@@ -461,7 +471,12 @@ impl Pass<'_> {
             self.no(format!("{what} there does not lead to what it should: {error}"))
         };
         let mut files: HashMap<Cid, String> = HashMap::new();
-        for (name, id) in source.call(self.backend.names(&name_prefix(&self.volume)))? {
+        let (claims, names) =
+            source.names_of_both(&claim_prefix(&self.volume), &manifest_prefix(&self.volume))?;
+        claims.iter().for_each(|(_, record)| mark.block(record));
+        let intact = |(_, id): &(u64, Cid)| *id != cid::of_nothing();
+        for (sequence, id) in manifest_names(&self.volume, &names).into_iter().filter(intact) {
+            let name = format!("{}{sequence:020}", manifest_prefix(&self.volume));
             mark.block(&id);
             let block = source.block(&id).map_err(|error| lost(&name, &error))?;
             for file in Manifest::decode(&block).map_err(|error| lost(&name, &error))?.files() {

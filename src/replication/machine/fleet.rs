@@ -12,7 +12,7 @@ use super::health::{Health, HealthChange};
 use super::moves::Moves;
 use super::places::{Candidate, Places};
 use super::spent::Spent;
-use crate::backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
+use crate::backends::{BackendError, Micros, PlaceSettings, Usage, has_flag, kind_of};
 use crate::metadata::BackendRecord;
 use crate::types::{BackendId, Timestamp};
 
@@ -50,6 +50,8 @@ pub struct Member {
     pub usage: Usage,
     facts: Facts,
     open: bool,
+    /// Its URL has `complete=1`.
+    complete: bool,
     /// The least space that was free since contents without room were last
     /// looked at again.
     least_free: Option<u64>,
@@ -58,6 +60,16 @@ pub struct Member {
     held_then: u64,
     /// What was used in the running month.
     spent: Spent,
+}
+
+/// What this session may do on its backends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BackendAccess {
+    Write,
+    /// It does not own the volume, as in a recovery or a read-only mount.
+    Read,
+    /// It lost ownership. The new owner may delete any block, so no copy on a backend counts.
+    Fenced,
 }
 
 /// The volume's places.
@@ -82,6 +94,7 @@ pub struct Fleet {
     ceiling: Option<Micros>,
     /// The local store is a cache.
     cache: bool,
+    access: BackendAccess,
     cached: Cached,
 }
 
@@ -170,6 +183,7 @@ impl Fleet {
             moves: Arc::default(),
             ceiling: None,
             cache: false,
+            access: BackendAccess::Write,
             cached: Cached::default(),
         }
     }
@@ -185,6 +199,25 @@ impl Fleet {
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
         self.cache
+    }
+
+    pub(crate) fn access(&self) -> BackendAccess {
+        self.access
+    }
+
+    pub(crate) fn set_access(&mut self, access: BackendAccess) {
+        self.access = access;
+        self.losses += 1;
+        self.changed();
+    }
+
+    /// Makes all copies on a backend suspect: each counts again once it is verified.
+    pub(crate) fn distrust(&mut self, id: &BackendId, now: Timestamp) {
+        if let Some(member) = self.members.get_mut(id) {
+            member.health.distrust(now);
+            self.losses += 1;
+            self.note(id);
+        }
     }
 
     /// Something changed of what planning sees.
@@ -217,6 +250,7 @@ impl Fleet {
         let mut health = Health::unknown(&record, now);
         health.proven(self.newest_proofs.get(&id).copied().unwrap_or_default());
         let member = Member {
+            complete: has_flag(&url, "complete"),
             url,
             settings,
             health,
@@ -243,6 +277,7 @@ impl Fleet {
     pub fn set_settings(&mut self, id: &BackendId, url: String, settings: PlaceSettings) {
         self.changed();
         if let Some(member) = self.members.get_mut(id) {
+            member.complete = has_flag(&url, "complete");
             (member.url, member.settings) = (url, settings);
         }
         // There may be more to do, and copies that count less.
@@ -656,7 +691,7 @@ impl Fleet {
                 stopped: member.stopped(),
                 draining: member.record.draining,
                 paused: self.paused || member.record.paused,
-                given_up: member.health.given_up,
+                given_up: member.health.given_up || self.access == BackendAccess::Fenced,
                 trusted_since: member.health.trusted_since,
                 latency: member.health.pace().0,
                 mebibyte: member.health.pace().1,
@@ -667,6 +702,8 @@ impl Fleet {
         let mut places = Places::new(all);
         places.moves = Arc::clone(&self.moves);
         places.thrifty = self.is_thrifty();
+        let complete = self.members.iter().filter(|(_, member)| member.complete);
+        places.complete = complete.filter_map(|(id, _)| places.number(id)).collect();
         places
     }
 

@@ -262,8 +262,7 @@ impl Health {
             }
             self.away_since = None;
             if std::mem::take(&mut self.given_up) {
-                // After every proof from before, whatever the clock did since.
-                self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
+                self.distrust(now);
             }
         }
         self.answers = 0;
@@ -280,13 +279,18 @@ impl Health {
     pub fn recovered(&mut self, state: BackendState, now: Timestamp) {
         self.away_since = None;
         self.given_up = false;
-        self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
+        self.distrust(now);
         (self.answers, self.failures, self.flaps) = (0, 0, 0);
         self.doubt = Doubt::default();
         self.last_down = Timestamp::default();
         self.unproven = None;
         self.state = state;
         self.last_error.clear();
+    }
+
+    /// Invalidates every earlier verification, even if the clock has since been set back.
+    pub(super) fn distrust(&mut self, now: Timestamp) {
+        self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
     }
 
     /// Probes that it has to answer when it is down.

@@ -37,6 +37,7 @@ mod time;
 
 pub use self::budget::Bucket;
 pub use self::collected::LetGo;
+pub(crate) use self::fleet::BackendAccess;
 pub use self::fleet::{Facts, Fleet, Member};
 pub use self::forecast::{Forecast, Step, forecast};
 pub use self::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
@@ -179,7 +180,7 @@ impl Machine {
         let (epoch, losses) = {
             let mut fleet = fleet.write();
             fleet.set_ceiling(options.cost_ceiling);
-            fleet.set_held(&namespace.stats().backends);
+            fleet.set_held(&namespace.stored_per_backend());
             (fleet.epoch(), fleet.losses())
         };
         let mut lanes = Lanes::default();
@@ -297,7 +298,7 @@ impl Machine {
     /// Of the metadata; the work is due again then.
     pub fn turn(&self) -> Result<Turn, MetadataError> {
         let now = self.clock.now();
-        let held = self.namespace.stats().backends;
+        let held = self.namespace.stored_per_backend();
         let (given_up, epoch, losses) = {
             let mut fleet = self.fleet.write();
             fleet.set_held(&held);

@@ -129,12 +129,15 @@ impl Content<'_> {
             places.standing(copy).map(|(_, standing)| standing)
         };
         let (source, sink) = (&places.all[from], &places.all[to]);
-        if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment.now) {
+        if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment) {
             return Stage::Done;
+        }
+        if places.complete.contains(&from) {
+            return Stage::Stays("the source backend has complete=1");
         }
         let weightless = self.policy.strategy == Strategy::Custom
             && self.policy.weights.get(&sink.id).is_some_and(|weight| *weight == 0);
-        if weightless || !sink.durable || self.is_unwanted(sink, moment.now) {
+        if weightless || !sink.durable || self.is_unwanted(sink, moment) {
             return Stage::Stays("its policy wants no copy there");
         }
         // The good copies that stay, and the new one.
@@ -143,7 +146,7 @@ impl Content<'_> {
             if let Some((number, Standing::Good)) = places.standing(copy)
                 && number != from
                 && number != to
-                && !self.is_unwanted(&places.all[number], moment.now)
+                && !self.is_unwanted(&places.all[number], moment)
             {
                 after.push(number);
             }

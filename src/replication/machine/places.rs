@@ -77,6 +77,8 @@ pub struct Places {
     pub moves: Arc<Moves>,
     /// Costs are above their ceiling: the cheaper place comes first.
     pub thrifty: bool,
+    /// Indices of the backends with `complete=1`, which get a copy of everything.
+    pub(crate) complete: Vec<usize>,
 }
 
 /// What is known of one copy.
@@ -177,7 +179,7 @@ impl Places {
             numbers.push(of_place);
         }
         let index = all.iter().enumerate().map(|(n, place)| (place.id.clone(), n)).collect();
-        Self { all, index, numbers, moves: Arc::default(), thrifty: false }
+        Self { all, index, numbers, moves: Arc::default(), thrifty: false, complete: Vec::new() }
     }
 
     /// Whether the local store is a cache.

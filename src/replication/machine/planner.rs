@@ -16,6 +16,8 @@ use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState};
 use crate::types::{BackendId, Cid, Timestamp};
 
+mod extra;
+
 /// One piece of work at one place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Job {
@@ -135,11 +137,16 @@ pub(super) fn of_tier(place: &Candidate, tier: &str) -> bool {
 
 impl<'c> Content<'c> {
     /// No copy is to stay there.
-    pub(super) fn is_unwanted(&self, place: &Candidate, now: Timestamp) -> bool {
+    pub(super) fn is_unwanted(&self, place: &Candidate, moment: &Moment<'_>) -> bool {
         if place.id.is_local() {
             return false;
         }
-        place.draining || self.is_untimely(place, now) || self.policy.exclude.contains(&place.id)
+        let untimely = self.is_untimely(place, moment.now)
+            && !moment
+                .places
+                .number(&place.id)
+                .is_some_and(|n| moment.places.complete.contains(&n));
+        place.draining || untimely || self.policy.exclude.contains(&place.id)
     }
 
     /// The place is of a tier that is to have no copy at this age.
@@ -168,7 +175,7 @@ impl<'c> Content<'c> {
                 Standing::Good => {
                     let domain = places.domain(number, self.policy.distinct);
                     sorted.held.insert(domain);
-                    if moved == Some(number) || self.is_unwanted(&places.all[number], moment.now) {
+                    if moved == Some(number) || self.is_unwanted(&places.all[number], moment) {
                         sorted.leaving.push(number);
                     } else {
                         sorted.kept.push((number, copy));
@@ -252,6 +259,7 @@ impl<'c> Content<'c> {
             .map(|(number, _)| (*number, &places.all[*number]))
             // Of what cannot be deleted, giving it up gains nothing.
             .filter(|(_, place)| !place.id.is_local() && place.state != BackendState::ReadOnly)
+            .filter(|(number, _)| !places.complete.contains(number))
             .map(|(number, place)| {
                 let listed = self.policy.tiers.iter().any(|rule| of_tier(place, &rule.tier));
                 let best = (
@@ -443,9 +451,11 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     work.bring_here();
     work.prove_again();
     work.move_on();
+    work.fill_complete();
     if work.fill_tiers() {
         work.fill();
         work.mend();
+        work.fill_beside_local();
     }
     let jobs = std::mem::take(&mut work.jobs);
     let plan = if !jobs.is_empty() {
@@ -488,6 +498,8 @@ struct Work<'w> {
     short_tier: Option<String>,
     /// One of them can get them.
     tier_to_come: bool,
+    /// A backend with `complete=1` that lacks a copy and cannot take one now.
+    incomplete: Option<usize>,
 }
 
 impl<'w> Work<'w> {
@@ -502,6 +514,7 @@ impl<'w> Work<'w> {
             passed_over: Vec::new(),
             short_tier: None,
             tier_to_come: false,
+            incomplete: None,
         }
     }
 
@@ -529,7 +542,7 @@ impl<'w> Work<'w> {
             let place = &places.all[*number];
             if self.covered.len() < usize::from(self.content.policy.target)
                 && place.readable
-                && !self.content.is_unwanted(place, self.moment.now)
+                && !self.content.is_unwanted(place, self.moment)
                 && !self.covered.contains(places.domain(*number, self.content.policy.distinct))
             {
                 let audit = place.settings.scrub == Scrub::Audit;
@@ -685,7 +698,7 @@ impl<'w> Work<'w> {
                 && !place.id.is_local()
                 && place.readable
                 && place.takes(0)
-                && !self.content.is_unwanted(place, self.moment.now)
+                && !self.content.is_unwanted(place, self.moment)
                 && !self.covered.contains(places.domain(*number, policy.distinct))
             {
                 self.add(*number, Job::Repair);
@@ -711,7 +724,8 @@ impl<'w> Work<'w> {
         let (policy, places) = (self.content.policy, self.moment.places);
         let (have, target) = (self.sorted.kept_domains.len(), usize::from(policy.target));
         if !self.is_short() && self.short_tier.is_none() {
-            return None;
+            let id = &places.all[self.incomplete?].id;
+            return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
         let mut reason = format!("{have} of {target} copies");
         if let Some(tier) = &self.short_tier {

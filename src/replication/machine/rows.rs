@@ -9,7 +9,7 @@ use super::places::{Candidate, Standing};
 use super::planner::{Content, Job, Moment, Plan, Verdict, plan};
 use super::scans::{Scan, Scanned};
 use super::time::{apart, plus, since};
-use super::{Machine, Places};
+use super::{BackendAccess, Machine, Places};
 use crate::backends::Scrub;
 use crate::metadata::{
     ContentRecord, CopyRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord,
@@ -252,7 +252,11 @@ impl Machine {
     ) {
         let bytes = record.stored_bytes();
         let held = |id: &BackendId| places.get(id).is_some_and(|place| place.paused);
-        let jobs = jobs.into_iter().filter(|(id, _)| !held(id));
+        let may_write = self.fleet.read().access() == BackendAccess::Write;
+        let allowed = |id: &BackendId, job: Job| {
+            may_write || id.is_local() || matches!(job, Job::Verify | Job::Audit)
+        };
+        let jobs = jobs.into_iter().filter(|(id, job)| !held(id) && allowed(id, *job));
         let tasks: Vec<(BackendId, Task)> =
             jobs.map(|(id, job)| (id, Task { root: *root, bytes, job })).collect();
         self.lanes.lock().assign(risk, &tasks);

@@ -3,8 +3,8 @@ use std::time::{Duration, Instant};
 
 use super::harness::{World, bytes, eventually, policy};
 use crate::backends::{Backend, ErrorKind, Operation};
-use crate::replication::fence::Fence;
 use crate::replication::files::Source;
+use crate::replication::ownership::{Claims, Ownership};
 use crate::replication::{Events, ReplicationError};
 use crate::types::{Block, Cid, VolumeId, cid};
 
@@ -97,17 +97,19 @@ fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
         world.stop();
         world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
         world.start();
-        let fence = Arc::new(Fence::new(volume));
+        let fence = Arc::new(Ownership::anonymous(volume));
         let id = "a".parse().unwrap();
         let backend = Arc::clone(&places[0]) as Arc<dyn Backend>;
         let source = Source { backend: &backend, bridge: &world.bridge };
         if claimed {
-            fence.hold(&id, &source).unwrap();
+            fence.acquire(&id, &source, &Claims::read(&source, &volume).unwrap()).unwrap();
         }
         if taken_over {
-            Fence::new(volume).hold(&id, &source).unwrap();
+            Ownership::anonymous(volume)
+                .acquire(&id, &source, &Claims::read(&source, &volume).unwrap())
+                .unwrap();
         }
-        world.registry.set_fence(fence);
+        world.registry.set_ownership(fence);
         assert!(places[0].corrupt(&root));
         // The other place is late: `a` is asked, too, or first.
         places[1].set_delay(Some(Duration::from_secs(3)));
@@ -139,10 +141,12 @@ fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
 #[test]
 fn wrong_bytes_are_never_served_and_are_replaced_where_they_lie() {
     let (world, places, root, data) = elsewhere();
-    let fence = Arc::new(Fence::new(VolumeId::random()));
+    let fence = Arc::new(Ownership::anonymous(VolumeId::random()));
     let (id, backend) = ("a".parse().unwrap(), Arc::clone(&places[0]) as Arc<dyn Backend>);
-    fence.hold(&id, &Source { backend: &backend, bridge: &world.bridge }).unwrap();
-    world.registry.set_fence(fence);
+    fence
+        .acquire(&id, &Source { backend: &backend, bridge: &world.bridge }, &Claims::default())
+        .unwrap();
+    world.registry.set_ownership(fence);
     assert!(places[0].corrupt(&root) && places[1].contains(&root));
     // Either may be asked first; the second round must go to `a` alone.
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);

@@ -1,0 +1,142 @@
+//! The part of `cairn status` that says whether the volume could be recovered without this machine.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Status, VolumeState};
+
+/// The full response of `cairn status`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct StatusReport {
+    /// Counters, backends and alarms.
+    #[serde(flatten)]
+    pub status: Status,
+    /// Ownership, conflicts, and what each backend could restore.
+    pub safety: Safety,
+}
+
+/// Whether everything that was acknowledged could be recovered from the backends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Safety {
+    /// Everything that stands in the way, the most serious first.
+    pub conditions: Vec<Condition>,
+    /// One entry per backend, without the local store.
+    pub backends: Vec<BackendCoverage>,
+    /// The unresolved conflicts, oldest first.
+    pub conflicts: Vec<ConflictSummary>,
+    /// Weaknesses of the configuration.
+    pub warnings: Vec<String>,
+}
+
+/// One reason why the volume is not `ok`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Condition {
+    /// Its stable name.
+    pub kind: ConditionKind,
+    /// One sentence for people.
+    pub detail: String,
+}
+
+/// The kinds of [`Condition`], the most serious first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ConditionKind {
+    /// This mount has lost ownership and accepts no writes.
+    Fenced,
+    /// Two copies of the volume have diverged.
+    Conflict,
+    /// Some files have no good copy in a reachable location.
+    UnreadableFiles,
+    /// No backend has the names of everything that was acknowledged.
+    CheckpointNotReplicated,
+    /// Some files have no copy that counts outside the volume's own disk.
+    LocalOnlyFiles,
+    /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
+    LocalSyncs,
+    /// A backend has newer changes, which the next mount fast-forwards to.
+    Behind,
+    /// A backend has just come back, and has not been compared with the volume yet.
+    BackendUnchecked,
+}
+
+impl ConditionKind {
+    /// The name in JSON, which is also the subject of the condition's alarm.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Fenced => "fenced",
+            Self::Conflict => "conflict",
+            Self::UnreadableFiles => "unreadable_files",
+            Self::CheckpointNotReplicated => "checkpoint_not_replicated",
+            Self::LocalOnlyFiles => "local_only_files",
+            Self::LocalSyncs => "local_syncs",
+            Self::Behind => "behind",
+            Self::BackendUnchecked => "backend_unchecked",
+        }
+    }
+
+    /// The best state that a volume with this condition can have.
+    #[must_use]
+    pub fn state(self) -> VolumeState {
+        if self.needs_operator() || self == Self::CheckpointNotReplicated {
+            VolumeState::AtRisk
+        } else {
+            VolumeState::Degraded
+        }
+    }
+
+    /// Whether making more copies cannot end it.
+    #[must_use]
+    pub fn needs_operator(self) -> bool {
+        matches!(self, Self::Fenced | Self::Conflict | Self::UnreadableFiles)
+    }
+}
+
+/// What one backend could restore by itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackendCoverage {
+    /// The backend's id.
+    pub id: String,
+    /// It has every file and the checkpoint.
+    pub complete: bool,
+    /// Files that it has a trusted copy of. Empty files need none.
+    pub files: u64,
+    /// Files in the volume, including those that only snapshots keep.
+    pub total_files: u64,
+    /// Its newest checkpoint contains every acknowledged change.
+    pub checkpoint: bool,
+}
+
+impl std::fmt::Display for BackendCoverage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if self.complete {
+            return f.write_str("complete");
+        }
+        let total = crate::types::counted(self.total_files, "file", "files");
+        let names = if self.checkpoint { "" } else { ", old checkpoint" };
+        write!(f, "{} of {total}{names}", crate::types::grouped(self.files))
+    }
+}
+
+/// The other side of a conflict.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ConflictSummary {
+    /// Names it in `cairn conflict` commands.
+    pub id: String,
+    /// The CID of its manifest.
+    pub cid: String,
+    /// When its last checkpoint was written; RFC 3339.
+    pub written: String,
+    /// Its number of files.
+    pub files: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// False if its checkpoint is damaged, so that it can only be discarded.
+    pub readable: bool,
+}

@@ -1,0 +1,200 @@
+//! Decides whether everything that was acknowledged could be recovered if this machine vanished,
+//! and raises the alarms for what stands in the way. Reads counters only.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::volume::Volume;
+use crate::api::answers::{BackendCoverage, Condition, ConditionKind, ConflictSummary, Safety};
+use crate::metadata::{Holders, MetadataError, Namespace};
+use crate::replication::machine::{Candidate, Places};
+use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
+use crate::types::{BackendId, counted};
+
+/// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
+///
+/// They use the existing alarm kinds, so hooks that are already configured receive them.
+const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
+    (
+        ConditionKind::Fenced,
+        AlarmKind::BelowMin,
+        false,
+        "unmount; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
+    ),
+    (
+        ConditionKind::Conflict,
+        AlarmKind::Corrupt,
+        false,
+        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve`",
+    ),
+    (
+        ConditionKind::UnreadableFiles,
+        AlarmKind::Corrupt,
+        true,
+        "attach the backends that have them; `cairn pin ls --state below_min` lists the files",
+    ),
+    (
+        ConditionKind::CheckpointNotReplicated,
+        AlarmKind::BelowMin,
+        true,
+        "bring a backend back, or add one on another disk (`cairn backend add`)",
+    ),
+];
+
+/// What to do about an alarm.
+pub(super) fn advice(alarm: &Alarm) -> &'static str {
+    let condition = ALARMS
+        .iter()
+        .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
+    condition.map_or(alarm.kind.advice(), |(.., advice)| advice)
+}
+
+pub(super) struct Assessor {
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    checkpointer: Arc<Checkpointer>,
+}
+
+impl Assessor {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            checkpointer: Arc::clone(&volume.checkpointer),
+        }
+    }
+
+    pub fn assess(&self) -> Safety {
+        let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
+        let places = self.registry.fleet().read().places();
+        let metadata = self.checkpointer.metadata_state();
+        let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
+        let conflicts: Vec<_> = self.checkpointer.conflicts().iter().map(summary).collect();
+        let mut conditions = Vec::new();
+        let mut add = |kind, detail: String| conditions.push(Condition { kind, detail });
+        let files = |count| counted(count, "file has", "files have");
+
+        if let Some(reason) = self.registry.fence_reason() {
+            add(ConditionKind::Fenced, format!("This mount accepts no writes: {reason}."));
+        }
+        if !conflicts.is_empty() {
+            let count = counted(conflicts.len() as u64, "conflict is", "conflicts are");
+            let detail = format!("Another copy of this volume has diverged; {count} unresolved.");
+            add(ConditionKind::Conflict, detail);
+        }
+        let unreadable = coverage.files(|holders| is_unreadable(holders, &places));
+        if unreadable > 0 {
+            let detail = format!("{} no reachable copy.", files(unreadable));
+            add(ConditionKind::UnreadableFiles, detail);
+        }
+        let is_empty = stats.files == 0 && stats.directories <= 1;
+        let has_remote = places.all.iter().any(|one| is_remote(one, &places));
+        let fenced = self.registry.is_fenced();
+        if has_remote && !is_empty && !fenced && !metadata.holders.iter().any(protects) {
+            let detail = "No backend has the latest acknowledged changes.".to_owned();
+            add(ConditionKind::CheckpointNotReplicated, detail);
+        }
+        let local_only = coverage
+            .files(|holders| !holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id)));
+        if local_only > 0 && !fenced {
+            let detail = format!("{} no trusted copy outside this disk.", files(local_only));
+            add(ConditionKind::LocalOnlyFiles, detail);
+        } else if !has_remote && !is_empty {
+            let detail = "The volume has no backend outside this disk.".to_owned();
+            add(ConditionKind::LocalOnlyFiles, detail);
+        }
+        let local_syncs = metadata.local_syncs || self.has_staged_syncs();
+        if local_syncs && has_remote && !is_empty {
+            let detail = "Some synced changes are only on this disk so far.".to_owned();
+            add(ConditionKind::LocalSyncs, detail);
+        }
+        if let Some(id) = metadata.ahead.first() {
+            let detail = format!("Backend \"{id}\" has newer changes; the next mount loads them.");
+            add(ConditionKind::Behind, detail);
+        }
+        if let Some(id) = metadata.unchecked.first() {
+            add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
+        }
+
+        let total_files = stats.files.max(coverage.files(|_| true));
+        let cover = |backend: &Candidate| {
+            let has = |holders: &Holders| {
+                holders.copies.iter().any(|copy| copy.trusted && copy.id == backend.id)
+            };
+            let lacks = coverage.files(|holders| !has(holders));
+            let checkpoint = is_empty || (!local_syncs && metadata.holders.contains(&backend.id));
+            BackendCoverage {
+                id: backend.id.to_string(),
+                complete: lacks == 0 && checkpoint && !backend.given_up,
+                files: if backend.given_up { 0 } else { total_files - lacks },
+                total_files,
+                checkpoint,
+            }
+        };
+        let backends = places.all.iter().filter(|one| !one.id.is_local()).map(cover).collect();
+        Safety { conditions, backends, conflicts, warnings: warnings(&places) }
+    }
+
+    /// Whether open files have synced bytes that are not committed yet.
+    fn has_staged_syncs(&self) -> bool {
+        let unknown = |error: MetadataError| {
+            tracing::error!(%error, "cannot read the staged files");
+            true
+        };
+        self.namespace.staged().map_or_else(unknown, |staged| !staged.is_empty())
+    }
+
+    /// Raises and clears the alarms of the conditions.
+    pub fn observe(&self, events: &Events, delay: Duration) {
+        let conditions = self.assess().conditions;
+        for (condition, kind, delayed, _) in ALARMS {
+            let cause = conditions.iter().find(|one| one.kind == condition);
+            let cause = cause.map(|one| one.detail.trim_end_matches('.'));
+            let delay = if delayed { delay } else { Duration::ZERO };
+            events.observe(kind, condition.as_str(), cause, delay);
+        }
+    }
+}
+
+/// Whether a backend is on another device than the volume folder.
+fn is_remote(backend: &Candidate, places: &Places) -> bool {
+    let local = places.get(&BackendId::local());
+    backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
+}
+
+fn protects(backend: &Candidate, places: &Places) -> bool {
+    is_remote(backend, places) && !backend.given_up
+}
+
+fn is_unreadable(holders: &Holders, places: &Places) -> bool {
+    if holders.copies.is_empty() {
+        // A cache holds new files without a replica record.
+        return holders.all_bad || !places.is_local_cache();
+    }
+    !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
+}
+
+/// Weaknesses of the configuration, as sentences.
+pub(super) fn warnings(places: &Places) -> Vec<String> {
+    let shares_disk =
+        |one: &&Candidate| !one.id.is_local() && one.durable && !is_remote(one, places);
+    let warn = |backend: &Candidate| {
+        format!(
+            "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
+            backend.id
+        )
+    };
+    places.all.iter().filter(shares_disk).map(warn).collect()
+}
+
+fn summary(conflict: &Conflict) -> ConflictSummary {
+    let manifest = &conflict.head.manifest;
+    ConflictSummary {
+        id: conflict.id.clone(),
+        cid: conflict.head.cid.to_string(),
+        written: humantime::format_rfc3339_seconds(manifest.created.to_system()).to_string(),
+        files: manifest.files,
+        bytes: manifest.bytes,
+        readable: conflict.is_complete(),
+    }
+}

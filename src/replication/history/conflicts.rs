@@ -1,0 +1,131 @@
+//! Keeps the other side of each unresolved conflict in the volume folder.
+//!
+//! `conflicts/<id>/` holds the diverged head's checkpoint files and, written last, its
+//! `manifest.json`. From there the head is copied to every backend under a `conflict-<id>` name.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use super::{Head, LocalHistory, Version};
+use crate::metadata::checkpoint::Manifest;
+use crate::replication::ReplicationError;
+use crate::replication::files::{Source, is_damage};
+use crate::runtime::replace_file;
+
+const MANIFEST: &str = "manifest.json";
+/// Characters of the manifest's CID that name a conflict.
+const ID_LEN: usize = 8;
+
+/// A head that diverged from the local history.
+#[derive(Debug, Clone)]
+pub(crate) struct Conflict {
+    pub id: String,
+    pub head: Head,
+    /// Holds the checkpoint files.
+    pub dir: PathBuf,
+}
+
+impl Conflict {
+    /// Whether all checkpoint files could be downloaded.
+    pub fn is_complete(&self) -> bool {
+        self.head.manifest.files().all(|file| {
+            let local = fs::metadata(self.dir.join(Manifest::local_name(file)));
+            local.is_ok_and(|local| local.len() == file.bytes)
+        })
+    }
+
+    pub fn contains(&self, head: &Manifest) -> bool {
+        Version::of(head).is_in(&self.head.manifest.versions)
+    }
+}
+
+/// The unresolved conflicts of a volume.
+pub(crate) struct Conflicts {
+    dir: PathBuf,
+    all: Mutex<Vec<Conflict>>,
+    /// Serialises changes to the folder. Unlike `all`, it is held during downloads.
+    changing: Mutex<()>,
+}
+
+impl Conflicts {
+    /// The conflicts of a volume are kept beside its checkpoint folder.
+    pub fn folder(checkpoints: &Path) -> PathBuf {
+        checkpoints.with_file_name("conflicts")
+    }
+
+    /// Loads the conflicts in `dir`, and removes those that `history` has since resolved.
+    pub fn open(dir: &Path, history: &LocalHistory) -> Result<Self, ReplicationError> {
+        let mut all = Vec::new();
+        let entries = match fs::read_dir(dir) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            entries => entries?.collect::<Result<_, _>>()?,
+        };
+        for entry in entries.iter().filter(|entry| entry.path().is_dir()) {
+            let head = match fs::read(entry.path().join(MANIFEST)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => None,
+                bytes => Head::decode(bytes?.into()).ok(),
+            };
+            match head.filter(|head| !history.contains(&head.manifest)) {
+                Some(head) => all.push(Conflict { id: id_of(&head), head, dir: entry.path() }),
+                // Resolved, or not intact. In that case its name on the backends brings it back.
+                None => fs::remove_dir_all(entry.path())?,
+            }
+        }
+        all.sort_by_key(|conflict| conflict.head.manifest.created);
+        Ok(Self { dir: dir.to_owned(), all: Mutex::new(all), changing: Mutex::default() })
+    }
+
+    pub fn list(&self) -> Vec<Conflict> {
+        self.all.lock().clone()
+    }
+
+    /// Whether `head` is the other side of a conflict, or an ancestor of one.
+    pub fn contain(&self, head: &Manifest) -> bool {
+        self.all.lock().iter().any(|conflict| conflict.contains(head))
+    }
+
+    /// Records a diverged head, in place of its ancestors. Returns false if it was known.
+    pub fn add(&self, head: &Head, sources: &[Source<'_>]) -> Result<bool, ReplicationError> {
+        let _one = self.changing.lock();
+        if self.contain(&head.manifest) {
+            return Ok(false);
+        }
+        let id = id_of(head);
+        let conflict = Conflict { dir: self.dir.join(&id), id, head: head.clone() };
+        fs::create_dir_all(&conflict.dir)?;
+        match head.download(sources, &conflict.dir) {
+            // It is still a conflict: its data must be kept until the user decides.
+            Err(error) if is_damage(&error) => {
+                tracing::error!(%error, conflict = conflict.id, "the other side is incomplete");
+            }
+            result => result?,
+        }
+        replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
+        self.all.lock().push(conflict.clone());
+        if conflict.is_complete() {
+            self.remove_where(|old| {
+                old.id != conflict.id && conflict.contains(&old.head.manifest)
+            })?;
+        }
+        Ok(true)
+    }
+
+    /// Removes the conflicts whose heads have become part of `history`.
+    pub fn remove_resolved(&self, history: &LocalHistory) -> std::io::Result<()> {
+        let _one = self.changing.lock();
+        self.remove_where(|conflict| history.contains(&conflict.head.manifest))
+    }
+
+    fn remove_where(&self, matches: impl Fn(&Conflict) -> bool) -> std::io::Result<()> {
+        let removed: Vec<_> = self.all.lock().extract_if(.., |one| matches(one)).collect();
+        removed.iter().try_for_each(|conflict| fs::remove_dir_all(&conflict.dir))
+    }
+}
+
+fn id_of(head: &Head) -> String {
+    let text = head.cid.to_string();
+    text[text.len().saturating_sub(ID_LEN)..].to_owned()
+}

@@ -1,0 +1,175 @@
+//! Reads the manifests that a backend's names point to.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::backends::{BackendError, ErrorKind};
+use crate::metadata::MetadataError;
+use crate::metadata::checkpoint::Manifest;
+use crate::replication::ReplicationError;
+use crate::replication::files::{Source, is_damage};
+use crate::types::{Cid, Timestamp, VolumeId, cid};
+
+/// Local checkpoint files have 12 digits for the sequence.
+const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
+
+pub(in crate::replication) fn manifest_prefix(volume: &VolumeId) -> String {
+    format!("volumes/{volume}/manifest-")
+}
+
+pub(in crate::replication) fn conflict_prefix(volume: &VolumeId) -> String {
+    format!("volumes/{volume}/conflict-")
+}
+
+/// The volume that a name belongs to; `None` for a foreign file.
+pub(in crate::replication) fn volume_of(name: &str) -> Option<VolumeId> {
+    name.strip_prefix("volumes/")?.split_once('/')?.0.parse().ok()
+}
+
+/// The sequences and values of a volume's manifest names, oldest first, without foreign files.
+pub(in crate::replication) fn manifest_names(
+    volume: &VolumeId,
+    names: &[(String, Cid)],
+) -> Vec<(u64, Cid)> {
+    let prefix = manifest_prefix(volume);
+    let parse = |(name, id): &(String, Cid)| {
+        let digits = name.strip_prefix(&prefix).filter(|digits| digits.len() == 20)?;
+        Some((digits.parse().ok().filter(|sequence| *sequence < SEQUENCE_LIMIT)?, *id))
+    };
+    let mut parsed: Vec<(u64, Cid)> = names.iter().filter_map(parse).collect();
+    parsed.sort();
+    parsed
+}
+
+/// A manifest with its stored form.
+#[derive(Debug, Clone)]
+pub(crate) struct Head {
+    pub cid: Cid,
+    pub bytes: Bytes,
+    pub manifest: Arc<Manifest>,
+}
+
+impl Head {
+    pub fn decode(bytes: Bytes) -> Result<Self, MetadataError> {
+        let manifest = Arc::new(Manifest::decode(&bytes)?);
+        Ok(Self { cid: cid::of_raw(&bytes), bytes, manifest })
+    }
+
+    pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self, ReplicationError> {
+        if *id == cid::of_nothing() {
+            return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());
+        }
+        Ok(Self::decode(source.block(id)?)?)
+    }
+
+    /// Like [`Head::read`], but a damaged or missing manifest is `None`.
+    fn read_if_intact(source: &Source<'_>, id: &Cid) -> Result<Option<Self>, ReplicationError> {
+        match Self::read(source, id) {
+            Err(error) if is_damage(&error) => {
+                tracing::warn!(%error, backend = source.backend.location(), "skipping a manifest");
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    /// Downloads and verifies the checkpoint's files into `dir`. Each file comes from the first
+    /// source that has it intact.
+    pub fn download(&self, sources: &[Source<'_>], dir: &Path) -> Result<(), ReplicationError> {
+        for file in self.manifest.files() {
+            let path = dir.join(Manifest::local_name(file));
+            fs::create_dir_all(path.parent().unwrap_or(dir))?;
+            let root = file.cid.parse().map_err(std::io::Error::other)?;
+            let mut result =
+                Err(BackendError::new(ErrorKind::NotFound, "no backend has it").into());
+            for source in sources {
+                match (source.file(root, file.bytes, &path), &result) {
+                    (Ok(()), _) => {
+                        result = Ok(());
+                        break;
+                    }
+                    // A temporary failure says more than damage elsewhere: a retry may succeed.
+                    (Err(_), Err(earlier)) if !is_damage(earlier) => {}
+                    (Err(error), _) => result = Err(error),
+                }
+            }
+            result?;
+        }
+        Ok(())
+    }
+}
+
+/// The heads of one volume on one backend.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Heads {
+    /// All manifest names, oldest first, including damaged ones.
+    pub names: Vec<(u64, Cid)>,
+    /// The newest manifest that is intact.
+    pub newest: Option<Head>,
+    /// Diverged heads that a writer preserved, by name.
+    pub conflicts: Vec<(String, Head)>,
+}
+
+impl Heads {
+    pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self, ReplicationError> {
+        let (manifests, conflicts) =
+            source.names_of_both(&manifest_prefix(volume), &conflict_prefix(volume))?;
+        let mut heads = Self { names: manifest_names(volume, &manifests), ..Self::default() };
+        for (_, id) in heads.names.iter().rev() {
+            heads.newest = Head::read_if_intact(source, id)?;
+            if heads.newest.is_some() {
+                break;
+            }
+        }
+        for (name, id) in conflicts {
+            heads.conflicts.extend(Head::read_if_intact(source, &id)?.map(|head| (name, head)));
+        }
+        Ok(heads)
+    }
+
+    /// The highest sequence that has a name; 0 if none has.
+    pub fn highest(&self) -> u64 {
+        self.names.last().map_or(0, |(sequence, _)| *sequence)
+    }
+}
+
+/// A volume that has checkpoints on a backend.
+#[derive(Debug, Clone)]
+pub(crate) struct VolumeSummary {
+    pub id: VolumeId,
+    /// Time, file count and size of its newest intact manifest.
+    newest: Option<(Timestamp, u64, u64)>,
+}
+
+impl std::fmt::Display for VolumeSummary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Some((written, files, bytes)) = self.newest else {
+            return write!(f, "{} (no readable manifest)", self.id);
+        };
+        let written = humantime::format_rfc3339_seconds(written.to_system());
+        let files = crate::types::counted(files, "file", "files");
+        write!(
+            f,
+            "{} (last written {written}, {files}, {})",
+            self.id,
+            crate::types::ByteSize(bytes)
+        )
+    }
+}
+
+/// Lists the volumes that have checkpoints on a backend.
+pub(crate) fn volumes_on(source: &Source<'_>) -> Result<Vec<VolumeSummary>, ReplicationError> {
+    let names = source.call(source.backend.names("volumes/"))?;
+    let ids: BTreeSet<VolumeId> = names.iter().filter_map(|(name, _)| volume_of(name)).collect();
+    let mut volumes = Vec::new();
+    for id in ids.into_iter().filter(|id| !manifest_names(id, &names).is_empty()) {
+        let newest = Heads::read(source, &id)?.newest;
+        let newest = newest.map(|Head { manifest: m, .. }| (m.created, m.files, m.bytes));
+        volumes.push(VolumeSummary { id, newest });
+    }
+    Ok(volumes)
+}

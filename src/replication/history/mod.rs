@@ -1,0 +1,280 @@
+//! Compares a volume's history with the heads on its backends.
+//!
+//! Every session writes its manifests under a new writer id, and each manifest carries a version
+//! vector of the sessions that it descends from. Histories are compared by these vectors. Sequence
+//! numbers only order the manifests of one history: an old copy of a volume folder reaches any
+//! number if it is used for long enough.
+
+mod conflicts;
+mod heads;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+pub(crate) use self::conflicts::{Conflict, Conflicts};
+pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
+pub(super) use self::heads::{conflict_prefix, manifest_names, manifest_prefix, volume_of};
+use super::ReplicationError;
+use super::local_manifests::{newest_local, newest_number};
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{MarkToken, MetadataError, Namespace, Note};
+use crate::types::{BackendId, WriterId};
+
+/// Sessions that a version vector remembers. A head from a forgotten session looks diverged, which
+/// is safe: it is reported as a conflict.
+const MAX_SESSIONS: usize = 256;
+
+/// Identifies one manifest within all histories of a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub writer: String,
+    pub sequence: u64,
+}
+
+impl Version {
+    pub fn of(manifest: &Manifest) -> Self {
+        Self { writer: manifest.writer.to_string(), sequence: manifest.sequence }
+    }
+
+    /// Whether the manifest with this version vector is this version, or descends from it.
+    pub fn is_in(&self, vector: &BTreeMap<String, u64>) -> bool {
+        vector.get(&self.writer).is_some_and(|last| *last >= self.sequence)
+    }
+}
+
+/// How a head on a backend relates to the local history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Relation {
+    /// The local history contains it.
+    Known,
+    /// It is newer, and contains every local change to a file: a fast-forward loses nothing.
+    Ahead,
+    /// Each side has changes that the other lacks.
+    Diverged,
+}
+
+/// What a backend looked like when this folder last used it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct BackendNote {
+    /// The id in its marker.
+    pub marker: Option<Uuid>,
+    /// The session of this folder that last claimed it.
+    pub claim: Option<String>,
+    /// Its newest manifest.
+    pub head: Option<Version>,
+    /// The highest sequence of the local history that its head contains.
+    pub covers: u64,
+    /// Another folder has owned the volume, and this backend has not been read since. It may hold
+    /// an unknown history, so garbage collection waits for it.
+    pub unchecked: bool,
+}
+
+impl BackendNote {
+    pub fn load(namespace: &Namespace, id: &BackendId) -> Result<Self, MetadataError> {
+        Ok(namespace.read_note(&Note::Backend(id))?.unwrap_or_default())
+    }
+
+    pub fn store(&self, namespace: &Namespace, id: &BackendId) -> Result<(), MetadataError> {
+        namespace.write_note(&Note::Backend(id), self)
+    }
+}
+
+/// The ancestry of the local tree. It is stored with the tree, so it is right even if the
+/// checkpoint folder is lost.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct LocalHistory {
+    /// The newest sequence of each session that the tree descends from.
+    pub vector: BTreeMap<String, u64>,
+    /// The last manifest that changed files; later ones only record events and replica states.
+    pub last_change: Option<Version>,
+}
+
+impl LocalHistory {
+    /// The history of a tree that was just loaded from `manifest`.
+    pub fn of(manifest: &Manifest) -> Self {
+        Self { vector: manifest.versions.clone(), last_change: Some(Version::of(manifest)) }
+    }
+
+    /// Loads the history. Earlier releases did not store one: it is then derived from the newest
+    /// manifest in `checkpoints`, or else from the folder's `writer`.
+    ///
+    /// # Errors
+    /// `Behind` if the tree is older than the folder's own checkpoints.
+    pub fn load(
+        namespace: &Namespace,
+        checkpoints: &Path,
+        writer: WriterId,
+    ) -> Result<Self, ReplicationError> {
+        std::fs::create_dir_all(checkpoints)?;
+        let (known, found) = (namespace.noted_checkpoint()?, newest_number(checkpoints)?);
+        if found > known {
+            let location = checkpoints.display().to_string();
+            return Err(ReplicationError::Behind { known, found, location });
+        }
+        let mut history = Self {
+            vector: namespace.read_note(&Note::Lineage)?.unwrap_or_default(),
+            last_change: namespace.read_note(&Note::LastChange)?.flatten(),
+        };
+        if known <= history.highest() {
+            return Ok(history);
+        }
+        let newest = newest_local(checkpoints)?.map(|(manifest, _)| manifest);
+        let version = newest
+            .as_ref()
+            .map_or_else(|| Version { writer: writer.to_string(), sequence: known }, Version::of);
+        if let Some(manifest) = &newest {
+            history.merge(&manifest.versions);
+            for id in manifest.backends.keys().filter_map(|id| id.parse().ok()) {
+                let note = BackendNote { head: Some(version.clone()), ..BackendNote::default() };
+                note.store(namespace, &id)?;
+            }
+        }
+        history.merge(&[(version.writer.clone(), known)].into());
+        history.last_change = Some(version);
+        history.store(namespace)?;
+        Ok(history)
+    }
+
+    pub fn store(&self, namespace: &Namespace) -> Result<(), MetadataError> {
+        namespace.write_note(&Note::LastChange, &self.last_change)?;
+        namespace.write_note(&Note::Lineage, &self.vector)
+    }
+
+    /// The highest sequence of any ancestor. New manifests must be numbered above it.
+    pub fn highest(&self) -> u64 {
+        self.vector.values().copied().max().unwrap_or(0)
+    }
+
+    /// Makes another history an ancestor of this one.
+    pub fn merge(&mut self, vector: &BTreeMap<String, u64>) {
+        for (writer, sequence) in vector {
+            let known = self.vector.entry(writer.clone()).or_default();
+            *known = (*known).max(*sequence);
+        }
+    }
+
+    pub fn contains(&self, head: &Manifest) -> bool {
+        Version::of(head).is_in(&self.vector)
+    }
+
+    /// The highest sequence of this history that `head` contains.
+    pub fn covered_by(&self, head: &Manifest) -> u64 {
+        let shared = |(writer, ours): (&String, &u64)| Some(*ours.min(head.versions.get(writer)?));
+        self.vector.iter().filter_map(shared).max().unwrap_or(0)
+    }
+
+    /// `dirty`: files have changed since the last checkpoint.
+    pub fn relation(&self, head: &Manifest, dirty: bool) -> Relation {
+        if self.contains(head) {
+            Relation::Known
+        } else if !dirty && self.last_change.as_ref().is_none_or(|last| last.is_in(&head.versions))
+        {
+            Relation::Ahead
+        } else {
+            Relation::Diverged
+        }
+    }
+
+    /// Whether files changed after the last checkpoint (and before the snapshot of `until`).
+    /// Creating the root directory of a new tree is not a change.
+    pub fn has_marked_changes(
+        &self,
+        namespace: &Namespace,
+        until: Option<&MarkToken>,
+    ) -> Result<bool, MetadataError> {
+        let is_new =
+            self.last_change.is_none() && namespace.inode(crate::types::Ino::ROOT)?.entries == 0;
+        Ok(!is_new && namespace.has_file_changes(until)?)
+    }
+
+    /// Whether the tree has changes, or synced bytes of open files, that no checkpoint has.
+    pub fn is_dirty(&self, namespace: &Namespace) -> Result<bool, MetadataError> {
+        Ok(self.has_marked_changes(namespace, None)? || !namespace.staged()?.is_empty())
+    }
+
+    /// Forgets the oldest sessions beyond the limit, except those in `keep`.
+    pub fn prune(&mut self, keep: &[String]) {
+        let excess = self.vector.len().saturating_sub(MAX_SESSIONS);
+        if excess == 0 {
+            return;
+        }
+        let last_change = self.last_change.as_ref().map(|version| &version.writer);
+        let mut sessions: Vec<(u64, String)> = self
+            .vector
+            .iter()
+            .filter(|(writer, _)| !keep.contains(writer) && Some(*writer) != last_change)
+            .map(|(writer, sequence)| (*sequence, writer.clone()))
+            .collect();
+        sessions.sort();
+        for (_, writer) in sessions.into_iter().take(excess) {
+            self.vector.remove(&writer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metadata::checkpoint::BaseEntry;
+    use crate::types::{Timestamp, VolumeId};
+
+    fn manifest(parent: Option<&Manifest>, sequence: u64) -> Manifest {
+        let writer = WriterId::random();
+        let mut versions = parent.map(|parent| parent.versions.clone()).unwrap_or_default();
+        versions.insert(writer.to_string(), sequence);
+        Manifest {
+            format: 1,
+            volume: VolumeId::random(),
+            sequence,
+            previous: None,
+            base: BaseEntry { sequence, files: Vec::new() },
+            deltas: Vec::new(),
+            policy: String::new(),
+            policies: BTreeMap::new(),
+            profile: String::new(),
+            backends: BTreeMap::new(),
+            writer,
+            versions,
+            created: Timestamp::default(),
+            files: 0,
+            bytes: 0,
+        }
+    }
+
+    #[test]
+    fn ancestry_decides_whatever_the_sequence() {
+        let root = manifest(None, 5);
+        let (short, long) = (manifest(Some(&root), 6), manifest(Some(&root), 90));
+        assert_eq!(LocalHistory::of(&long).relation(&root, true), Relation::Known);
+        assert_eq!(LocalHistory::of(&root).relation(&short, false), Relation::Ahead);
+        assert_eq!(LocalHistory::of(&root).relation(&short, true), Relation::Diverged);
+        assert_eq!(LocalHistory::of(&long).relation(&short, false), Relation::Diverged);
+        assert_eq!(LocalHistory::of(&short).relation(&long, false), Relation::Diverged);
+        assert_eq!(LocalHistory::of(&long).covered_by(&short), 5);
+    }
+
+    #[test]
+    fn checkpoints_without_file_changes_do_not_diverge() {
+        let root = manifest(None, 5);
+        let mut history = LocalHistory::of(&root);
+        history.merge(&manifest(Some(&root), 7).versions);
+        assert_eq!(history.relation(&manifest(Some(&root), 6), false), Relation::Ahead);
+    }
+
+    #[test]
+    fn pruning_keeps_sessions_that_backends_still_have() {
+        let mut all = vec![manifest(None, 1)];
+        for sequence in 2..400 {
+            all.push(manifest(all.last(), sequence));
+        }
+        let mut history = LocalHistory::of(&all[398]);
+        history.prune(&[all[0].writer.to_string()]);
+        assert_eq!(history.vector.len(), MAX_SESSIONS);
+        assert!(history.contains(&all[0]) && history.contains(&all[398]));
+        assert_eq!(history.relation(&all[1], false), Relation::Diverged);
+    }
+}

@@ -1,0 +1,69 @@
+//! The names by which sessions claim a backend.
+//!
+//! `volumes/<volume>/life-<epoch>-<session>` is a claim, and the highest one owns the backend.
+//! `volumes/<volume>/life-ping-<session>` asks the owner for a sign of life. Both share a prefix,
+//! so that one listing shows both.
+
+use crate::replication::ReplicationError;
+use crate::replication::files::Source;
+use crate::types::{Cid, VolumeId};
+
+pub(in crate::replication) fn prefix(volume: &VolumeId) -> String {
+    format!("volumes/{volume}/life-")
+}
+
+pub(super) fn claim_name(volume: &VolumeId, epoch: u64, session: &str) -> String {
+    format!("{}{epoch:020}-{session}", prefix(volume))
+}
+
+pub(super) fn ping_name(volume: &VolumeId, session: &str) -> String {
+    format!("{}ping-{session}", prefix(volume))
+}
+
+/// One session's claim. Claims are ordered by epoch; the session id breaks a tie.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Claim {
+    pub epoch: u64,
+    pub session: String,
+    /// The block with the session's [`super::OwnerRecord`].
+    pub record: Cid,
+}
+
+/// The claims on one backend.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Claims {
+    /// Lowest first.
+    pub(super) all: Vec<Claim>,
+    /// Names of unanswered pings.
+    pub(super) pings: Vec<String>,
+}
+
+impl Claims {
+    pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self, ReplicationError> {
+        Ok(Self::parse(volume, source.call(source.backend.names(&prefix(volume)))?))
+    }
+
+    /// Ignores foreign files, such as the conflict copies of a sync tool.
+    pub fn parse(volume: &VolumeId, names: Vec<(String, Cid)>) -> Self {
+        let (prefix, mut claims) = (prefix(volume), Self::default());
+        for (name, record) in names {
+            let parts = name.strip_prefix(&prefix).and_then(|rest| rest.split_once('-'));
+            let Some((epoch, session)) = parts else { continue };
+            if !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+                continue;
+            }
+            if epoch == "ping" {
+                claims.pings.push(name);
+            } else if let Ok(epoch) = epoch.parse() {
+                claims.all.push(Claim { epoch, session: session.to_owned(), record });
+            }
+        }
+        claims.all.sort();
+        claims
+    }
+
+    /// The claim that owns the backend.
+    pub fn highest(&self) -> Option<&Claim> {
+        self.all.last()
+    }
+}

@@ -1,0 +1,329 @@
+//! Makes sure that a volume has one writer at a time.
+//!
+//! A session owns a backend while it has the highest claim there. It takes a backend by writing a
+//! higher claim and listing the claims again, so of two sessions that do this at once, at least
+//! one sees the other. The owner checks its claim after it publishes a manifest and before it
+//! deletes anything. A new owner reads the heads after it claims. So either the old owner's
+//! manifest is seen by the new one, or the old owner finds that it is fenced.
+//!
+//! Safety rests on that alone. Liveness checks only decide whether to take a backend without
+//! being told to.
+
+mod claims;
+mod record;
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+pub(super) use self::claims::prefix as claim_prefix;
+pub(crate) use self::claims::{Claim, Claims};
+use self::claims::{claim_name, ping_name};
+use self::record::Beacon;
+pub(crate) use self::record::{Host, OwnerRecord};
+use super::ReplicationError;
+use super::files::{Source, relist};
+use crate::backends::{BackendError, ErrorKind};
+use crate::runtime::Shutdown;
+use crate::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
+
+/// The longest interval at which an owner checks its claims and answers pings.
+pub(crate) const MAX_POLL: Duration = Duration::from_secs(20);
+/// Added to two poll intervals when waiting for the answer to a ping.
+const PING_SLACK: Duration = Duration::from_secs(3);
+const PING_POLL: Duration = Duration::from_millis(500);
+
+/// The value of a claim that has no record: the CID of a block that is never stored.
+fn no_record(session: &str) -> Cid {
+    cid::of_raw(session.as_bytes())
+}
+
+/// How a session describes itself to others.
+pub(crate) struct Description {
+    pub host: Host,
+    pub folder: String,
+    /// Returns the settings that a recovery should restore.
+    pub settings: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
+}
+
+/// Whether a session owns a backend.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ClaimState<'c> {
+    Held,
+    /// Not claimed yet, or the claim has vanished without a higher one taking its place.
+    Missing,
+    /// Another session took the backend from this one.
+    Lost(&'c Claim),
+}
+
+#[derive(Clone)]
+struct Held {
+    epoch: u64,
+    settings: serde_json::Value,
+}
+
+/// The claims of one writer session.
+pub(crate) struct Ownership {
+    volume: VolumeId,
+    session: String,
+    /// Without one the session publishes no record, and others never wait for it.
+    description: Option<Description>,
+    poll: Duration,
+    take_over: bool,
+    beacon: Mutex<Option<Beacon>>,
+    held: Mutex<HashMap<BackendId, Held>>,
+    /// Sessions that were found dead or were taken over; they are not asked again.
+    superseded: Mutex<HashSet<String>>,
+}
+
+impl Ownership {
+    /// A session that does not describe itself.
+    pub fn anonymous(volume: VolumeId) -> Self {
+        Self {
+            volume,
+            session: Uuid::new_v4().simple().to_string(),
+            description: None,
+            poll: MAX_POLL,
+            take_over: false,
+            beacon: Mutex::default(),
+            held: Mutex::default(),
+            superseded: Mutex::default(),
+        }
+    }
+
+    /// With `take_over` the session takes backends from live owners too.
+    pub fn new(
+        volume: VolumeId,
+        description: Description,
+        poll: Duration,
+        take_over: bool,
+    ) -> std::io::Result<Self> {
+        let anonymous = Self::anonymous(volume);
+        let beacon = Mutex::new(Some(Beacon::bind(&anonymous.session)?));
+        let (description, poll) = (Some(description), poll.min(MAX_POLL));
+        Ok(Self { description, poll, take_over, beacon, ..anonymous })
+    }
+
+    pub fn session(&self) -> &str {
+        &self.session
+    }
+
+    /// How often the session must check its claims.
+    pub fn poll(&self) -> Duration {
+        self.poll
+    }
+
+    /// From now on, other sessions on this host see this one as ended.
+    pub fn retire(&self) {
+        self.beacon.lock().take();
+    }
+
+    /// Notes that the session of `claim` has ended or was taken over.
+    pub fn supersede(&self, claim: &Claim) {
+        self.superseded.lock().insert(claim.session.clone());
+    }
+
+    pub fn state<'c>(&self, id: &BackendId, claims: &'c Claims) -> ClaimState<'c> {
+        let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else {
+            return ClaimState::Missing;
+        };
+        match claims.highest() {
+            Some(claim) if claim.session == self.session => ClaimState::Held,
+            Some(claim) if (claim.epoch, &claim.session) > (epoch, &self.session) => {
+                ClaimState::Lost(claim)
+            }
+            _ => ClaimState::Missing,
+        }
+    }
+
+    /// Lists the claims. A claim of this session is only reported missing after several listings.
+    pub fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
+        let claimed = self.held.lock().contains_key(id);
+        relist(
+            || Claims::read(source, &self.volume),
+            |claims| !claimed || self.state(id, claims) != ClaimState::Missing,
+        )
+    }
+
+    /// Lists the claims, and fails unless this session owns the backend.
+    pub fn verify(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims, ReplicationError> {
+        let claims = self.claims(id, source)?;
+        let location = source.backend.location();
+        match self.state(id, &claims) {
+            ClaimState::Held => Ok(claims),
+            ClaimState::Lost(claim) => {
+                Err(ReplicationError::Fenced { location, epoch: claim.epoch })
+            }
+            ClaimState::Missing => {
+                let text = format!("{location} does not have this session's claim");
+                Err(BackendError::new(ErrorKind::NotFound, text).into())
+            }
+        }
+    }
+
+    /// Says who has taken a backend from this session.
+    pub fn describe_loss(&self, id: &BackendId, source: &Source<'_>) -> String {
+        let record = Claims::read(source, &self.volume).and_then(|claims| match claims.highest() {
+            Some(claim) => OwnerRecord::read(source, claim),
+            None => Ok(None),
+        });
+        match record {
+            Ok(Some(owner)) => format!("a mount on {owner} has taken over backend \"{id}\""),
+            Ok(None) | Err(_) => format!("another mount has taken over backend \"{id}\""),
+        }
+    }
+
+    /// Whether this session owns the backend. Takes no claim.
+    pub fn holds(&self, id: &BackendId, source: &Source<'_>) -> Result<bool, ReplicationError> {
+        Ok(self.state(id, &self.claims(id, source)?) == ClaimState::Held)
+    }
+
+    /// Claims a backend above the `listed` claims, and removes those.
+    ///
+    /// # Errors
+    /// `Fenced` if another session claimed it at the same time and won.
+    pub fn acquire(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+        listed: &Claims,
+    ) -> Result<(), ReplicationError> {
+        // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
+        let renewed = self.held.lock().get(id).map(|held| held.epoch);
+        let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
+        self.publish(id, source, renewed.unwrap_or_else(next), false)?;
+        listed.all.iter().for_each(|claim| self.supersede(claim));
+        let claims = self.verify(id, source)?;
+        for old in claims.all.iter().rev().skip(1) {
+            let name = claim_name(&self.volume, old.epoch, &old.session);
+            source.call(source.backend.delete_name(&name))?;
+        }
+        Ok(())
+    }
+
+    /// Rewrites the record of a held backend if it was pinged or the settings changed.
+    pub fn refresh(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+        claims: &Claims,
+    ) -> Result<(), ReplicationError> {
+        let Some(held) = self.held.lock().get(id).cloned() else { return Ok(()) };
+        if claims.pings.is_empty() && held.settings == self.settings() {
+            return Ok(());
+        }
+        self.publish(id, source, held.epoch, false)?;
+        claims.pings.iter().try_for_each(|ping| source.call(source.backend.delete_name(ping)))
+    }
+
+    /// Marks the claim as released, so that the next owner need not wait for a ping.
+    pub fn release(&self, id: &BackendId, source: &Source<'_>) -> Result<(), ReplicationError> {
+        let held = self.held.lock().get(id).map(|held| held.epoch);
+        held.filter(|_| self.description.is_some())
+            .map_or(Ok(()), |epoch| self.publish(id, source, epoch, true))
+    }
+
+    fn settings(&self) -> serde_json::Value {
+        self.description.as_ref().map(|description| (description.settings)()).unwrap_or_default()
+    }
+
+    fn publish(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+        epoch: u64,
+        released: bool,
+    ) -> Result<(), ReplicationError> {
+        let (settings, mut value) = (self.settings(), no_record(&self.session));
+        if let Some(description) = &self.description {
+            let record = OwnerRecord {
+                host: description.host.clone(),
+                pid: std::process::id(),
+                folder: description.folder.clone(),
+                updated: Timestamp::from_system(SystemTime::now()),
+                poll_ms: self.poll.as_millis() as u64,
+                released,
+                settings: settings.clone(),
+            };
+            let block =
+                Block::raw(serde_json::to_vec(&record).map_err(std::io::Error::other)?.into());
+            match source.call(source.backend.put(&block)) {
+                Ok(()) => value = block.cid,
+                // A full backend must stay claimable, or it could never be collected.
+                Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let name = claim_name(&self.volume, epoch, &self.session);
+        source.call(source.backend.put_name(&name, &value))?;
+        self.held.lock().insert(id.clone(), Held { epoch, settings });
+        Ok(())
+    }
+
+    /// The record of the session that made `claim`, if it is known to be running and this session
+    /// may not take over from it. An owner on another host is pinged through the backend.
+    ///
+    /// `own_sessions` were started from this folder. `waiting` is called before a ping.
+    pub fn live_owner(
+        &self,
+        source: &Source<'_>,
+        claim: &Claim,
+        own_sessions: &[String],
+        (shutdown, waiting): (&Shutdown, &dyn Fn(&OwnerRecord, Duration)),
+    ) -> Result<Option<OwnerRecord>, ReplicationError> {
+        if self.take_over
+            || claim.session == self.session
+            || self.superseded.lock().contains(&claim.session)
+        {
+            return Ok(None);
+        }
+        let Some(mut record) = OwnerRecord::read(source, claim)?.filter(|record| !record.released)
+        else {
+            return Ok(None);
+        };
+        let description = self.description.as_ref();
+        let host = description.map_or_else(Host::current, |description| description.host.clone());
+        if let Some(running) = host.sees_running(&record.host, &claim.session) {
+            record.updated = Timestamp::from_system(SystemTime::now());
+            return Ok(running.then_some(record));
+        }
+        // This session holds the lock of the folder that the other one ran in.
+        let same_folder =
+            description.is_some_and(|description| description.folder == record.folder);
+        if same_folder && own_sessions.contains(&claim.session) {
+            return Ok(None);
+        }
+        let patience = Duration::from_millis(record.poll_ms).min(MAX_POLL) * 2 + PING_SLACK;
+        waiting(&record, patience);
+        let ping = ping_name(&self.volume, &self.session);
+        source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
+        let answer = self.await_answer(source, claim, patience, shutdown);
+        source.call(source.backend.delete_name(&ping))?;
+        answer
+    }
+
+    fn await_answer(
+        &self,
+        source: &Source<'_>,
+        pinged: &Claim,
+        patience: Duration,
+        shutdown: &Shutdown,
+    ) -> Result<Option<OwnerRecord>, ReplicationError> {
+        let start = Instant::now();
+        while start.elapsed() < patience {
+            if shutdown.wait(PING_POLL) {
+                return Err(ReplicationError::ShuttingDown);
+            }
+            let claims = Claims::read(source, &self.volume)?;
+            if let Some(claim) = claims.highest().filter(|claim| *claim != pinged) {
+                return Ok(OwnerRecord::read(source, claim)?.filter(|record| !record.released));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests;

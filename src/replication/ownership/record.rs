@@ -1,0 +1,118 @@
+//! The record in which an owner describes itself, and the local test of whether it still runs.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Claim;
+use crate::replication::ReplicationError;
+use crate::replication::files::{Source, is_damage};
+use crate::runtime::Shutdown;
+use crate::types::{Timestamp, cid, printable};
+
+/// The socket of a killed process outlives it for a moment.
+const EXIT_TRIES: u32 = 10;
+const EXIT_PAUSE: Duration = Duration::from_millis(30);
+
+/// Where a session runs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Host {
+    pub name: String,
+    /// A hash of the machine id; empty if the machine has none.
+    machine: String,
+    boot: String,
+    /// Abstract sockets are visible only within one network namespace.
+    network: String,
+}
+
+impl Host {
+    /// Facts that cannot be read stay empty, and then prove nothing.
+    pub fn current() -> Self {
+        let read = |path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+        let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
+        let machine = Some(read("/etc/machine-id")).filter(|id| !id.is_empty());
+        Self {
+            name: read("/proc/sys/kernel/hostname"),
+            // The id itself is confidential: machine-id(5).
+            machine: machine
+                .map(|id| cid::of_raw(format!("cairn:{id}").as_bytes()).to_string())
+                .unwrap_or_default(),
+            boot: read("/proc/sys/kernel/random/boot_id"),
+            network: network.display().to_string(),
+        }
+    }
+
+    /// Whether `session` on `other` is running, if this host can tell without asking it.
+    pub(super) fn sees_running(&self, other: &Self, session: &str) -> Option<bool> {
+        if self.boot.is_empty() || other.boot.is_empty() {
+            return None;
+        }
+        if self.boot == other.boot {
+            return (self.network == other.network).then(|| Beacon::is_bound(session));
+        }
+        let rebooted =
+            !self.machine.is_empty() && self.machine == other.machine && self.name == other.name;
+        rebooted.then_some(false)
+    }
+}
+
+/// What a claim points to.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OwnerRecord {
+    pub host: Host,
+    pub pid: u32,
+    /// The volume folder.
+    pub folder: String,
+    /// When the record was written.
+    pub updated: Timestamp,
+    /// The owner answers a ping within about this time.
+    pub poll_ms: u64,
+    /// The owner closed the volume.
+    pub released: bool,
+    /// The owner's settings, for a recovery.
+    pub settings: serde_json::Value,
+}
+
+impl OwnerRecord {
+    /// `None` if the session published no record, as earlier releases did, or it is damaged.
+    pub fn read(source: &Source<'_>, claim: &Claim) -> Result<Option<Self>, ReplicationError> {
+        if claim.record == super::no_record(&claim.session) || claim.record == cid::of_nothing() {
+            return Ok(None);
+        }
+        match source.block(&claim.record) {
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+            Err(error) if is_damage(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl std::fmt::Display for OwnerRecord {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (host, folder) = (printable(&self.host.name), printable(&self.folder));
+        write!(f, "host {host} (process {}, folder {folder})", self.pid)
+    }
+}
+
+/// An abstract socket that exists exactly as long as a session does. It carries no data.
+pub(super) struct Beacon(#[expect(dead_code, reason = "only held")] UnixDatagram);
+
+impl Beacon {
+    fn address(session: &str) -> std::io::Result<SocketAddr> {
+        SocketAddr::from_abstract_name(format!("cairn-owner-{session}"))
+    }
+
+    pub fn bind(session: &str) -> std::io::Result<Self> {
+        UnixDatagram::bind_addr(&Self::address(session)?).map(Self)
+    }
+
+    fn is_bound(session: &str) -> bool {
+        let connect = || UnixDatagram::unbound()?.connect_addr(&Self::address(session)?);
+        let pause = Shutdown::default();
+        (0..EXIT_TRIES).all(|_| connect().is_ok() && !pause.wait(EXIT_PAUSE))
+    }
+}

@@ -1,0 +1,139 @@
+//! Claims and liveness checks, on a backend in memory.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::backends::{Backend, MemoryBackend};
+use crate::runtime::Bridge;
+
+struct Fixture {
+    backend: Arc<dyn Backend>,
+    bridge: Bridge,
+    volume: VolumeId,
+    id: BackendId,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self {
+            backend: Arc::new(MemoryBackend::new("m")),
+            bridge: Bridge::start(1).unwrap(),
+            volume: VolumeId::random(),
+            id: "a".parse().unwrap(),
+        }
+    }
+
+    fn source(&self) -> Source<'_> {
+        Source { backend: &self.backend, bridge: &self.bridge }
+    }
+
+    fn claims(&self) -> Claims {
+        Claims::read(&self.source(), &self.volume).unwrap()
+    }
+
+    fn session(&self, host: Host, folder: &str) -> Ownership {
+        let description =
+            Description { host, folder: folder.into(), settings: Box::new(Default::default) };
+        Ownership::new(self.volume, description, Duration::from_millis(10), false).unwrap()
+    }
+
+    fn acquire(&self, session: &Ownership) -> Result<(), ReplicationError> {
+        session.acquire(&self.id, &self.source(), &self.claims())
+    }
+
+    /// Asks for the live owner; `pinged` runs once the contender has decided to ping.
+    fn owner(&self, contender: &Ownership, own: &[String], pinged: &dyn Fn()) -> Option<String> {
+        let claims = self.claims();
+        let wait = (&Shutdown::default(), &(|_: &OwnerRecord, _| pinged()) as &dyn Fn(&_, _));
+        let owner = contender.live_owner(&self.source(), claims.highest().unwrap(), own, wait);
+        owner.unwrap().map(|record| record.folder)
+    }
+}
+
+#[test]
+fn later_session_fences_the_earlier() {
+    let fixture = Fixture::new();
+    let [first, second] = [(); 2].map(|()| Ownership::anonymous(fixture.volume));
+    fixture.acquire(&first).unwrap();
+    first.verify(&fixture.id, &fixture.source()).unwrap();
+    fixture.acquire(&second).unwrap();
+    for refused in [first.verify(&fixture.id, &fixture.source()).map(drop), fixture.acquire(&first)]
+    {
+        assert!(matches!(refused, Err(ReplicationError::Fenced { epoch: 2, .. })), "{refused:?}");
+    }
+    let other_volume = Ownership::anonymous(VolumeId::random());
+    other_volume.acquire(&fixture.id, &fixture.source(), &Claims::default()).unwrap();
+    second.verify(&fixture.id, &fixture.source()).unwrap();
+}
+
+#[test]
+fn simultaneous_claims_have_one_winner() {
+    let fixture = Fixture::new();
+    let sessions = [(); 2].map(|()| Ownership::anonymous(fixture.volume));
+    for session in &sessions {
+        // Both listed the claims before either wrote one.
+        drop(session.acquire(&fixture.id, &fixture.source(), &Claims::default()));
+    }
+    let holds = |session: &&Ownership| session.holds(&fixture.id, &fixture.source()).unwrap();
+    assert_eq!(sessions.iter().filter(holds).count(), 1);
+}
+
+#[test]
+fn vanished_claim_is_renewed_at_its_epoch() {
+    let fixture = Fixture::new();
+    fixture.acquire(&Ownership::anonymous(fixture.volume)).unwrap();
+    let session = Ownership::anonymous(fixture.volume);
+    fixture.acquire(&session).unwrap();
+    let before = fixture.claims().all;
+    assert_eq!(before.len(), 1, "superseded claims are removed");
+    let name = claim_name(&fixture.volume, 2, session.session());
+    fixture.source().call(fixture.backend.delete_name(&name)).unwrap();
+    assert_eq!(session.state(&fixture.id, &fixture.claims()), ClaimState::Missing);
+    fixture.acquire(&session).unwrap();
+    assert_eq!(fixture.claims().all, before);
+}
+
+#[test]
+fn owner_on_this_host_is_checked_without_a_ping() {
+    let fixture = Fixture::new();
+    let (owner, contender) =
+        (fixture.session(Host::current(), "/a"), fixture.session(Host::current(), "/b"));
+    fixture.acquire(&owner).unwrap();
+    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")).as_deref(), Some("/a"));
+    drop(owner);
+    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")), None);
+}
+
+#[test]
+fn owner_on_another_host_is_alive_if_it_answers() {
+    let fixture = Fixture::new();
+    let (owner, contender) =
+        (fixture.session(Host::default(), "/a"), fixture.session(Host::current(), "/b"));
+    fixture.acquire(&owner).unwrap();
+    assert_eq!(fixture.owner(&contender, &[], &|| ()), None, "it did not answer");
+    let done = Shutdown::default();
+    let found = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !done.wait(owner.poll()) {
+                owner.refresh(&fixture.id, &fixture.source(), &fixture.claims()).unwrap();
+            }
+        });
+        let found = fixture.owner(&contender, &[], &|| ());
+        done.trigger();
+        found
+    });
+    assert_eq!(found.as_deref(), Some("/a"));
+    assert_eq!(fixture.claims().pings, [""; 0]);
+}
+
+#[test]
+fn released_and_own_claims_are_not_waited_for() {
+    let fixture = Fixture::new();
+    let owner = fixture.session(Host::default(), "/a");
+    fixture.acquire(&owner).unwrap();
+    let restarted = fixture.session(Host::current(), "/a");
+    assert_eq!(fixture.owner(&restarted, &[owner.session().into()], &|| panic!("pinged")), None);
+    owner.release(&fixture.id, &fixture.source()).unwrap();
+    let contender = fixture.session(Host::current(), "/b");
+    assert_eq!(fixture.owner(&contender, &[], &|| panic!("pinged")), None);
+}
