@@ -181,7 +181,7 @@ fn the_api_answers_as_the_command_line_does() {
         all.extend_from_slice(words);
         settled(volume.cairn(&all).ok().json())
     };
-    let status = site.typed::<answers::Status>("/api/replication/status");
+    let status = site.typed::<answers::StatusReport>("/api/replication/status");
     assert_eq!(settled(status.clone()), command(&["status"]));
     assert_eq!(status["summary"], "All 2 files have 3 verified copies.");
     let health = site.typed::<answers::Health>("/api/health");

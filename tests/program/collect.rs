@@ -186,30 +186,3 @@ fn a_mount_collects_by_itself_and_a_shared_folder_is_left_alone() {
     });
     mount.umount().ok();
 }
-
-/// An old copy of a volume's folder, and the volume itself: the one that was opened
-/// last may write, the other one is told.
-#[test]
-fn of_two_lives_of_a_volume_the_earlier_one_writes_and_deletes_nothing_more() {
-    let Some(world) = World::mountable("collect::two_lives") else { return };
-    let volume = world.volume(&["b"], "min=1,target=2,max=2,on_degraded=queue");
-    let mount = volume.mount();
-    fs::write(mount.path("file"), bytes(1, 1 << 20)).unwrap();
-    settled(&volume);
-    volume.cairn(&["checkpoint", "--now"]).ok();
-    // A second life from the same backend, while the first one runs.
-    let (folder, from) = (world.path("second"), world.backend_url("b"));
-    let folder = folder.to_str().unwrap();
-    world.cairn(&["recover", "--from", &from, "--volume", folder]).ok();
-    fs::write(mount.path("late"), bytes(2, 1 << 20)).unwrap();
-    volume.cairn(&["checkpoint", "--now"]).ok();
-    wait_until("the first life is told", || {
-        let refused = volume.status()["checkpoint"]["refused"].to_string();
-        refused.contains("another life of this volume") && refused.contains("unmount one of them")
-    });
-    volume.cairn(&["gc", "--backend", "b", "--run"]).fails(1, &["another life of this volume"]);
-    // The second one goes on.
-    world.cairn(&["checkpoint", "--now", "--volume", folder]).ok();
-    world.cairn(&["gc", "--volume", folder, "--backend", "b", "--run"]).ok();
-    mount.umount();
-}

@@ -212,12 +212,8 @@ fn metadata_that_is_gone_or_old_is_refused_and_its_checkpoints_are_not_buried() 
     // Even without the local checkpoints nothing newer is buried on a backend.
     fs::remove_dir_all(volume.dir.join("checkpoints")).unwrap();
     let mount = volume.mount();
-    fs::write(mount.path("tree/of an old life"), b"x").unwrap();
-    wait_until("status says so", || {
-        volume.status()["checkpoint"]["refused"].as_array().is_some_and(|all| all.len() == 2)
-    });
-    world.cairn(&["umount", "--force", at.to_str().unwrap()]);
-    mount.forget();
+    assert_eq!(fs::read(mount.path("tree/later")).unwrap(), b"later");
+    mount.umount().ok();
     let mut with_later = original;
     let again = Volume { world: &world, dir: world.path("again") };
     again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
@@ -333,6 +329,9 @@ fn recovery_takes_the_newest_checkpoint_that_is_whole_and_says_what_it_passed_ov
     let cid = cid.trim();
     let shard = &cid[cid.len() - 3..cid.len() - 1];
     flip(&world.path("b/blocks").join(shard).join(cid));
+    let (other, _) = world.recover("b", "with-c");
+    assert!(other.mount_with(&["--read-only"]).path("later").exists());
+    fs::remove_dir_all(world.path("c")).unwrap();
     let again = Volume { world: &world, dir: world.path("again") };
     let run = again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     assert!(run.stderr.contains(later.file_name().unwrap().to_str().unwrap()), "{run:?}");

@@ -33,6 +33,8 @@ enum Where {
     Replace,
     Unmount,
     Recover,
+    /// At the mount of an old copy of the folder.
+    FastForward,
 }
 
 fn place_of(point: &str) -> Where {
@@ -46,6 +48,7 @@ fn place_of(point: &str) -> Where {
         _ if point.starts_with("daemon.replace.") || point == "daemon.move.begun" => Where::Replace,
         _ if point.starts_with("daemon.end.") => Where::Unmount,
         _ if point.starts_with("recover.") => Where::Recover,
+        _ if point.starts_with("rebuild.") => Where::FastForward,
         _ => Where::Work,
     }
 }
@@ -209,6 +212,21 @@ impl<'w> Case<'w> {
             }
             assert!(self.work(PATIENCE), "{armed} was not reached");
         }
+        self.expect_death(armed);
+    }
+
+    fn die_fast_forwarding(&mut self, armed: &str) {
+        let world = self.volume.world;
+        self.mount_armed(None).ok();
+        self.umount();
+        world.copy("volume", "backup");
+        self.mount_armed(None).ok();
+        self.begin();
+        self.work(Duration::from_millis(500));
+        self.writers.iter_mut().for_each(Writer::close);
+        self.umount();
+        world.restore("volume", "backup");
+        assert_ne!(self.mount_armed(Some(armed)).code, 0, "{armed} was not reached");
         self.expect_death(armed);
     }
 
@@ -486,6 +504,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             drop(case.volume.world.cairn(&[Path::new("umount"), &case.at()]));
             case.expect_death(point);
         }
+        Where::FastForward => case.die_fast_forwarding(&armed),
         Where::Recover => {
             case.mount_armed(None).ok();
             case.begin();

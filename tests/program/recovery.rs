@@ -117,13 +117,13 @@ fn a_place_that_has_moved_is_the_same_one_when_its_id_says_so() {
     fs::rename(world.path("b"), world.path("elsewhere")).unwrap();
 
     let moved = world.backend_url("elsewhere");
-    let told = volume.cairn(&["recover", "--from", &moved]).ok();
-    assert!(told.stderr.contains("with id=ID") && told.stderr.contains("b, c"), "{told:?}");
+    // The id in its marker identifies it.
+    volume.cairn(&["recover", "--from", &moved]).ok();
     let settings = || fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
-    assert_eq!(settings().matches("\nid = ").count(), 3, "{}", settings());
+    assert_eq!(settings().matches("\nid = ").count(), 2, "{}", settings());
     fs::remove_dir_all(&volume.dir).unwrap();
 
-    // What that recovery wrote there names it; who gives the id now is believed.
+    // So does an id in the URL.
     let told = volume.cairn(&["recover", "--from", &format!("{moved}&id=b")]).ok();
     assert!(!told.stderr.contains("with id=ID"), "{told:?}");
     let settings = settings();

@@ -1,0 +1,87 @@
+//! Several folders of one volume, as an operator makes them.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+use super::{Mount, Run, Volume, World, content, run};
+
+impl World {
+    /// A volume folder that may not exist yet.
+    pub fn folder(&self, name: &str) -> Volume<'_> {
+        Volume { world: self, dir: self.path(name) }
+    }
+
+    /// Recovers from a directory backend into a new folder.
+    pub fn recover(&self, backend: &str, folder: &str) -> (Volume<'_>, Run) {
+        let volume = self.folder(folder);
+        let run = volume.cairn(&["recover", "--from", &self.backend_url(backend)]).ok();
+        (volume, run)
+    }
+
+    /// `cp -a`.
+    pub fn copy(&self, from: &str, to: &str) {
+        let mut command = self.command("cp");
+        command.args(["-a", from, to]);
+        run(command, Duration::from_mins(1)).ok();
+    }
+
+    /// Replaces `name` with `backup`.
+    pub fn restore(&self, name: &str, backup: &str) {
+        fs::remove_dir_all(self.path(name)).unwrap();
+        fs::rename(self.path(backup), self.path(name)).unwrap();
+    }
+}
+
+impl<'w> Volume<'w> {
+    /// Mounts at a mountpoint that is named after the folder, so that several can be mounted.
+    pub fn mount_apart(&self, words: &[&str]) -> (Mount<'w>, Run) {
+        let at = self.dir.with_extension("mnt");
+        fs::create_dir_all(&at).unwrap();
+        let run = self.cairn(&[&["mount", at.to_str().unwrap()], words].concat()).ok();
+        (Mount { world: self.world, volume: self.dir.clone(), at, mounted: true }, run)
+    }
+
+    pub fn set(&self, settings: &[&str]) {
+        self.cairn(&[&["config", "set"], settings].concat()).ok();
+    }
+
+    /// The kinds of the conditions in the status.
+    pub fn conditions(&self) -> Vec<String> {
+        let status = self.status();
+        let conditions = status["safety"]["conditions"].as_array().unwrap();
+        conditions.iter().map(|one| one["kind"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// The alarm with this subject, if it is raised.
+    pub fn alarm(&self, subject: &str) -> Option<serde_json::Value> {
+        let status = self.status();
+        status["alarms"].as_array().unwrap().iter().find(|one| one["subject"] == subject).cloned()
+    }
+}
+
+impl Mount<'_> {
+    /// Writes numbered file `n` and calls `fsync`.
+    pub fn try_write(&self, n: usize) -> std::io::Result<()> {
+        let mut file = fs::File::create(self.path(&format!("f{n}")))?;
+        file.write_all(&content(n))?;
+        file.sync_all()
+    }
+
+    /// Asserts that the mount has exactly these numbered files.
+    #[track_caller]
+    pub fn assert_files(&self, numbers: &[usize]) {
+        assert_eq!(fs::read_dir(&self.at).unwrap().count(), numbers.len());
+        for n in numbers {
+            assert!(fs::read(self.path(&format!("f{n}"))).unwrap() == content(*n), "f{n}");
+        }
+    }
+}
+
+/// Whether a directory backend has the only block of numbered file `n`.
+pub fn has_block_of(backend: &Path, n: usize) -> bool {
+    let name = cairnfs::types::cid::of_raw(&content(n)).to_string();
+    let shard = &name[name.len() - 3..name.len() - 1];
+    backend.join("blocks").join(shard).join(&name).exists()
+}
