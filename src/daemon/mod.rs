@@ -30,6 +30,8 @@ mod listing;
 mod loss;
 mod memory;
 mod moves;
+#[cfg(test)]
+mod operator_model;
 mod pin_map;
 mod pins;
 mod place;

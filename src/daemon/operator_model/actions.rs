@@ -1,0 +1,440 @@
+//! The operator's actions, and the checks that follow each of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::ledger::Ledger;
+use super::site::{self, BACKENDS, Site};
+use crate::api::{ErrorCode, Failure};
+use crate::config::{Config, LocalChange};
+use crate::content::Profile;
+use crate::daemon::conflicts::{self, Comparison, ConflictRequest, Difference};
+use crate::daemon::volume::parse_backends;
+use crate::daemon::{
+    CreateOptions, Intent, RecoverOptions, StartOptions, Volume, VolumeMode, backends, drain, gc,
+    status_json,
+};
+use crate::runtime::Shutdown;
+
+/// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
+const POLICIES: [&str; 2] = [
+    "min=2,target=2,max=2,level=QUORUM,wait_on=fsync,on_degraded=fail",
+    "min=2,target=3,max=3,level=QUORUM,wait_on=fsync,on_degraded=fail",
+];
+const MAX_FOLDERS: usize = 3;
+const SETTLE_DEADLINE: Duration = Duration::from_millis(500);
+
+type Action = fn(&mut Model, usize) -> String;
+
+/// Each action with its weight. The argument is a folder's index.
+const ACTIONS: [(u32, Action); 15] = [
+    (16, Model::write),
+    (3, Model::remove),
+    (8, Model::collect),
+    (5, Model::mount),
+    (4, Model::take_over),
+    (4, Model::unmount),
+    (3, Model::kill),
+    (3, Model::recover),
+    (4, Model::restore_folder),
+    (2, Model::back_up_backend),
+    (4, Model::roll_back_backend),
+    (2, Model::alias),
+    (4, Model::toggle_access),
+    (3, Model::drain),
+    (4, Model::resolve),
+];
+
+/// A volume folder, as if on a machine of its own.
+struct Folder {
+    dir: PathBuf,
+    volume: Option<Volume>,
+    /// No backend was changed behind its back since it last probed them.
+    informed: bool,
+}
+
+impl Folder {
+    fn kill(&mut self) {
+        if let Some(volume) = self.volume.take() {
+            volume.vfs.abandon();
+            volume.stop();
+        }
+    }
+}
+
+pub struct Model {
+    /// Dropped before the site.
+    folders: Vec<Folder>,
+    site: Site,
+    random: fastrand::Rng,
+    ledger: Ledger,
+    folder_backups: Vec<PathBuf>,
+    /// The last backup of each backend, and its step.
+    backend_backups: BTreeMap<usize, (PathBuf, usize)>,
+    written: u64,
+    drills: u64,
+    trace: Vec<String>,
+}
+
+impl Model {
+    /// One mounted volume with a file, and a backup of everything.
+    pub fn new(seed: u64) -> Self {
+        let (mut site, mut random) = (Site::new(), fastrand::Rng::with_seed(seed));
+        let options = CreateOptions {
+            backends: (0..BACKENDS).map(|backend| site.url(backend)).collect(),
+            policy: random.choice(POLICIES).unwrap().parse().unwrap(),
+            profile: Profile::UNIXFS_V1_2025,
+            local: LocalChange::default(),
+        };
+        let dir = site.new_folder();
+        Volume::create(&dir, &options).unwrap();
+        let settings = std::fs::read_to_string(Config::path(&dir)).unwrap();
+        let settings = settings.replace("level_deadline_s = 60", "level_deadline_s = 2");
+        std::fs::write(Config::path(&dir), settings).unwrap();
+        let mut model = Self {
+            folders: vec![Folder { dir, volume: None, informed: false }],
+            site,
+            random,
+            ledger: Ledger::default(),
+            folder_backups: Vec::new(),
+            backend_backups: BTreeMap::new(),
+            written: 0,
+            drills: 0,
+            trace: Vec::new(),
+        };
+        for action in [Self::mount, Self::write, Self::unmount, Self::mount] {
+            action(&mut model, 0);
+        }
+        for backend in 0..BACKENDS {
+            let backup = model.site.back_up(&model.site.location(backend));
+            model.backend_backups.insert(backend, (backup, 0));
+        }
+        model
+    }
+
+    pub fn trace(&self) -> String {
+        self.trace.join("\n")
+    }
+
+    /// How many recoveries were checked.
+    pub fn drills(&self) -> u64 {
+        self.drills
+    }
+
+    /// Takes one action, and returns the invariant that is violated after it.
+    pub fn step(&mut self) -> Result<(), String> {
+        let mut point = self.random.u32(..ACTIONS.iter().map(|(weight, _)| weight).sum::<u32>());
+        let is_chosen = |(weight, _): &&(u32, Action)| {
+            point.checked_sub(*weight).map(|rest| point = rest).is_none()
+        };
+        let (_, action) = ACTIONS.iter().find(is_chosen).unwrap();
+        let folder = self.random.usize(..self.folders.len());
+        let start = Instant::now();
+        let done = action(self, folder);
+        let (step, took) = (self.trace.len(), start.elapsed());
+        self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
+        for folder in 0..self.folders.len() {
+            // Otherwise the next action meets a mount that has not noticed anything yet.
+            if self.random.bool() {
+                self.probe(folder);
+            }
+        }
+        if let Some(file) = self.ledger.protected().find(|file| !self.site.has_block_of(*file)) {
+            return Err(format!("acknowledged file {file} was deleted from its last backend"));
+        }
+        (0..self.folders.len()).try_for_each(|folder| self.check_status(folder))
+    }
+
+    /// What a mount's timers do within one probe interval.
+    fn probe(&mut self, folder: usize) {
+        let Some(volume) = &self.folders[folder].volume else { return };
+        volume.replicator.look_at_space();
+        volume.replicator.ask_those_away();
+        volume.checkpointer.reconcile_all(Duration::from_secs(10));
+        volume.replicator.look_at_all();
+        settle(volume);
+        self.folders[folder].informed = true;
+    }
+
+    fn check_status(&mut self, folder: usize) -> Result<(), String> {
+        let Folder { volume: Some(volume), informed: true, .. } = &self.folders[folder] else {
+            return Ok(());
+        };
+        let (status, tree) = (status_json(volume), site::tree(volume));
+        let mut sources = Vec::new();
+        for backend in (0..BACKENDS).filter(|backend| !self.site.revoked.contains(backend)) {
+            let rows = status["safety"]["backends"].as_array().unwrap();
+            let id = format!("b{backend}");
+            if rows.iter().any(|row| row["id"] == id && row["checkpoint"] == true) {
+                self.ledger.witness(&tree, backend, self.trace.len());
+            }
+            sources.push(backend);
+        }
+        let line =
+            format!("    folder {folder} has {tree:?}: {:.70}", status["summary"].to_string());
+        if let Some(last) = self.trace.last_mut() {
+            last.extend(["\n", &line]);
+        }
+        if status["state"] != "ok" {
+            return Ok(());
+        }
+        let mut expected: BTreeSet<u64> =
+            tree.into_iter().filter(|file| self.ledger.is_acknowledged(*file)).collect();
+        if self.site.revoked.is_empty() {
+            expected.extend(self.ledger.protected());
+        }
+        let violation = |what: String| format!("the status of folder {folder} is ok, but {what}");
+        let source = self
+            .random
+            .choice(sources)
+            .ok_or_else(|| violation("no backend is reachable".into()))?;
+        self.drill(source, &expected).map_err(violation)?;
+        self.ledger.confirm(&expected);
+        Ok(())
+    }
+
+    fn drill(&mut self, source: usize, expected: &BTreeSet<u64>) -> Result<(), String> {
+        self.drills += 1;
+        let failed = |failure: Failure| format!("a recovery from b{source} fails: {failure}");
+        let dir = self.recover_from(source).map_err(failed)?;
+        let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
+        let volume = Volume::open(&dir, &mode).map_err(failed)?;
+        let read = |file: &u64| (*file, site::reads_back(&volume, *file));
+        let lost = expected.iter().map(read).find(|(_, read)| !matches!(read, Ok(true)));
+        volume.close().map_err(failed)?;
+        std::fs::remove_dir_all(dir).unwrap_or_else(|error| eprintln!("a drill's folder: {error}"));
+        lost.map_or(Ok(()), |(file, read)| {
+            Err(format!("a recovery from b{source} lacks file {file}: {read:?}"))
+        })
+    }
+
+    fn recover_from(&mut self, backend: usize) -> Result<PathBuf, Failure> {
+        let (dir, from) = (self.site.new_folder(), self.site.url(backend));
+        let options = RecoverOptions { from, volume_id: None, local: LocalChange::default() };
+        Volume::recover(&dir, &options).map(|_| dir)
+    }
+
+    fn change_backends(&mut self) {
+        self.folders.iter_mut().for_each(|folder| folder.informed = false);
+    }
+
+    fn start(&mut self, folder: usize, intent: Intent) -> String {
+        if self.folders[folder].volume.is_some() {
+            return "is mounted".into();
+        }
+        let options = StartOptions::new(intent);
+        match Volume::start(&self.folders[folder].dir, &VolumeMode::default(), &options) {
+            Ok(volume) => {
+                self.change_backends();
+                self.folders[folder].volume = Some(volume);
+                format!("mounted ({intent:?})")
+            }
+            Err(failure) if failure.code == ErrorCode::Busy => "mount refused".into(),
+            Err(failure) => panic!("cannot mount: {failure}\n{}", self.trace()),
+        }
+    }
+
+    fn mount(&mut self, folder: usize) -> String {
+        self.start(folder, Intent::Own)
+    }
+
+    fn take_over(&mut self, folder: usize) -> String {
+        self.start(folder, Intent::TakeOver)
+    }
+
+    /// Does something with a folder, which is mounted first if it can be. A fenced one may be remounted.
+    fn with_volume(
+        &mut self,
+        folder: usize,
+        action: impl FnOnce(&Volume, &mut Ledger, &mut fastrand::Rng) -> String,
+    ) -> String {
+        let volume = self.folders[folder].volume.as_ref();
+        if volume.is_some_and(|volume| volume.registry.is_fenced()) && self.random.bool() {
+            self.unmount(folder);
+        }
+        let mounted =
+            if self.random.u8(..3) == 0 { self.take_over(folder) } else { self.mount(folder) };
+        let Some(volume) = &self.folders[folder].volume else { return mounted };
+        format!("{mounted}; {}", action(volume, &mut self.ledger, &mut self.random))
+    }
+
+    fn write(&mut self, folder: usize) -> String {
+        self.written += 1;
+        let file = self.written;
+        self.with_volume(folder, |volume, ledger, random| {
+            let result = site::write(volume, file);
+            if result.is_ok() {
+                ledger.acknowledge(file);
+            }
+            if random.bool() {
+                settle(volume);
+            }
+            format!("write {file}: {result:?}")
+        })
+    }
+
+    fn remove(&mut self, folder: usize) -> String {
+        self.with_volume(folder, |volume, ledger, random| {
+            let Some(file) = random.choice(site::tree(volume)) else { return "is empty".into() };
+            ledger.give_up(file);
+            format!("remove {file}: {:?}", site::remove(volume, file))
+        })
+    }
+
+    fn collect(&mut self, folder: usize) -> String {
+        self.with_volume(folder, |volume, _, _| {
+            let report = gc::gc(volume, None, (true, true), &mut |_| {}).unwrap();
+            let places = report["places"].as_array().unwrap().iter();
+            let deleted: Vec<_> = places.map(|place| place["deleted_blocks"].as_u64()).collect();
+            format!("gc deletes {deleted:?}")
+        })
+    }
+
+    fn drain(&mut self, folder: usize) -> String {
+        self.with_volume(folder, |volume, _, random| {
+            let statuses = volume.registry.statuses();
+            let draining = statuses.iter().find(|one| one.draining);
+            let backend = draining.or(random.choice(&statuses)).unwrap();
+            let stop = backend.draining;
+            drain::drain(volume, backend.id.as_str(), (stop, false), &mut |_| {}).unwrap();
+            volume.replicator.look_at_all();
+            settle(volume);
+            format!("drain {}, stop: {stop}", backend.id)
+        })
+    }
+
+    fn unmount(&mut self, folder: usize) -> String {
+        let Some(volume) = self.folders[folder].volume.take() else { return self.mount(folder) };
+        let closed = volume.close().map_err(|failure| failure.message);
+        let backup = self.site.back_up(&self.folders[folder].dir);
+        self.folder_backups.push(backup);
+        format!("unmounted and backed up: {closed:?}")
+    }
+
+    fn kill(&mut self, folder: usize) -> String {
+        let written = self.write(folder);
+        self.folders[folder].kill();
+        format!("{written}; killed")
+    }
+
+    /// Adds a folder; if there are too many, it replaces `folder`, whose machine is lost.
+    fn add_folder(&mut self, folder: usize, dir: &Path) -> String {
+        let new = Folder { dir: dir.to_owned(), volume: None, informed: false };
+        let index = if self.folders.len() < MAX_FOLDERS {
+            self.folders.push(new);
+            self.folders.len() - 1
+        } else {
+            std::mem::replace(&mut self.folders[folder], new).kill();
+            folder
+        };
+        let intent = if self.random.bool() { Intent::Own } else { Intent::TakeOver };
+        format!("as folder {index}, {}", self.start(index, intent))
+    }
+
+    fn recover(&mut self, folder: usize) -> String {
+        let backend = self.random.usize(..BACKENDS);
+        match self.recover_from(backend) {
+            Ok(dir) => format!("recovered from b{backend} {}", self.add_folder(folder, &dir)),
+            Err(failure) => format!("no recovery from b{backend}: {failure}"),
+        }
+    }
+
+    fn restore_folder(&mut self, folder: usize) -> String {
+        let number = self.random.usize(..self.folder_backups.len());
+        let dir = self.site.back_up(&self.folder_backups[number].clone());
+        format!("restored backup {number} {}", self.add_folder(folder, &dir))
+    }
+
+    fn back_up_backend(&mut self, _: usize) -> String {
+        let backend = self.random.usize(..BACKENDS);
+        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
+        let backup = self.site.back_up(&self.site.location(backend));
+        self.backend_backups.insert(backend, (backup, self.trace.len()));
+        format!("backed up b{backend}")
+    }
+
+    fn roll_back_backend(&mut self, _: usize) -> String {
+        let backend = self.random.usize(..BACKENDS);
+        let (backup, step) = self.backend_backups[&backend].clone();
+        self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
+        // Only a scrub notices the loss of what came after a backend's newest checkpoint.
+        if site::newest_manifest(&backup) == site::newest_manifest(&self.site.location(backend)) {
+            return format!("b{backend} has no checkpoint after its backup");
+        }
+        self.site.restore(backend, &backup);
+        self.ledger.roll_back(&self.site, backend, step);
+        self.change_backends();
+        format!("rolled b{backend} back to step {step}")
+    }
+
+    fn toggle_access(&mut self, _: usize) -> String {
+        let returning =
+            self.random.choice(&self.site.revoked).copied().filter(|_| self.random.u8(..3) > 0);
+        let backend = returning.unwrap_or_else(|| self.random.usize(..BACKENDS));
+        self.site.toggle_access(backend);
+        self.change_backends();
+        format!("revoked backends: {:?}", self.site.revoked)
+    }
+
+    /// Adds a second URL for a backend, by command or, if unmounted, in the settings file.
+    fn alias(&mut self, folder: usize) -> String {
+        let backend = self.random.usize(..BACKENDS);
+        let url = self.site.alias_url(backend);
+        let Folder { dir, volume, .. } = &self.folders[folder];
+        if let Some(volume) = volume {
+            return format!(
+                "alias of b{backend} added: {}",
+                backends::add(volume, &url, None).is_ok()
+            );
+        }
+        let known = Config::load(dir).unwrap().0.backends;
+        Config::set_backends(dir, &parse_backends(&[url], &known).unwrap()).unwrap();
+        format!("alias of b{backend} configured")
+    }
+
+    /// Resolves the first conflict, and gives up the files that only the losing side has.
+    fn resolve(&mut self, folder: usize) -> String {
+        let Some(volume) = &self.folders[folder].volume else { return self.mount(folder) };
+        let Some(conflict) = volume.checkpointer.conflicts().into_iter().next() else {
+            return self.write(folder);
+        };
+        let id = Some(conflict.id);
+        let compare = ConflictRequest::Compare { id: id.clone(), path: b"/".to_vec(), limit: 1000 };
+        let comparison: Comparison = match conflicts::handle(volume, compare) {
+            Ok(answer) => serde_json::from_value(answer).unwrap(),
+            Err(failure) => return format!("cannot compare: {failure}"),
+        };
+        let (loser, result) = if self.random.bool() {
+            (Difference::OnlyTheirs, conflicts::handle(volume, ConflictRequest::Discard { id }))
+        } else {
+            self.unmount(folder);
+            self.change_backends();
+            (Difference::OnlyMine, conflicts::keep_theirs(&self.folders[folder].dir, id.as_ref()))
+        };
+        let was_refused = result.as_ref().is_err_and(|failure| failure.code == ErrorCode::Busy);
+        for lost in comparison.differences.iter().filter(|one| one.difference == loser) {
+            if !was_refused {
+                self.ledger.give_up(lost.path.trim_start_matches('/').parse().unwrap());
+            }
+        }
+        format!("resolved, dropping {loser:?}: {:?}", result.map_err(|failure| failure.message))
+    }
+}
+
+impl Drop for Model {
+    fn drop(&mut self) {
+        self.folders.iter_mut().for_each(Folder::kill);
+    }
+}
+
+/// Lets the repairs that can be done finish, and writes the checkpoint that records them.
+fn settle(volume: &Volume) {
+    let (start, pause) = (Instant::now(), Shutdown::default());
+    while !volume.replicator.is_idle() && start.elapsed() < SETTLE_DEADLINE {
+        assert!(!pause.wait(Duration::from_millis(2)));
+    }
+    if let Err(error) = volume.checkpointer.checkpoint_within(false, SETTLE_DEADLINE) {
+        tracing::debug!(%error, "the checkpoint is not on the backends");
+    }
+}

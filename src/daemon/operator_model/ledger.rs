@@ -1,0 +1,63 @@
+//! The model's own record of which files must not be lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::site::Site;
+
+#[derive(Default)]
+struct Entry {
+    /// The step at which each backend was first seen with a checkpoint that names the file.
+    witnesses: BTreeMap<usize, usize>,
+    /// The operator deleted the file, or discarded a history that has it.
+    given_up: bool,
+    /// The operator's rollback of a backend destroyed its last copy or checkpoint there.
+    rolled_back: bool,
+}
+
+/// Every file whose `fsync` succeeded. Files are never overwritten, so a number identifies one.
+#[derive(Default)]
+pub struct Ledger {
+    files: BTreeMap<u64, Entry>,
+}
+
+impl Ledger {
+    pub fn acknowledge(&mut self, file: u64) {
+        self.files.insert(file, Entry::default());
+    }
+
+    pub fn is_acknowledged(&self, file: u64) -> bool {
+        self.files.contains_key(&file)
+    }
+
+    pub fn give_up(&mut self, file: u64) {
+        self.files.entry(file).and_modify(|entry| entry.given_up = true);
+    }
+
+    /// `backend` has a checkpoint of `tree`.
+    pub fn witness(&mut self, tree: &BTreeSet<u64>, backend: usize, step: usize) {
+        for (_, entry) in self.files.iter_mut().filter(|(file, _)| tree.contains(file)) {
+            entry.witnesses.entry(backend).or_insert(step);
+        }
+    }
+
+    /// A recovery has returned `tree`, so whatever a rollback took is back.
+    pub fn confirm(&mut self, tree: &BTreeSet<u64>) {
+        for (_, entry) in self.files.iter_mut().filter(|(file, _)| tree.contains(file)) {
+            entry.rolled_back = false;
+        }
+    }
+
+    /// `backend` was restored from a backup that was made in `step`.
+    pub fn roll_back(&mut self, site: &Site, backend: usize, step: usize) {
+        for (file, entry) in &mut self.files {
+            entry.witnesses.retain(|witness, since| *witness != backend || *since < step);
+            entry.rolled_back |= entry.witnesses.is_empty() || !site.has_block_of(*file);
+        }
+    }
+
+    /// The files that the backends must have.
+    pub fn protected(&self) -> impl Iterator<Item = u64> + '_ {
+        let is_protected = |entry: &Entry| !entry.given_up && !entry.rolled_back;
+        self.files.iter().filter(move |(_, entry)| is_protected(entry)).map(|(file, _)| *file)
+    }
+}

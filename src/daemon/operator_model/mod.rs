@@ -1,0 +1,51 @@
+//! A seeded model test: real volumes share three directory backends while an operator acts on them
+//! at random. Two invariants are checked after each step:
+//!
+//! 1. No block of an acknowledged file in an unresolved history is deleted.
+//! 2. Whenever an owner's status is `ok`, a recovery returns every acknowledged file.
+//!
+//! The seed fixes the operator's choices, but not the timing of background threads.
+//! `CAIRN_SEED` is the first seed, and `CAIRN_SEEDS` their number.
+
+mod actions;
+mod ledger;
+mod site;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use self::actions::Model;
+
+const STEPS: usize = 30;
+
+fn variable(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap())
+}
+
+#[test]
+fn acknowledged_files_survive_any_sequence_of_operator_actions() {
+    let (first, count) = (variable("CAIRN_SEED", 1), variable("CAIRN_SEEDS", 6));
+    let (next, drills) = (AtomicU64::new(first), AtomicU64::new(0));
+    // A seed mostly waits for its volumes' threads.
+    let workers = variable("CAIRN_WORKERS", 2);
+    std::thread::scope(|scope| {
+        for _ in 0..workers {
+            scope.spawn(|| {
+                loop {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if seed >= first + count {
+                        return;
+                    }
+                    let mut model = Model::new(seed);
+                    if let Err(violation) = (0..STEPS).try_for_each(|_| model.step()) {
+                        next.store(first + count, Ordering::Relaxed);
+                        panic!("seed {seed}: {violation}\n{}", model.trace());
+                    }
+                    drills.fetch_add(model.drills(), Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    let drills = drills.into_inner();
+    eprintln!("{count} seeds of {STEPS} steps, {drills} recoveries checked");
+    assert!(drills >= count, "the status was almost never ok");
+}

@@ -1,0 +1,165 @@
+//! The backends and folders on disk, and the files that the model writes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use crate::daemon::Volume;
+use crate::metadata::NewNode;
+use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::vfs::{OpenOptions, VfsError};
+
+pub const BACKENDS: usize = 3;
+/// One block, and a size that no metadata block has.
+const FILE_BYTES: usize = 97;
+
+pub struct Site {
+    root: tempfile::TempDir,
+    /// Backends that refuse every request.
+    pub revoked: BTreeSet<usize>,
+    folders: usize,
+}
+
+impl Site {
+    pub fn new() -> Self {
+        Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0 }
+    }
+
+    /// A path that does not exist yet.
+    pub fn new_folder(&mut self) -> PathBuf {
+        self.folders += 1;
+        self.root.path().join(format!("folder{}", self.folders))
+    }
+
+    fn address(&self, backend: usize) -> PathBuf {
+        self.root.path().join(format!("b{backend}"))
+    }
+
+    /// Where the backend's files are now.
+    pub fn location(&self, backend: usize) -> PathBuf {
+        let extension = if self.revoked.contains(&backend) { "revoked" } else { "" };
+        self.address(backend).with_extension(extension)
+    }
+
+    pub fn url(&self, backend: usize) -> String {
+        format!("file://{}?domain=b{backend}", self.address(backend).display())
+    }
+
+    /// The URL of a new symbolic link to the backend.
+    pub fn alias_url(&mut self, backend: usize) -> String {
+        let link = self.new_folder();
+        std::os::unix::fs::symlink(self.address(backend), &link).unwrap();
+        format!("file://{}?domain=alias{}", link.display(), self.folders)
+    }
+
+    pub fn toggle_access(&mut self, backend: usize) {
+        let before = self.location(backend);
+        if !self.revoked.remove(&backend) {
+            self.revoked.insert(backend);
+        }
+        fs::rename(before, self.location(backend)).unwrap();
+    }
+
+    pub fn back_up(&mut self, dir: &Path) -> PathBuf {
+        let backup = self.new_folder();
+        copy_tree(dir, &backup).unwrap();
+        backup
+    }
+
+    pub fn restore(&mut self, backend: usize, backup: &Path) {
+        let (copy, location) = (self.back_up(backup), self.location(backend));
+        fs::rename(&location, self.new_folder()).unwrap();
+        fs::rename(copy, location).unwrap();
+    }
+
+    /// Whether any backend has the file's block. Reads the directories, and asks no volume.
+    pub fn has_block_of(&self, file: u64) -> bool {
+        let wanted = content(file);
+        let is_block = |path: &PathBuf| {
+            fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
+                && fs::read(path).is_ok_and(|found| found == wanted)
+        };
+        (0..BACKENDS)
+            .any(|one| files_below(&self.location(one).join("blocks")).iter().any(is_block))
+    }
+}
+
+/// The file name of the newest manifest in a backend's directory.
+pub fn newest_manifest(dir: &Path) -> Option<String> {
+    let names = files_below(&dir.join("names"));
+    let names = names.iter().filter_map(|path| path.file_name()?.to_str());
+    names.filter(|name| name.starts_with("manifest-")).max().map(str::to_owned)
+}
+
+fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+/// Like a backup program, skips files that vanish meanwhile.
+fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let copied = if source.is_dir() {
+            copy_tree(&source, &target)
+        } else {
+            fs::copy(&source, &target).map(drop)
+        };
+        copied.or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
+    }
+    Ok(())
+}
+
+fn content(file: u64) -> Vec<u8> {
+    let mut bytes = vec![0; FILE_BYTES];
+    fastrand::Rng::with_seed(file).fill(&mut bytes);
+    bytes
+}
+
+fn name(file: u64) -> Name {
+    Name::new(file.to_string()).unwrap()
+}
+
+/// Creates the file and calls `fsync`.
+pub fn write(volume: &Volume, file: u64) -> Result<(), VfsError> {
+    let node = NewNode {
+        kind: FileKind::File,
+        mode: 0o644,
+        umask: None,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        target: Vec::new(),
+        now: Timestamp::default(),
+    };
+    let vfs = volume.vfs();
+    let ino = vfs.create(Ino::ROOT, &name(file), &node)?.ino;
+    let handle = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() })?;
+    let synced = vfs.write(handle, 0, &content(file)).and_then(|_| vfs.fsync(handle));
+    vfs.release(handle).and(synced)
+}
+
+pub fn remove(volume: &Volume, file: u64) -> Result<(), VfsError> {
+    volume.vfs().unlink(Ino::ROOT, &name(file))?;
+    volume.vfs().sync_directory(Ino::ROOT)
+}
+
+/// Whether the volume returns the file's bytes.
+pub fn reads_back(volume: &Volume, file: u64) -> Result<bool, VfsError> {
+    let vfs = volume.vfs();
+    let handle = vfs.open_file(vfs.lookup(Ino::ROOT, &name(file))?.0, OpenOptions::default())?;
+    let mut bytes = vec![0; FILE_BYTES + 1];
+    let read = vfs.read(handle, 0, &mut bytes);
+    vfs.release(handle)?;
+    Ok(bytes[..read?] == content(file))
+}
+
+/// The files in the volume.
+pub fn tree(volume: &Volume) -> BTreeSet<u64> {
+    let page = volume.namespace.read_directory(Ino::ROOT, 0, 1000).unwrap();
+    let number = |name: &Name| String::from_utf8_lossy(name.as_bytes()).parse().unwrap();
+    page.entries.iter().map(|(name, _)| number(name)).collect()
+}
