@@ -28,7 +28,7 @@ const SETTLE_DEADLINE: Duration = Duration::from_millis(500);
 type Action = fn(&mut Model, usize) -> String;
 
 /// Each action with its weight. The argument is a folder's index.
-const ACTIONS: [(u32, Action); 15] = [
+const ACTIONS: [(u32, Action); 17] = [
     (16, Model::write),
     (3, Model::remove),
     (8, Model::collect),
@@ -41,7 +41,9 @@ const ACTIONS: [(u32, Action); 15] = [
     (2, Model::back_up_backend),
     (4, Model::roll_back_backend),
     (2, Model::alias),
-    (4, Model::toggle_access),
+    (3, Model::toggle_access),
+    (3, Model::partition),
+    (3, Model::reconnect),
     (3, Model::drain),
     (4, Model::resolve),
 ];
@@ -52,9 +54,15 @@ struct Folder {
     volume: Option<Volume>,
     /// No backend was changed behind its back since it last probed them.
     informed: bool,
+    /// Another folder has claimed every backend since this one was mounted.
+    replaced: bool,
 }
 
 impl Folder {
+    fn new(dir: PathBuf) -> Self {
+        Self { dir, volume: None, informed: false, replaced: false }
+    }
+
     fn kill(&mut self) {
         if let Some(volume) = self.volume.take() {
             volume.vfs.abandon();
@@ -75,6 +83,8 @@ pub struct Model {
     written: u64,
     drills: u64,
     trace: Vec<String>,
+    /// Found during an action.
+    violation: Option<String>,
 }
 
 impl Model {
@@ -93,7 +103,7 @@ impl Model {
         let settings = settings.replace("level_deadline_s = 60", "level_deadline_s = 2");
         std::fs::write(Config::path(&dir), settings).unwrap();
         let mut model = Self {
-            folders: vec![Folder { dir, volume: None, informed: false }],
+            folders: vec![Folder::new(dir)],
             site,
             random,
             ledger: Ledger::default(),
@@ -102,6 +112,7 @@ impl Model {
             written: 0,
             drills: 0,
             trace: Vec::new(),
+            violation: None,
         };
         for action in [Self::mount, Self::write, Self::unmount, Self::mount] {
             action(&mut model, 0);
@@ -134,6 +145,7 @@ impl Model {
         let done = action(self, folder);
         let (step, took) = (self.trace.len(), start.elapsed());
         self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
+        self.violation.take().map_or(Ok(()), Err)?;
         for folder in 0..self.folders.len() {
             // Otherwise the next action meets a mount that has not noticed anything yet.
             if self.random.bool() {
@@ -227,7 +239,11 @@ impl Model {
         match Volume::start(&self.folders[folder].dir, &VolumeMode::default(), &options) {
             Ok(volume) => {
                 self.change_backends();
+                for other in &mut self.folders {
+                    other.replaced |= self.site.revoked.is_empty();
+                }
                 self.folders[folder].volume = Some(volume);
+                self.folders[folder].replaced = false;
                 format!("mounted ({intent:?})")
             }
             Err(failure) if failure.code == ErrorCode::Busy => "mount refused".into(),
@@ -262,7 +278,7 @@ impl Model {
     fn write(&mut self, folder: usize) -> String {
         self.written += 1;
         let file = self.written;
-        self.with_volume(folder, |volume, ledger, random| {
+        let done = self.with_volume(folder, |volume, ledger, random| {
             let result = site::write(volume, file);
             if result.is_ok() {
                 ledger.acknowledge(file);
@@ -271,7 +287,11 @@ impl Model {
                 settle(volume);
             }
             format!("write {file}: {result:?}")
-        })
+        });
+        if self.folders[folder].replaced && self.ledger.is_acknowledged(file) {
+            self.violation = Some(format!("a replaced owner acknowledged file {file}"));
+        }
+        done
     }
 
     fn remove(&mut self, folder: usize) -> String {
@@ -320,7 +340,7 @@ impl Model {
 
     /// Adds a folder; if there are too many, it replaces `folder`, whose machine is lost.
     fn add_folder(&mut self, folder: usize, dir: &Path) -> String {
-        let new = Folder { dir: dir.to_owned(), volume: None, informed: false };
+        let new = Folder::new(dir.to_owned());
         let index = if self.folders.len() < MAX_FOLDERS {
             self.folders.push(new);
             self.folders.len() - 1
@@ -363,6 +383,8 @@ impl Model {
             return format!("b{backend} has no checkpoint after its backup");
         }
         self.site.restore(backend, &backup);
+        // The backup has an old claim.
+        self.folders.iter_mut().for_each(|folder| folder.replaced = false);
         self.ledger.roll_back(&self.site, backend, step);
         self.change_backends();
         format!("rolled b{backend} back to step {step}")
@@ -375,6 +397,33 @@ impl Model {
         self.site.toggle_access(backend);
         self.change_backends();
         format!("revoked backends: {:?}", self.site.revoked)
+    }
+
+    /// Two folders write in turn, and reach different backends.
+    fn partition(&mut self, folder: usize) -> String {
+        let alone = self.random.usize(..BACKENDS);
+        self.set_reachable(|backend| backend == alone);
+        let first = [Self::take_over, Self::write, Self::unmount].map(|step| step(self, folder));
+        self.set_reachable(|backend| backend != alone);
+        let restored = self.restore_folder(folder);
+        let other = self.folders.iter().position(|one| one.volume.is_some()).unwrap_or(folder);
+        let second = [self.write(other), self.write(other)];
+        format!("with b{alone}: {first:?}; without it: {restored}; folder {other}: {second:?}")
+    }
+
+    fn reconnect(&mut self, folder: usize) -> String {
+        self.set_reachable(|_| true);
+        self.probe(folder);
+        format!("all backends are back; {}", self.collect(folder))
+    }
+
+    fn set_reachable(&mut self, reachable: impl Fn(usize) -> bool) {
+        for backend in 0..BACKENDS {
+            if self.site.revoked.contains(&backend) == reachable(backend) {
+                self.site.toggle_access(backend);
+            }
+        }
+        self.change_backends();
     }
 
     /// Adds a second URL for a backend, by command or, if unmounted, in the settings file.

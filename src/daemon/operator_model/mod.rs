@@ -1,8 +1,9 @@
 //! A seeded model test: real volumes share three directory backends while an operator acts on them
-//! at random. Two invariants are checked after each step:
+//! at random. These invariants are checked after each step:
 //!
 //! 1. No block of an acknowledged file in an unresolved history is deleted.
 //! 2. Whenever an owner's status is `ok`, a recovery returns every acknowledged file.
+//! 3. An owner that was replaced acknowledges no write.
 //!
 //! The seed fixes the operator's choices, but not the timing of background threads.
 //! `CAIRN_SEED` is the first seed, and `CAIRN_SEEDS` their number.
