@@ -79,8 +79,20 @@ pub(super) fn verdict(
         .or_else(|| (below_target > 0).then(|| degraded(summary(volume, stats))))
         .or_else(|| backends.iter().find_map(backend_trouble).map(degraded))
         .or_else(|| condition(|_| true))
+        .or_else(|| suspect_copies(volume).map(degraded))
         .or_else(|| failed().or_else(cache).map(degraded))
         .unwrap_or_else(|| (VolumeState::Ok, summary(volume, stats)))
+}
+
+/// Copies stop counting as soon as a backend is distrusted, but pins are replanned a moment later.
+fn suspect_copies(volume: &Volume) -> Option<String> {
+    let target = usize::from(volume.policy.read().target);
+    let files = volume.namespace.coverage().files(|holders| {
+        let trusted = holders.copies.iter().filter(|copy| copy.trusted).count();
+        trusted < target.min(holders.copies.len())
+    });
+    let count = counted(files, "file has", "files have");
+    (files > 0).then(|| format!("{count} copies that must be verified again."))
 }
 
 fn backend_trouble(backend: &BackendStatus) -> Option<String> {
