@@ -44,7 +44,9 @@ fn a_bind_mount_is_the_same_backend_and_a_copy_is_another() {
 fn the_copies_on_a_restored_or_replaced_backend_are_made_again() {
     for replaced in [false, true] {
         let Some(world) = World::mountable("backend_identity::rollback") else { return };
-        let volume = world.volume(&["b", "c"], "min=3,target=3");
+        // Repaired blocks could share a pack otherwise.
+        let urls = ["b", "c"].map(|name| format!("{}&packs=0", world.backend_url(name)));
+        let volume = world.volume_on(&urls, "min=3,target=3");
         write_files(&volume.mount().at, 0..1);
         if replaced {
             world.folder("other").cairn(&["init", "--backend", &world.backend_url("backup")]).ok();

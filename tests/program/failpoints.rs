@@ -89,6 +89,7 @@ const RARE: &[&str] = &[
     "checkpoint.old.",
     "checkpoint.upload.trimmed",
     "collect.compacting",
+    "rebuild.staged",
 ];
 
 const FAR: &str = "far";

@@ -42,15 +42,16 @@ impl Site {
         self.address(backend).with_extension(extension)
     }
 
+    /// Without packs, each block is a file that the model can find.
     pub fn url(&self, backend: usize) -> String {
-        format!("file://{}?domain=b{backend}", self.address(backend).display())
+        format!("file://{}?domain=b{backend}&packs=0", self.address(backend).display())
     }
 
     /// The URL of a new symbolic link to the backend.
     pub fn alias_url(&mut self, backend: usize) -> String {
         let link = self.new_folder();
         std::os::unix::fs::symlink(self.address(backend), &link).unwrap();
-        format!("file://{}?domain=alias{}", link.display(), self.folders)
+        format!("file://{}?domain=alias{}&packs=0", link.display(), self.folders)
     }
 
     pub fn toggle_access(&mut self, backend: usize) {

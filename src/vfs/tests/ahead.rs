@@ -67,6 +67,8 @@ impl Cold {
         let mut cold = Self { world, place, watch, data, ino: made.ino, blocks };
         // What was cached of it is forgotten, too.
         cold.world.reopen();
+        // Opening reads the backend's manifest.
+        cold.world.vfs().checkpointer.await_reconciled(Duration::from_secs(20));
         cold.watch.all.store(0, Ordering::SeqCst);
         cold.watch.most.store(0, Ordering::SeqCst);
         *cold.watch.delay.lock() = delay;

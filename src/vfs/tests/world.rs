@@ -50,6 +50,8 @@ pub const SMALL: Profile = Profile { chunk_size: 16_384, max_links: 4, ..Profile
 
 /// How long threads may take to end on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(20);
+/// The same at every opening, or the backend would seem to have lost its checkpoints.
+const VOLUME: &str = "00000000-0000-4000-8000-000000000001";
 
 /// Each look is a microsecond later than the one before.
 #[derive(Default)]
@@ -241,7 +243,7 @@ impl World {
             shutdown.clone(),
             CheckpointerOptions {
                 dir: self.path("checkpoints"),
-                volume: VolumeId::random(),
+                volume: VOLUME.parse::<VolumeId>().unwrap(),
                 writer: WriterId::random(),
                 profile: self.options.profile.name.to_owned(),
                 delta_interval: Duration::from_hours(1),
