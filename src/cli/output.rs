@@ -182,6 +182,12 @@ impl Output {
             "queue       {} pending, {} failed{paused}{by_hand}",
             queue["pending"], queue["failed"]
         ));
+        if let Some(backlog) = safety.as_ref().and_then(|safety| safety.backlog) {
+            line(&format!("            {backlog}"));
+        }
+        if let Some(safety) = safety.as_ref().filter(|safety| safety.unreplicated.files > 0) {
+            line(&format!("open files  {}", safety.unreplicated));
+        }
         line(&format!(
             "checkpoint  {} ({} s old, {} copies) {}",
             checkpoint["sequence"],

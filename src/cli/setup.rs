@@ -10,7 +10,7 @@ use super::arguments::Init;
 use super::client::Target;
 use super::output::Output;
 use crate::api::{Command, ErrorCode, Failure};
-use crate::config::{Config, LocalChange, LocalRole};
+use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::content::Profile;
 use crate::daemon::{CreateOptions, Identity, Volume, default_volume, hook_name, test_backend};
 use crate::replication::Policy;
@@ -113,8 +113,9 @@ fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
 fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let dir = volume_dir(volume.as_ref())?;
     Identity::load(&dir)?;
-    let (config, origins) = Config::load(&dir).map_err(usage)?;
-    let values = serde_json::to_value(&config).map_err(super::failed)?;
+    let (settings, origins) = Settings::load(&dir).map_err(usage)?;
+    let values = serde_json::to_value(&settings).map_err(super::failed)?;
+    let config = settings.config;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for (key, origin) in &origins {
         let value = key

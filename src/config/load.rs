@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::commit::{self, CommitConfig, Settings};
 use super::{
     CapacityConfig, HookConfig, HttpConfig, LEAST_CACHE, LocalRole, MemoryPlan, ReplicationConfig,
 };
@@ -43,6 +44,11 @@ dirty_bytes = \"64MiB\"
 memory_file_bytes = \"128KiB\"
 # Threads that hash a large file.
 hash_threads = 2
+
+# How soon changes are safe when no program syncs them.
+# [commit]
+# interval_s = 5          # durable on the local disk, open files included
+# replicate_open_s = 60   # a file that stays open is replicated this often
 
 [store]
 # replica: the local store is the first copy of everything. cache: it keeps up to
@@ -218,6 +224,9 @@ impl fmt::Display for Origin {
         })
     }
 }
+
+/// The origin of each `section.key`.
+pub(super) type Origins = BTreeMap<String, Origin>;
 
 /// `[volume]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -409,7 +418,17 @@ impl Config {
     fn load_with(
         volume: &Path,
         environment: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(Self, BTreeMap<String, Origin>), ConfigError> {
+    ) -> Result<(Self, Origins), ConfigError> {
+        let (settings, mut origins) = Self::load_settings(volume, environment)?;
+        // Callers look up each key in the `Config`.
+        origins.retain(|key, _| key.split('.').next() != Some(commit::SECTION));
+        Ok((settings.config, origins))
+    }
+
+    pub(super) fn load_settings(
+        volume: &Path,
+        environment: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<(Settings, Origins), ConfigError> {
         let path = Self::path(volume);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
@@ -424,11 +443,11 @@ impl Config {
         path: &Path,
         text: &str,
         environment: &dyn Fn(&str) -> Option<String>,
-    ) -> Result<(Self, BTreeMap<String, Origin>), ConfigError> {
+    ) -> Result<(Settings, Origins), ConfigError> {
         let invalid = |reason: String| ConfigError::Invalid { path: path.to_owned(), reason };
         let mut table: toml::Table = toml::from_str(text).map_err(|e| invalid(e.to_string()))?;
         let defaults =
-            toml::Table::try_from(Self::default()).map_err(|e| invalid(e.to_string()))?;
+            toml::Table::try_from(Settings::default()).map_err(|e| invalid(e.to_string()))?;
         let mut origins = BTreeMap::new();
         for (section, keys) in &defaults {
             for (key, default) in keys.as_table().into_iter().flatten() {
@@ -448,8 +467,11 @@ impl Config {
                 }
             }
         }
-        let config: Self =
-            table.try_into().map_err(|e: toml::de::Error| invalid(hint(e.message(), &defaults)))?;
+        let undecodable = |e: toml::de::Error| invalid(hint(e.message(), &defaults));
+        let commit = table.remove(commit::SECTION).map(toml::Value::try_into).transpose();
+        let commit: CommitConfig = commit.map_err(undecodable)?.unwrap_or_default();
+        commit.check().map_err(&invalid)?;
+        let config: Self = table.try_into().map_err(undecodable)?;
         let policy: Policy =
             config.volume.policy.parse().map_err(|e: InvalidPolicy| invalid(e.to_string()))?;
         for (name, text) in &config.policies {
@@ -471,7 +493,7 @@ impl Config {
         for spec in &config.backends {
             BackendSpec::parse(&spec.url, &[]).map_err(|e| invalid(e.to_string()))?;
         }
-        Ok((config, origins))
+        Ok((Settings { config, commit }, origins))
     }
 
     /// The policy of the file.

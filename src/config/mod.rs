@@ -4,6 +4,7 @@
 //! the defaults. Unknown keys are errors with a hint. The file keeps the user's
 //! comments when a verb changes it.
 
+mod commit;
 mod hooks;
 mod http;
 mod load;
@@ -12,6 +13,7 @@ mod role;
 mod set;
 mod upkeep;
 
+pub(crate) use self::commit::Settings;
 pub use self::hooks::HookConfig;
 pub use self::http::HttpConfig;
 pub use self::load::{

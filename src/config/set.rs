@@ -4,7 +4,7 @@ use std::path::Path;
 use toml_edit::Value;
 
 use super::load::{hint, typed, variable};
-use super::{Config, ConfigError, Upkeep};
+use super::{Config, ConfigError, Settings, Upkeep};
 
 /// A text as the file has it: what is a number or a truth value there is no text.
 fn value(text: &str, default: &toml::Value) -> Value {
@@ -41,8 +41,8 @@ impl Config {
         let path = Self::path(volume);
         let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
         let defaults =
-            toml::Table::try_from(Self::default()).map_err(|e| invalid(e.to_string()))?;
-        let (mut settings, mut changed) = (Self::default(), Vec::new());
+            toml::Table::try_from(Settings::default()).map_err(|e| invalid(e.to_string()))?;
+        let (mut settings, mut changed) = (Settings::default(), Vec::new());
         Self::edit_checked(volume, |document| {
             let read = |text: &str| Self::parse(&path, text, environment).map(|(config, _)| config);
             settings = read(&document.to_string())?;
@@ -83,7 +83,7 @@ impl Config {
             settings = read(&document.to_string())?;
             Ok(())
         })?;
-        Ok((settings, changed))
+        Ok((settings.config, changed))
     }
 
     /// What holds at once when it is changed.

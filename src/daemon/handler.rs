@@ -123,7 +123,12 @@ pub(super) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Fai
 pub fn status_json(volume: &Volume) -> Value {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
-    let safety = Assessor::new(volume).assess();
+    let mut safety = Assessor::new(volume).assess();
+    match super::safety::backlog(volume) {
+        Ok(backlog) => safety.backlog = backlog,
+        // Status must still answer when rows are damaged.
+        Err(error) => safety.warnings.push(format!("cannot read the replication queue: {error}")),
+    }
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;

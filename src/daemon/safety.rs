@@ -1,15 +1,19 @@
 //! Decides whether everything that was acknowledged could be recovered if this machine vanished,
-//! and raises the alarms for what stands in the way. Reads counters only.
+//! and raises the alarms for what stands in the way.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::volume::Volume;
-use crate::api::answers::{BackendCoverage, Condition, ConditionKind, ConflictSummary, Safety};
-use crate::metadata::{Holders, MetadataError, Namespace};
+use crate::api::answers::{
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
+    UnreplicatedChanges,
+};
+use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
 use crate::types::{BackendId, counted};
+use crate::vfs::Vfs;
 
 /// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
 ///
@@ -41,6 +45,29 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
     ),
 ];
 
+/// Queue entries that one `cairn status` reads.
+const BACKLOG_SAMPLE: usize = 512;
+
+/// Measures the head of the replication queue.
+pub(super) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError> {
+    let namespace = &volume.namespace;
+    let queued = namespace.stats().queued;
+    if queued == 0 {
+        return Ok(None);
+    }
+    let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
+    let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
+    let mut backlog = Backlog { bytes: 0, oldest_s: 0, partial: queued > BACKLOG_SAMPLE as u64 };
+    let now = volume.clock.now().seconds;
+    for pin in &page.pins {
+        let since = namespace.queue_row(&pin.root)?.map_or(now, |row| row.since.seconds);
+        backlog.bytes =
+            backlog.bytes.saturating_add(pin.record.size.saturating_sub(pin.record.holes));
+        backlog.oldest_s = backlog.oldest_s.max(now.saturating_sub(since).try_into().unwrap_or(0));
+    }
+    Ok(Some(backlog))
+}
+
 /// What to do about an alarm.
 pub(super) fn advice(alarm: &Alarm) -> &'static str {
     let condition = ALARMS
@@ -53,6 +80,7 @@ pub(super) struct Assessor {
     namespace: Arc<Namespace>,
     registry: Arc<Registry>,
     checkpointer: Arc<Checkpointer>,
+    vfs: Arc<Vfs>,
 }
 
 impl Assessor {
@@ -61,6 +89,7 @@ impl Assessor {
             namespace: Arc::clone(&volume.namespace),
             registry: Arc::clone(&volume.registry),
             checkpointer: Arc::clone(&volume.checkpointer),
+            vfs: Arc::clone(&volume.vfs),
         }
     }
 
@@ -108,6 +137,14 @@ impl Assessor {
             let detail = "Some synced changes are only on this disk so far.".to_owned();
             add(ConditionKind::LocalSyncs, detail);
         }
+        let open = self.vfs.uncommitted();
+        if open.overdue > 0 {
+            let detail =
+                format!("{} changes that are overdue for replication.", files(open.overdue));
+            add(ConditionKind::OpenFilesOverdue, detail);
+        }
+        let oldest_s = open.oldest.as_secs();
+        let unreplicated = UnreplicatedChanges { files: open.files, bytes: open.bytes, oldest_s };
         if let Some(id) = metadata.ahead.first() {
             let detail = format!("Backend \"{id}\" has newer changes; the next mount loads them.");
             add(ConditionKind::Behind, detail);
@@ -132,7 +169,14 @@ impl Assessor {
             }
         };
         let backends = places.all.iter().filter(|one| !one.id.is_local()).map(cover).collect();
-        Safety { conditions, backends, conflicts, warnings: warnings(&places) }
+        Safety {
+            conditions,
+            backends,
+            conflicts,
+            warnings: warnings(&places),
+            unreplicated,
+            backlog: None,
+        }
     }
 
     /// Whether open files have synced bytes that are not committed yet.
@@ -141,7 +185,9 @@ impl Assessor {
             tracing::error!(%error, "cannot read the staged files");
             true
         };
-        self.namespace.staged().map_or_else(unknown, |staged| !staged.is_empty())
+        self.namespace.staged().map_or_else(unknown, |staged| {
+            staged.iter().any(|(ino, _)| self.vfs.has_acknowledged_changes(*ino))
+        })
     }
 
     /// Raises and clears the alarms of the conditions.

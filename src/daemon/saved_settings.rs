@@ -13,7 +13,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::hook_name;
-use crate::config::{Config, ConfigError, LocalRole, Origin};
+use crate::config::{Config, ConfigError, LocalRole, Origin, Settings};
 use crate::replication::{OwnerRecord, Registry};
 use crate::types::{BackendId, printable};
 
@@ -60,10 +60,10 @@ impl SavedSettings {
     }
 
     fn of(dir: &Path) -> Result<Self, ConfigError> {
-        let (config, origins) = Config::load(dir)?;
-        let [current, defaults] =
-            [&config, &Config::default()].map(|all| serde_json::to_value(all).unwrap_or_default());
-        let mut saved = Self::default();
+        let (settings, origins) = Settings::load(dir)?;
+        let [current, defaults] = [&settings, &Settings::default()]
+            .map(|all| serde_json::to_value(all).unwrap_or_default());
+        let (config, mut saved) = (settings.config, Self::default());
         for (name, _) in origins.iter().filter(|(_, origin)| **origin == Origin::File) {
             let Some((section, key)) = name.split_once('.') else { continue };
             let value = &current[section][key];

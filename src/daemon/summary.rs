@@ -130,7 +130,7 @@ fn summary(volume: &Volume, stats: &Stats) -> String {
         unverified: stats.unverified,
         target,
         everywhere: domains.len(),
-        writing: volume.vfs.dirty_bytes().0,
+        writing: volume.vfs.uncommitted().bytes,
     };
     facts.sentence()
 }

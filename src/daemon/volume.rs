@@ -14,7 +14,7 @@ use super::startup::{Attached, StartOptions, Started, Startup, unusable};
 use super::{aliases, rebuild, recovery, settings};
 use crate::api::{ErrorCode, Failure};
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap};
-use crate::config::{Config, LocalChange, LocalRole, MemoryPlan, TEMPLATE, Upkeep};
+use crate::config::{Config, LocalChange, LocalRole, MemoryPlan, Settings, TEMPLATE, Upkeep};
 use crate::content::Profile;
 use crate::metadata::{
     CopyRecord, CopyState, EventKind, EventLog, History, Namespace, PathFinder, VerifyMethod,
@@ -27,7 +27,7 @@ use crate::replication::{
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock, failpoint, within};
 use crate::store::{LocalStore, StoreOptions};
 use crate::types::{AccessTimes, BackendId, Ino, Timestamp, VolumeId, WriterId};
-use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
+use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
 
 /// How long opening a volume waits for its backends to be claimed and compared.
 pub(super) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
@@ -217,7 +217,7 @@ impl Volume {
             bridge: &bridge,
         };
         let Started { namespace, backends, session, slow } = startup.run(&config, &registry)?;
-        let (config, _) = Config::load(dir).map_err(usage)?;
+        let (Settings { config, commit }, _) = Settings::load(dir).map_err(usage)?;
         let policy = config.policy();
         let mount_policy = policy.overridden_by(&mode.policy_override).map_err(usage)?;
         let engine = Arc::clone(namespace.engine());
@@ -332,6 +332,9 @@ impl Volume {
             },
         })
         .map_err(failed)?;
+        let intervals =
+            CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
+        vfs.start_commit_timer(intervals).map_err(failed)?;
         let keeper = Keeper {
             events: events.clone(),
             log: Arc::clone(&log),
@@ -473,6 +476,7 @@ impl Volume {
 
     /// Ends the background threads and closes the files. Commits nothing.
     pub(super) fn stop(self) {
+        self.vfs.stop_commit_timer();
         self.shutdown.trigger();
         self.events.hurry();
         let Self {

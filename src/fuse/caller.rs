@@ -18,5 +18,5 @@ pub(super) fn supplementary_groups(pid: u32) -> Vec<u32> {
 pub(super) fn keeps_privileges(request: &Request) -> bool {
     const FSETID: u64 = 1 << 4;
     let held = || u64::from_str_radix(&status_of(request.pid(), "CapEff:"), 16).unwrap_or(0);
-    request.uid() == 0 && held() & FSETID != 0
+    request.uid() == Some(0) && held() & FSETID != 0
 }

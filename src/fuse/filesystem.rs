@@ -8,30 +8,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, OpenAccMode, OpenFlags, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileAttr, FileHandle, Filesystem,
+    FopenFlags, Forget, INodeNo, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLseek,
+    ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxAttr, StatxMask,
+    TimeOrNow, WriteFlags,
 };
 
 use super::caller::{keeps_privileges, supplementary_groups};
+use super::decode::{create_options, name, open_options, rename_mode};
 use super::interest::Interest;
 use super::passthrough::Passthrough;
-use super::reply::{ABSENT, attributes, file_type, kind_of_mode, set_time};
-use super::requests::{Job, Requests, ended};
+use super::reply::{
+    ABSENT, GENERATION, TTL, attributes, file_type, is_kept, kind_of_mode, send_empty, send_entry,
+    send_xattr, set_time, ttl,
+};
+use super::requests::{Job, Requests, timed};
 use super::solo::Solo;
-use crate::metadata::{Created, InodeRecord, RenameMode};
+use crate::metadata::{Created, InodeRecord};
 use crate::runtime::{Held, Step, buffers, failpoint};
-use crate::types::{Acl, FileKind, Ino, InvalidName, Name, acl};
-use crate::vfs::{Brought, DirEntry, HIDDEN, HandleId, OpenOptions, SetAttr, Vfs, VfsError};
+use crate::types::{Acl, FileKind, Ino, acl};
+use crate::vfs::{Brought, DirEntry, HandleId, SetAttr, Vfs, VfsError};
 
-/// We are the only writer: the kernel may keep what it knows, and is told of
-/// changes behind its back.
-const TTL: Duration = Duration::from_hours(1);
-/// Inode numbers are never reused, so one generation does.
-const GENERATION: Generation = Generation(0);
-/// Bytes of one write request.
-const MAX_WRITE: u32 = 1 << 20;
 /// Reads of so many bytes are the kernel's own, ahead of a reader: several come at a time.
 const READ_AHEAD: u32 = 128 << 10;
 
@@ -43,69 +41,23 @@ pub(super) struct CairnFs {
     pub passthrough: Option<Passthrough>,
 }
 
-fn name(name: &OsStr) -> Result<Name, Errno> {
-    Name::new(name.as_bytes()).map_err(|error| match error {
-        InvalidName::TooLong => Errno::ENAMETOOLONG,
-        InvalidName::Malformed => Errno::EINVAL,
-    })
-}
-
-/// Times one request and counts how it ended.
-fn timed<T>(
-    operation: &'static str,
-    work: impl FnOnce() -> Result<T, VfsError>,
-) -> Result<T, Errno> {
-    let start = Instant::now();
-    ended(operation, start, work())
-}
-
-/// How long the kernel may keep a name that it did not make.
-fn ttl(keep: bool) -> &'static Duration {
-    if keep { &TTL } else { &Duration::ZERO }
-}
-
-/// Whether the kernel may keep a name: imports and snapshots go behind its back.
-fn is_kept(directory: Ino, name: &[u8]) -> bool {
-    directory != Ino::SNAPSHOTS && !name.starts_with(HIDDEN.as_bytes())
-}
-
-fn send_entry(reply: ReplyEntry, ttl: &Duration, result: Result<(Ino, InodeRecord), Errno>) {
-    match result {
-        Ok((ino, row)) => reply.entry(ttl, &attributes(ino, &row), GENERATION),
-        Err(error) => reply.error(error),
-    }
-}
-
-fn send_empty(reply: ReplyEmpty, result: Result<(), Errno>) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(error) => reply.error(error),
-    }
-}
-
-fn open_options(flags: OpenFlags) -> OpenOptions {
-    OpenOptions {
-        write: flags.acc_mode() != OpenAccMode::O_RDONLY,
-        truncate: flags.0 & libc::O_TRUNC != 0,
-        append: flags.0 & libc::O_APPEND != 0,
-        no_access_time: flags.0 & libc::O_NOATIME != 0,
-    }
-}
-
 impl CairnFs {
+    /// Creates an inode and takes the kernel's reference to it.
     fn make(
         &self,
-        request: &Request,
+        owner: Owner,
         parent: INodeNo,
         wanted: &OsStr,
         kind: FileKind,
         (mode, umask, rdev, target): (u32, u32, u32, &[u8]),
     ) -> Result<(Ino, InodeRecord), Errno> {
         let wanted = name(wanted)?;
-        let owner = (request.uid(), request.gid());
+        let owner = (owner.uid, owner.gid);
         let bits = (mode, umask, rdev);
         let made = || self.vfs.make_masked(Ino(parent.0), &wanted, kind, bits, owner, target);
-        timed("create", made).map(|Created { ino, inode, .. }| (ino, inode))
+        let Created { ino, inode, .. } = timed("create", made)?;
+        self.vfs.add_reference(ino);
+        Ok((ino, inode))
     }
 
     /// Serves what touches a file's state: while the file is being committed, or a
@@ -123,7 +75,7 @@ impl CairnFs {
     }
 
     /// Whether this change of a file's bytes takes setuid or setgid from it. The kernel
-    /// says so of a write only: `fuser` 0.18 does not pass `FATTR_KILL_SUIDGID` on.
+    /// says so only for a write or a truncation.
     fn revokes(&self, request: &Request, ino: Ino) -> bool {
         // What fails is told by the change itself.
         self.vfs.has_privileges(ino).unwrap_or(false) && !keeps_privileges(request)
@@ -136,66 +88,64 @@ impl CairnFs {
         if self.vfs.close_waits(id) { flags } else { flags | FopenFlags::FOPEN_NOFLUSH }
     }
 
-    fn send_xattr(reply: ReplyXattr, size: u32, result: Result<Vec<u8>, Errno>) {
+    fn send_created(
+        &self,
+        reply: ReplyCreate,
+        result: Result<(Ino, InodeRecord, HandleId), Errno>,
+    ) {
         match result {
-            Ok(value) if size == 0 => reply.size(value.len() as u32),
-            Ok(value) if value.len() > size as usize => reply.error(Errno::ERANGE),
-            Ok(value) => reply.data(&value),
+            Ok((ino, row, id)) => {
+                let flags = self.open_flags(id);
+                reply.created(&TTL, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
+            }
             Err(error) => reply.error(error),
         }
+    }
+
+    /// The attributes of an inode, and how long the kernel may cache them.
+    fn stat(&self, ino: INodeNo) -> Result<(&'static Duration, FileAttr), Errno> {
+        failpoint::reach("fuse.getattr.taken");
+        let (ino, seen) = (Ino(ino.0), self.vfs.seen());
+        let row = timed("getattr", || self.vfs.attributes(ino))?;
+        Ok((ttl(self.vfs.may_keep(ino, seen)), attributes(ino, &row)))
+    }
+
+    /// Finds an inode by its number, for `open_by_handle_at` and NFS servers
+    /// (Documentation/filesystems/nfs/exporting.rst).
+    fn lookup_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
+        Ok((ino, self.vfs.reference(ino)?.ok_or(rustix::io::Errno::NOENT)?))
     }
 }
 
 impl Filesystem for CairnFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // The writeback cache is off: it would hide when bytes are written, and
-        // a full disk from the writer. Nor is O_TRUNC left to `open`: the kernel
-        // would ask for it before it finds that the file is being executed, and
-        // pull the code away from a running program; and an ordinary user's
-        // would leave setuid on the file. Nor is asynchronous direct I/O wanted: the
-        // kernel (6.18, fs/fuse/file.c) does not drop the pages that a reader brought
-        // in while such a write was on its way, and they stay stale.
-        for wanted in [
-            // The kernel enforces ACLs; what is made inherits them here, so the
-            // umask is applied here, too.
-            InitFlags::FUSE_POSIX_ACL,
-            InitFlags::FUSE_DONT_MASK,
-            InitFlags::FUSE_PARALLEL_DIROPS,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
-            InitFlags::FUSE_CACHE_SYMLINKS,
-            InitFlags::FUSE_EXPORT_SUPPORT,
-            InitFlags::FUSE_NO_OPENDIR_SUPPORT,
-            // Setuid and setgid go here when bytes change. Otherwise the kernel asks for
-            // `security.capability` before each write.
-            InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-        ] {
-            if config.add_capabilities(wanted).is_err() {
-                tracing::debug!(?wanted, "the kernel lacks a capability");
-            }
-        }
+        super::capabilities::negotiate(config);
         self.passthrough.take_if(|_| !Passthrough::agree(config));
-        if let Err(most) = config.set_max_write(MAX_WRITE) {
-            tracing::debug!(most, "the kernel takes smaller writes");
-        }
-        if let Err(most) = config.set_max_readahead(MAX_WRITE) {
-            tracing::debug!(most, "the kernel reads ahead less");
-        }
         Ok(())
+    }
+
+    fn destroy(&self) {
+        self.vfs.forget_all();
+    }
+
+    fn forget(&self, _: &Request, ino: INodeNo, references: u64) {
+        let _turn = self.solo.turn(0);
+        self.vfs.forget(Ino(ino.0), references);
+    }
+
+    fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
+        let _turn = self.solo.turn(0);
+        inodes.iter().for_each(|one| self.vfs.forget(Ino(one.ino().0), one.nlookup()));
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
         let _turn = self.solo.turn(request.pid());
         let (ino, seen) = (Ino(parent.0), self.vfs.seen());
         let found = match wanted.as_bytes() {
-            // open_by_handle_at and NFS servers: an inode by its number, and its
-            // directory (Documentation/filesystems/nfs/exporting.rst).
-            b"." => timed("lookup", || self.vfs.by_number(ino)),
-            b".." => timed("lookup", || {
-                let (_, row) = self.vfs.by_number(ino)?;
-                self.vfs.by_number(row.parent)
-            }),
-            _ => name(wanted).and_then(|wanted| timed("lookup", || self.vfs.lookup(ino, &wanted))),
+            b"." => timed("lookup", || self.lookup_number(ino)),
+            b".." => timed("lookup", || self.lookup_number(self.vfs.by_number(ino)?.1.parent)),
+            _ => name(wanted)
+                .and_then(|wanted| timed("lookup", || self.vfs.lookup_referenced(ino, &wanted))),
         };
         if found.as_ref().is_err_and(|error| *error == Errno::ENOENT)
             && is_kept(ino, wanted.as_bytes())
@@ -212,10 +162,28 @@ impl Filesystem for CairnFs {
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let _turn = self.solo.turn(request.pid());
-        failpoint::reach("fuse.getattr.taken");
-        let (ino, seen) = (Ino(ino.0), self.vfs.seen());
-        match timed("getattr", || self.vfs.attributes(ino)) {
-            Ok(row) => reply.attr(ttl(self.vfs.may_keep(ino, seen)), &attributes(ino, &row)),
+        match self.stat(ino) {
+            Ok((ttl, attr)) => reply.attr(ttl, &attr),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn statx(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        _: Option<FileHandle>,
+        _: u32,
+        _: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let _turn = self.solo.turn(request.pid());
+        match self.stat(ino) {
+            Ok((ttl, attr)) => {
+                let mut extended = StatxAttr::from(attr);
+                extended.btime = Some(attr.crtime);
+                reply.statx(ttl, &extended);
+            }
             Err(error) => reply.error(error),
         }
     }
@@ -236,6 +204,7 @@ impl Filesystem for CairnFs {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let _turn = self.solo.turn(request.pid());
@@ -246,7 +215,9 @@ impl Filesystem for CairnFs {
         let nothing = (mode, uid, gid, size) == (None, None, None, None)
             && atime.is_none()
             && mtime.is_none();
-        let no_privileges = nothing || (size.is_some() && self.revokes(request, ino));
+        // If the row cannot be read, the change itself fails.
+        let revoked = kill_suid_gid && self.vfs.has_privileges(ino).unwrap_or(false);
+        let no_privileges = nothing || (size.is_some() && revoked);
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
         let work = move |vfs: &Vfs| {
             let row = vfs.set_attributes(ino, &set)?;
@@ -274,12 +245,13 @@ impl Filesystem for CairnFs {
         mode: u32,
         umask: u32,
         rdev: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _turn = self.solo.turn(request.pid());
         let made = kind_of_mode(mode)
             .ok_or(Errno::EINVAL)
-            .and_then(|kind| self.make(request, parent, wanted, kind, (mode, umask, rdev, &[])));
+            .and_then(|kind| self.make(owner, parent, wanted, kind, (mode, umask, rdev, &[])));
         send_entry(reply, &TTL, made);
     }
 
@@ -290,13 +262,14 @@ impl Filesystem for CairnFs {
         wanted: &OsStr,
         mode: u32,
         umask: u32,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _turn = self.solo.turn(request.pid());
         send_entry(
             reply,
             &TTL,
-            self.make(request, parent, wanted, FileKind::Directory, (mode, umask, 0, &[])),
+            self.make(owner, parent, wanted, FileKind::Directory, (mode, umask, 0, &[])),
         );
     }
 
@@ -306,6 +279,7 @@ impl Filesystem for CairnFs {
         parent: INodeNo,
         wanted: &OsStr,
         target: &Path,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
         let _turn = self.solo.turn(request.pid());
@@ -313,7 +287,7 @@ impl Filesystem for CairnFs {
         send_entry(
             reply,
             &TTL,
-            self.make(request, parent, wanted, FileKind::Symlink, (0o777, 0, 0, target)),
+            self.make(owner, parent, wanted, FileKind::Symlink, (0o777, 0, 0, target)),
         );
     }
 
@@ -343,21 +317,13 @@ impl Filesystem for CairnFs {
         new_parent: INodeNo,
         new: &OsStr,
         flags: RenameFlags,
+        owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let _turn = self.solo.turn(request.pid());
-        let mode = match flags {
-            f if f.is_empty() => RenameMode::Replace,
-            f if f == RenameFlags::RENAME_NOREPLACE => RenameMode::NoReplace,
-            f if f == RenameFlags::RENAME_EXCHANGE => RenameMode::Exchange,
-            f if f == RenameFlags::RENAME_WHITEOUT => {
-                RenameMode::Whiteout { uid: request.uid(), gid: request.gid() }
-            }
-            _ => return reply.error(Errno::EINVAL),
-        };
-        let (old, new) = match (name(old), name(new)) {
-            (Ok(old), Ok(new)) => (old, new),
-            (Err(error), _) | (_, Err(error)) => return reply.error(error),
+        let (old, new, mode) = match (name(old), name(new), rename_mode(flags, owner)) {
+            (Ok(old), Ok(new), Ok(mode)) => (old, new, mode),
+            (.., Err(error)) | (Err(error), ..) | (_, Err(error), _) => return reply.error(error),
         };
         let work =
             move |vfs: &Vfs| vfs.rename((Ino(parent.0), &old), (Ino(new_parent.0), &new), mode);
@@ -380,6 +346,7 @@ impl Filesystem for CairnFs {
         };
         let work = move |vfs: &Vfs| {
             let row = vfs.link(ino, parent, &wanted)?;
+            vfs.add_reference(ino);
             Ok((ttl(vfs.may_keep(ino, seen)), row))
         };
         self.serve("link", request, work, move |linked| match linked {
@@ -388,7 +355,7 @@ impl Filesystem for CairnFs {
         });
     }
 
-    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let _turn = self.solo.turn(request.pid());
         match timed("open", || self.vfs.open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => match &self.passthrough {
@@ -407,24 +374,39 @@ impl Filesystem for CairnFs {
         mode: u32,
         umask: u32,
         flags: i32,
+        _: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
         let _turn = self.solo.turn(request.pid());
-        let made = self.make(request, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
+        let made = self.make(owner, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
         let opened = made.and_then(|(ino, row)| {
-            let options = OpenOptions { truncate: false, ..open_options(OpenFlags(flags)) };
             // No request of its own: counted only when it fails.
-            let opened =
-                self.vfs.open_file(ino, options).or_else(|error| timed("open", || Err(error)));
+            let opened = self.vfs.open_file(ino, create_options(flags)).or_else(|error| {
+                self.vfs.forget(ino, 1);
+                timed("open", || Err(error))
+            });
             opened.map(|id| (ino, row, id))
         });
-        match opened {
-            Ok((ino, row, id)) => {
-                let flags = self.open_flags(id);
-                reply.created(&TTL, &attributes(ino, &row), GENERATION, FileHandle(id.0), flags);
-            }
-            Err(error) => reply.error(error),
-        }
+        self.send_created(reply, opened);
+    }
+
+    fn tmpfile(
+        &self,
+        request: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _turn = self.solo.turn(request.pid());
+        let (owner, options) = ((owner.uid, owner.gid), create_options(flags));
+        let linkable = flags & libc::O_EXCL == 0;
+        let open = || self.vfs.open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
+        self.send_created(reply, timed("create", open));
     }
 
     fn read(
@@ -587,22 +569,40 @@ impl Filesystem for CairnFs {
         let _turn = self.solo.turn(request.pid());
         // An answer without an entry would end the listing.
         let mut may_end = false;
+        let mut referenced = Vec::new();
         let add = |entry: DirEntry| {
             if may_end && entry.kind != FileKind::Directory && !self.interest.grants(request.pid())
             {
                 return true;
             }
             let seen = self.vfs.seen();
+            // The kernel takes no reference to these two.
+            let is_dot = matches!(entry.name.as_slice(), b"." | b"..");
+            let row = if is_dot {
+                self.vfs.attributes(entry.ino).map(Some)
+            } else {
+                self.vfs.reference(entry.ino)
+            };
             // Removed since the page was read: the next lookup says so.
-            let Ok(row) = self.vfs.attributes(entry.ino) else { return false };
+            let Ok(Some(row)) = row else { return false };
             let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
-            let keep = is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen);
+            let ttl = ttl(is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen));
             may_end = offset == 0;
-            reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl(keep), &attr, GENERATION)
+            let full =
+                reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
+            match (is_dot, full) {
+                (true, _) => {}
+                (false, true) => self.vfs.forget(entry.ino, 1),
+                (false, false) => referenced.push(entry.ino),
+            }
+            full
         };
         match timed("readdirplus", || self.vfs.list_until(Ino(ino.0), offset, add)) {
             Ok(()) => reply.ok(),
-            Err(error) => reply.error(error),
+            Err(error) => {
+                referenced.into_iter().for_each(|ino| self.vfs.forget(ino, 1));
+                reply.error(error);
+            }
         }
     }
 
@@ -646,9 +646,10 @@ impl Filesystem for CairnFs {
                 return vfs.set_xattr(ino, &key, &value, modes);
             }
             let list = Acl::parse(&value).ok_or(VfsError::Posix(rustix::io::Errno::INVAL))?;
-            // `fuser` 0.18 does not pass FUSE_SETXATTR_ACL_KILL_SGID on: asked here.
+            // Only root and members of the file's group keep its setgid bit.
             let group = vfs.attributes(ino)?.gid;
-            let member = uid == 0 || gid == group || supplementary_groups(pid).contains(&group);
+            let member =
+                uid == Some(0) || gid == Some(group) || supplementary_groups(pid).contains(&group);
             vfs.set_acl(ino, &key, &list, !member)
         };
         self.serve("setxattr", request, work, |done| send_empty(reply, done));
@@ -659,11 +660,11 @@ impl Filesystem for CairnFs {
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         if !key.starts_with(b"user.cairn.") {
             let value = timed("getxattr", || self.vfs.get_xattr(ino, key));
-            return Self::send_xattr(reply, size, value);
+            return send_xattr(reply, size, value);
         }
         // A CID that is asked for may have to be made first.
         let steps = self.vfs.get_xattr_steps(ino, key);
-        let send = move |value| Self::send_xattr(reply, size, value);
+        let send = move |value| send_xattr(reply, size, value);
         self.requests.begin(Job::new("getxattr", request, steps, send));
     }
 
@@ -678,7 +679,7 @@ impl Filesystem for CairnFs {
                 })
                 .collect()
         });
-        Self::send_xattr(reply, size, listed);
+        send_xattr(reply, size, listed);
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {

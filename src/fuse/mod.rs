@@ -6,6 +6,8 @@
 //! when its caller is signalled (decision 0005).
 
 mod caller;
+mod capabilities;
+mod decode;
 mod direct;
 mod filesystem;
 mod interest;

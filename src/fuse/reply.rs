@@ -1,12 +1,19 @@
 //! Rows and errors in the kernel's form.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow};
+use fuser::{
+    Errno, FileAttr, FileType, Generation, INodeNo, ReplyEmpty, ReplyEntry, ReplyXattr, TimeOrNow,
+};
 
 use crate::metadata::InodeRecord;
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::VfsError;
+use crate::vfs::{HIDDEN, VfsError};
+
+/// This daemon is the only writer, and notifies the kernel of changes that bypass it.
+pub(super) const TTL: Duration = Duration::from_hours(1);
+/// Inode numbers are never reused, so one generation is enough.
+pub(super) const GENERATION: Generation = Generation(0);
 
 /// An entry with the number 0 is ENOENT with a time to live (`fuse_lookup_name`, fs/fuse/dir.c).
 pub(super) const ABSENT: FileAttr = FileAttr {
@@ -85,19 +92,46 @@ pub(super) fn attributes(ino: Ino, row: &InodeRecord) -> FileAttr {
 #[expect(clippy::option_option, reason = "unset, now, or a time")]
 pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     time.map(|time| match time {
-        TimeOrNow::SpecificTime(at) => Some(asked_time(at)),
+        TimeOrNow::SpecificTime(at) => Some(Timestamp::from_system(at)),
         TimeOrNow::Now => None,
     })
 }
 
-/// The time that the kernel asked for. Before 1970 `fuser` (0.18, `time.rs`)
-/// subtracts the nanoseconds where they count forward; that is undone here.
-fn asked_time(at: std::time::SystemTime) -> Timestamp {
-    match std::time::UNIX_EPOCH.duration_since(at) {
-        Ok(before) if !before.is_zero() => Timestamp {
-            seconds: i64::try_from(before.as_secs()).map_or(i64::MIN, |seconds| -seconds),
-            nanoseconds: before.subsec_nanos(),
-        },
-        _ => Timestamp::from_system(at),
+/// How long the kernel may cache an entry that it did not create.
+pub(super) fn ttl(keep: bool) -> &'static Duration {
+    if keep { &TTL } else { &Duration::ZERO }
+}
+
+/// Whether the kernel may cache a name. Imports and snapshots are removed without its knowledge.
+pub(super) fn is_kept(directory: Ino, name: &[u8]) -> bool {
+    directory != Ino::SNAPSHOTS && !name.starts_with(HIDDEN.as_bytes())
+}
+
+/// The caller must have taken a kernel reference to the inode.
+pub(super) fn send_entry(
+    reply: ReplyEntry,
+    ttl: &Duration,
+    result: Result<(Ino, InodeRecord), Errno>,
+) {
+    match result {
+        Ok((ino, row)) => reply.entry(ttl, &attributes(ino, &row), GENERATION),
+        Err(error) => reply.error(error),
+    }
+}
+
+pub(super) fn send_empty(reply: ReplyEmpty, result: Result<(), Errno>) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+/// A `size` of zero asks for the length of the value.
+pub(super) fn send_xattr(reply: ReplyXattr, size: u32, result: Result<Vec<u8>, Errno>) {
+    match result {
+        Ok(value) if size == 0 => reply.size(value.len() as u32),
+        Ok(value) if value.len() > size as usize => reply.error(Errno::ERANGE),
+        Ok(value) => reply.data(&value),
+        Err(error) => reply.error(error),
     }
 }

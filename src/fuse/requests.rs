@@ -33,6 +33,15 @@ pub(super) fn ended<T>(
     })
 }
 
+/// Times a request that never waits, and counts its result.
+pub(super) fn timed<T>(
+    operation: &'static str,
+    work: impl FnOnce() -> Result<T, VfsError>,
+) -> Result<T, Errno> {
+    let start = Instant::now();
+    ended(operation, start, work())
+}
+
 /// Runs requests to their answers.
 pub(super) struct Requests {
     workers: Workers,

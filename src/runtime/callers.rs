@@ -1,9 +1,8 @@
 //! Who waits for an answer, and whether they were signalled meanwhile.
 //!
-//! `fuser` 0.18 answers the kernel's interrupts with ENOSYS, and the kernel then
-//! sends none: a process that waits for an answer would not even end by SIGKILL.
-//! So a thread looks at `/proc` for the callers of requests that wait, and ends
-//! the wait of those that were signalled. Decision 0005 has the kernel's part.
+//! A thread polls `/proc` for the callers of waiting requests, and cancels the waits of those
+//! that were signalled. FUSE interrupts cannot replace it: they come once per request, name no
+//! signal, and do not come for a process that exits (decision 0005). It sleeps while none waits.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

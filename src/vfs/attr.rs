@@ -80,20 +80,9 @@ impl Vfs {
             lay_over(waiting, &mut record);
             return Ok(record);
         }
-        let record = self.record(ino).map(|mut record| {
-            lay_over(waiting, &mut record);
-            record
-        });
-        match record {
-            // Removed, but a program still has it as a directory, current directory
-            // or O_PATH handle, of which we are not told: fstat works there.
-            Err(VfsError::Metadata(MetadataError::NotFound))
-                if let Some(row) = self.gone.get(&ino) =>
-            {
-                Ok(row)
-            }
-            other => other,
-        }
+        let mut record = self.record(ino)?;
+        lay_over(waiting, &mut record);
+        Ok(record)
     }
 
     /// An inode that has a name, by its number.
@@ -165,10 +154,14 @@ impl Vfs {
             Ok(())
         })?;
         self.forget_record(ino);
-        if let Some(mut state) = state.take() {
+        if let (Some(node), Some(mut state)) = (&node, state.take()) {
             state.take_row(row);
             if let Some(mtime) = mtime {
                 state.record.mtime = mtime;
+                if state.dirty {
+                    // The staged record has an mtime of its own.
+                    node.pending.changed();
+                }
             }
         } else {
             // It may have been opened meanwhile.

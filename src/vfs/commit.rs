@@ -335,7 +335,7 @@ impl Vfs {
                     let Ok(at) = locked.binary_search_by_key(ino, |(node, _)| node.ino) else {
                         continue;
                     };
-                    let state = &mut locked[at].1;
+                    let (node, state) = &mut locked[at];
                     let kept = match kept {
                         Ok(kept) => kept,
                         Err(error) => {
@@ -351,6 +351,9 @@ impl Vfs {
                     }
                     if let Err(error) = self.settle(state, &result.commit, kept) {
                         failures.insert(*ino, error);
+                    }
+                    if !state.dirty {
+                        node.pending.clear();
                     }
                     if kept && result.commit.enqueue {
                         roots.extend(result.commit.root);

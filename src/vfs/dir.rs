@@ -1,7 +1,7 @@
 use std::sync::atomic::Ordering;
 
 use super::{Vfs, VfsError};
-use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, Removed, RenameMode};
+use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, RenameMode};
 use crate::types::{FileKind, Ino, Name};
 
 /// Cookies of `.` and `..`; real entries start at 16.
@@ -125,6 +125,13 @@ impl Vfs {
         let other = self.record(ino)?.parent;
         self.namespace.link(ino, parent, name, self.now())?;
         self.reload(&[ino, parent])?;
+        // A file from `O_TMPFILE` that was closed without a name has not been committed.
+        if let Some(node) = self.nodes.get(ino)
+            && node.linkable.swap(false, Ordering::AcqRel)
+            && node.opens.load(Ordering::Acquire) == 0
+        {
+            self.commit_later(&node);
+        }
         self.moved(&[ino], (other, parent), false)?;
         self.changed_below(parent)?;
         self.attributes(ino)
@@ -143,7 +150,7 @@ impl Vfs {
         let unused = &mut |ino| {
             held = None;
             held = Some(self.changes_of(ino));
-            self.nodes.get(ino).is_none()
+            self.nodes.get(ino).is_none() && !self.references.in_use()
         };
         let unlinked = self.namespace.unlink_unused(parent, name, self.now(), unused);
         if let (Some(mut changes), Ok((removed, _))) = (held, &unlinked) {
@@ -154,7 +161,6 @@ impl Vfs {
         self.reload(&[parent])?;
         self.changed_below(parent)?;
         if reaped {
-            self.gone.insert(removed.ino, removed.inode);
             return Ok(());
         }
         self.lost_name(removed)
@@ -172,20 +178,6 @@ impl Vfs {
         self.changed_below(parent)?;
         self.directories.remove(&removed.ino);
         self.lost_name(removed)
-    }
-
-    /// An inode lost a name; without one it lives while it is open.
-    fn lost_name(&self, removed: Removed) -> Result<(), VfsError> {
-        self.reload(&[removed.ino])?;
-        if removed.inode.nlink > 0 {
-            return Ok(());
-        }
-        self.gone.insert(removed.ino, removed.inode);
-        match self.nodes.get(removed.ino) {
-            Some(node) if node.opens.load(Ordering::Acquire) > 0 => Ok(()),
-            Some(node) => self.end_orphan(&node),
-            None => Ok(self.namespace.reap(removed.ino)?),
-        }
     }
 
     /// renameat2.

@@ -1,4 +1,3 @@
-use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,12 +9,9 @@ use super::last_read::Said;
 use super::node::{Node, NodeState};
 use super::{Vfs, VfsError};
 use crate::content::Link;
-use crate::metadata::{
-    ContentCommit, ContentRecord, EventKind, InodeRecord, MetadataError, StagedRecord,
-};
+use crate::metadata::{ContentCommit, ContentRecord};
 use crate::replication::{Policy, WaitOn};
-use crate::runtime::failpoint;
-use crate::store::{StagedPages, Staging, StagingOptions, StoreError};
+use crate::store::{Staging, StagingOptions};
 use crate::types::{FileKind, Ino};
 
 /// Bytes that a copy between files holds.
@@ -53,7 +49,7 @@ pub(super) struct Handle {
     /// A wait on it was cut off by a signal.
     pub cut: AtomicBool,
     /// Failures of the file that this handle was told of.
-    seen: AtomicU64,
+    pub seen: AtomicU64,
     ahead: Ahead,
     said: Said,
 }
@@ -105,6 +101,10 @@ impl Vfs {
             self.refuse_read_only(&[ino])?;
         }
         let node = self.node(ino)?;
+        if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
+            // It was released from its quotas while no handle was open.
+            self.namespace.charge_orphan(ino, true)?;
+        }
         node.opens.fetch_add(1, Ordering::AcqRel);
         let id = HandleId(self.next_handle.fetch_add(1, Ordering::Relaxed));
         let seen = AtomicU64::new(node.failures.lock().seen_at_open());
@@ -216,6 +216,7 @@ impl Vfs {
         self.change(&handle.node, &mut state, len, |staging, base| {
             staging.write_at(at, data, base)
         })?;
+        handle.node.pending.update(|changes| changes.written += data.len() as u64);
         self.note_written(&handle.node, &mut state, (at, data.len() as u64));
         handle.wrote();
         Ok(state.record.size)
@@ -241,7 +242,7 @@ impl Vfs {
         Ok(self.store.admit(cost, self.owed_bytes.load(Ordering::Relaxed))?)
     }
 
-    fn staging_options(&self) -> StagingOptions {
+    pub(super) fn staging_options(&self) -> StagingOptions {
         StagingOptions {
             memory_limit: self
                 .options
@@ -298,6 +299,9 @@ impl Vfs {
                 staging.discard()?;
             } else {
                 self.cut_back(state);
+                if state.dirty {
+                    node.pending.changed();
+                }
             }
             if resized {
                 self.count_growth(node.ino, state, state.record.size, true)?;
@@ -311,6 +315,7 @@ impl Vfs {
         state.record.mtime = now;
         state.record.ctime = now;
         state.dirty = true;
+        node.pending.changed();
         Ok(())
     }
 
@@ -557,29 +562,13 @@ impl Vfs {
             Err(shown) => (shown.nlink == 0, true),
         };
         if gone {
-            return self.end_orphan(&node);
+            return self.release_orphan(node.ino);
         }
         if dirty {
             self.commit_later(&node);
         } else {
             self.nodes.retire(&node);
         }
-        Ok(())
-    }
-
-    /// An unlinked file that nobody has open any more.
-    pub(super) fn end_orphan(&self, node: &Arc<Node>) -> Result<(), VfsError> {
-        let mut state = node.state.write();
-        if let Some(staging) = state.staging.take() {
-            self.charge(&mut state);
-            staging.discard()?;
-        }
-        state.dirty = false;
-        drop(state);
-        self.namespace.reap(node.ino)?;
-        failpoint::reach("vfs.orphan.reaped");
-        self.forget_record(node.ino);
-        self.nodes.remove(node.ino);
         Ok(())
     }
 
@@ -591,177 +580,11 @@ impl Vfs {
         self.finish(self.fsync_steps(id))
     }
 
-    /// Records staged bytes without hashing them: a small file or append itself, of
-    /// others where they are durable. False when they are in memory and were not synced
-    /// before: most such files are written once, and a commit beside others is cheaper than a
-    /// file of their own.
-    pub(super) fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
-        let node = &handle.node;
-        let mut state = node.state.write();
-        let again = std::mem::replace(&mut state.synced, true);
-        let is_row = state.staging.as_ref().is_some_and(Staging::is_row);
-        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
-            if state.staging.as_ref().is_none_or(|s| !again && s.is_in_memory()) {
-                return Ok(false);
-            }
-            self.sync_bytes_of(handle, &mut state)?;
-            failpoint::reach("vfs.fsync.staged");
-        }
-        self.record_staged(node.ino, &mut state)?;
-        failpoint::reach("vfs.fsync.recorded");
-        self.charge(&mut state);
-        drop(state);
-        if is_row && !again {
-            self.commit_later(node);
-        }
-        Ok(true)
-    }
-
-    /// Makes the staging file durable.
-    fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<(), VfsError> {
-        let node = &handle.node;
-        self.show(node, state);
-        let synced = state.staging.as_mut().map_or(Ok(()), Staging::sync);
-        self.conceal(node);
-        self.commits_ended.send_modify(|count| *count += 1);
-        synced.map_err(|error| {
-            let error = VfsError::from(error);
-            let mut failures = node.failures.lock();
-            failures.add(error.errno(), error.to_string());
-            failures.was_told(&handle.seen);
-            error
-        })
-    }
-
-    /// Makes all rows durable.
-    ///
-    /// # Errors
-    /// Of the metadata.
-    pub(super) fn persist(&self) -> Result<(), VfsError> {
-        self.persisting(|| Ok(self.namespace.engine().persist()?))
-    }
-
-    /// Runs `persist`, which makes all rows durable, and removes the staging files
-    /// that they name no more.
-    pub(super) fn persisting<T>(
-        &self,
-        persist: impl FnOnce() -> Result<T, VfsError>,
-    ) -> Result<T, VfsError> {
-        let mut unnamed = Vec::new();
-        for aside in self.store.take_aside() {
-            let header = self.namespace.staged_page(aside.ino, Staging::HEADER_LEAF);
-            match header {
-                Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
-                    unnamed.push(aside);
-                }
-                _ => self.store.keep_aside(aside),
-            }
-        }
-        let result = persist();
-        for aside in unnamed {
-            if result.is_err() {
-                self.store.keep_aside(aside);
-                continue;
-            }
-            match self.store.remove_aside(aside) {
-                Ok(unlinked) => {
-                    failpoint::reach("store.staging.aside_removed");
-                    // Who syncs does not wait for the blocks of another's file.
-                    unlinked.into_iter().for_each(|file| self.behind.free(file));
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "a file that is not needed is left to the collection");
-                }
-            }
-        }
-        result
-    }
-
-    /// Puts what is staged on record.
-    pub(super) fn record_staged(&self, ino: Ino, state: &mut NodeState) -> Result<(), VfsError> {
-        let Some(staging) = &mut state.staging else { return Ok(()) };
-        let (size, base, mtime) = (staging.len(), state.record.content, state.record.mtime);
-        let base_size = if staging.is_row() { 0 } else { staging.base_size() };
-        let with = |pages| StagedRecord { size, base, base_size, mtime, pages };
-        staging.record(|pages| match pages {
-            StagedPages::All(pages) => self.namespace.put_staged(ino, &with(pages)),
-            StagedPages::Changed(pages) => self.namespace.put_staged_pages(ino, &with(pages)),
-        })?;
-        state.recorded = true;
-        Ok(())
-    }
-
     /// fsyncdir, and sync of the whole filesystem's names.
     ///
     /// # Errors
     /// Of the metadata; EIO below the level when the policy says fail.
     pub fn sync_directory(self: &Arc<Self>, ino: Ino) -> Result<(), VfsError> {
         self.finish(self.sync_directory_steps(ino))
-    }
-
-    /// Takes up staged bytes that a crash left.
-    pub(super) fn adopt_staged(&self) -> Result<(), VfsError> {
-        let mut kept = Vec::new();
-        for (ino, staged) in self.namespace.staged()? {
-            let record: InodeRecord = match self.namespace.inode(ino) {
-                Ok(record) if record.content == staged.base && record.nlink > 0 => record,
-                Ok(_) | Err(MetadataError::NotFound) => {
-                    self.namespace.delete_staged(ino)?;
-                    continue;
-                }
-                Err(error @ MetadataError::Damaged { .. }) => {
-                    // Not the bytes' fault: they wait for the row's repair.
-                    let id = Staging::id_in(&staged.pages);
-                    if id.is_none() && !Staging::has_bytes(&staged.pages) {
-                        return Err(error.into());
-                    }
-                    tracing::error!(%ino, %error, "bytes that were synced wait for the row of their file");
-                    kept.extend(id);
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
-            let sizes = (staged.size, staged.base_size, record.size);
-            let found = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
-            let mut staging = match found {
-                // One file's bytes keep no other from its reader. The record stays: with
-                // the file back in its place, the next mount takes it up.
-                Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
-                    let (subject, path) = (self.subject(ino), path.display());
-                    tracing::error!(file = subject, %path, "what a sync had acknowledged is gone");
-                    let detail = format!(
-                        "{path} is gone: put it back and mount again, or write the file anew"
-                    );
-                    self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
-                    continue;
-                }
-                found => found?,
-            };
-            if !staging.is_in_memory() {
-                // It may be a copy of what a segment has become.
-                staging.sync()?;
-                kept.push(staging.id());
-            }
-            let node = self.node(ino)?;
-            let mut state = node.state.write();
-            // What was cut after the record stays cut.
-            state.record.size = staging.len();
-            state.record.mtime = staged.mtime;
-            state.record.ctime = state.record.ctime.max(staged.mtime);
-            state.staging = Some(staging);
-            state.dirty = true;
-            self.count_growth(ino, &state, state.record.size, true)?;
-            // What is found now is found again after the next crash.
-            self.record_staged(ino, &mut state)?;
-            failpoint::reach("vfs.adopt.adopted");
-            drop(state);
-            self.commit_later(&node);
-        }
-        if !kept.is_empty() {
-            self.namespace.engine().persist()?;
-            failpoint::reach("vfs.adopt.persisted");
-        }
-        self.store.discard_staging_except(&kept)?;
-        Ok(())
     }
 }

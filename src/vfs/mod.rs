@@ -4,10 +4,10 @@
 //! A file being written lives in a staging; when blocks are needed (close,
 //! idle, sync, a CID that is asked for) the committer hashes what changed, makes
 //! the blocks durable (many files, one flush), and only then gives the inodes
-//! their new roots. After a crash a file has its last committed or
-//! fsync-acknowledged content, never a torn one; but bytes written into a file
-//! after its fsync at `LOCAL_DURABILITY` may be there in part, as on a local
-//! disk: its staging file is written in place.
+//! their new roots. The commit timer flushes the stagings of files that stay
+//! dirty. After a crash a file has its last committed or flushed content; bytes
+//! written after a flush may be there in part, as on a local disk, because the
+//! staging file is written in place.
 //!
 //! Locks: a directory's stripe, then one inode's state. Only the committer
 //! holds several inodes' states, in the order of their numbers. Neither a lock
@@ -21,6 +21,7 @@ mod behind;
 mod block_index;
 mod bringing;
 mod commit;
+mod commit_timer;
 mod dir;
 mod directory_cid;
 mod error;
@@ -30,18 +31,23 @@ mod linger;
 mod making;
 mod near;
 mod node;
+mod orphans;
 mod outgoing;
+mod pending;
 mod policy;
 mod quota;
 mod read;
+mod references;
 mod retry;
 mod snapshots;
+mod staged;
 mod steps;
 mod sync;
 mod xattr;
 
 pub use self::attr::{SetAttr, StatFs};
 pub use self::block_index::EngineIndex;
+pub(crate) use self::commit_timer::CommitIntervals;
 pub use self::dir::DirEntry;
 pub use self::error::{Errno, VfsError};
 pub use self::file::{HandleId, OpenOptions};
@@ -60,11 +66,13 @@ use self::accessed::Accessed;
 use self::behind::Behind;
 use self::bringing::Bringing;
 use self::commit::Committer;
+use self::commit_timer::CommitTimer;
 use self::file::Handle;
 use self::last_read::LastRead;
 use self::making::Makings;
 use self::node::{Node, NodeTable};
 use self::policy::Policies;
+use self::references::References;
 use crate::content::{Link, Profile, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
 use crate::replication::{Checkpointer, Policy, Replicator, WriteResult};
@@ -72,8 +80,6 @@ use crate::runtime::{Clock, Spool};
 use crate::store::LocalStore;
 use crate::types::{AccessTimes, FileKind, Ino, Name, Timestamp};
 
-/// Rows of what was removed that are kept for programs that still hold it.
-const KEPT_GONE: usize = 8192;
 /// Locks that directories share.
 const STRIPES: usize = 256;
 
@@ -189,13 +195,13 @@ pub struct Vfs {
     /// Files that are being committed or synced.
     shown: AtomicUsize,
     directories: Cache<Ino, Link>,
-    /// Removed while no file of ours was open: the last ones.
-    gone: Cache<Ino, InodeRecord>,
+    references: References,
     /// Rises with each change of the tree; a directory CID that was computed
     /// across a change is not kept.
     tree_version: AtomicU64,
     stripes: Vec<Mutex<()>>,
     committer: Committer,
+    commit_timer: CommitTimer,
     /// Changes when a commit is over.
     commits_ended: tokio::sync::watch::Sender<u64>,
     retries: retry::Retries,
@@ -240,10 +246,11 @@ impl Vfs {
             shown: AtomicUsize::new(0),
             row_changes: (0..STRIPES).map(|_| Mutex::new(0)).collect(),
             directories: Cache::new(parts.options.cached_directories.max(16)),
-            gone: Cache::new(KEPT_GONE),
+            references: References::default(),
             tree_version: AtomicU64::new(0),
             stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
             committer: Committer::default(),
+            commit_timer: CommitTimer::default(),
             commits_ended: tokio::sync::watch::Sender::new(0),
             retries: retry::Retries::default(),
             behind: Behind::default(),
@@ -417,8 +424,7 @@ impl Vfs {
         self.handles.read().len() as u64
     }
 
-    /// Inodes in memory: open, or not committed. A look-up alone adds none, so the
-    /// kernel's FORGET has nothing to free.
+    /// Inodes in memory: open, or not committed. A lookup alone adds none.
     pub fn nodes_held(&self) -> u64 {
         self.nodes.count()
     }
@@ -469,6 +475,8 @@ impl Vfs {
     /// # Errors
     /// Of that commit.
     pub fn close(&self) -> Result<(), VfsError> {
+        self.commit_timer.stop();
+        self.forget_all();
         let committed = self.commit_all();
         self.committer.stop();
         self.policies.stop();
@@ -483,6 +491,7 @@ impl Vfs {
     /// Stops the threads and commits nothing, like a crash.
     #[cfg(test)]
     pub(crate) fn abandon(&self) {
+        self.commit_timer.stop();
         self.committer.abandon();
         self.policies.stop();
     }

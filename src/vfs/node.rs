@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::behind::Hashes;
+use super::pending::Pending;
 use super::{Errno, VfsError};
 use crate::content::LeafSpan;
 use crate::metadata::InodeRecord;
@@ -22,6 +23,9 @@ pub(super) struct Node {
     pub opens: AtomicU32,
     /// It waits in the committer's queue.
     pub queued: AtomicBool,
+    /// It was made by `O_TMPFILE` and may still be given a name.
+    pub linkable: AtomicBool,
+    pub pending: Pending,
     /// Bytes of holes that were told while it was dirty; `u64::MAX`: none were.
     pub told_holes: AtomicU64,
     /// Taken alone, or below the state's lock.
@@ -211,6 +215,8 @@ impl NodeTable {
             state: RwLock::new(state),
             opens: AtomicU32::new(0),
             queued: AtomicBool::new(false),
+            linkable: AtomicBool::new(false),
+            pending: Pending::default(),
             told_holes: AtomicU64::new(u64::MAX),
             failures: Mutex::default(),
             shown: Mutex::default(),

@@ -113,7 +113,7 @@ impl Vfs {
         }
         let Some(staging) = &mut state.staging else { return Ok(()) };
         staging.sync()?;
-        self.record_staged(node.ino, &mut state)?;
+        self.record_staged(node, &mut state)?;
         tracing::warn!(ino = %node.ino, "a file could not be committed: the next mount goes on with it");
         Ok(())
     }

@@ -46,7 +46,8 @@ impl Vfs {
         // What another descriptor's owner writes from here on is for its close.
         self.sync_steps(id, Handle::unflushed, |syncing, changes| {
             let next = syncing.flush()?;
-            if let Step::Done(()) = next {
+            // A file that gets its name later has to be flushed then.
+            if matches!(next, Step::Done(())) && !syncing.is_linkable() {
                 syncing.handle.was_flushed(changes);
             }
             Ok(next)
@@ -123,7 +124,7 @@ impl Syncing {
     fn fsync(&mut self) -> Next {
         loop {
             match self.stage {
-                Stage::Begin if self.has_no_name() => {
+                Stage::Begin if self.has_no_name() && !self.is_linkable() => {
                     // Its bytes live across anything but a crash, synced or not; that
                     // it has no name is made durable.
                     self.vfs.persist()?;
@@ -158,6 +159,11 @@ impl Syncing {
 
     fn has_no_name(&self) -> bool {
         self.handle.node.row().nlink == 0
+    }
+
+    /// Programs sync an `O_TMPFILE` file before they link it, so its `fsync` must do all the work.
+    fn is_linkable(&self) -> bool {
+        self.handle.node.linkable.load(Ordering::Acquire)
     }
 
     /// It waited to the end: no later close needs to say otherwise.

@@ -23,7 +23,8 @@ pub use self::policies::{
     Policies, Rule, Step,
 };
 pub use self::safety::{
-    BackendCoverage, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
+    UnreplicatedChanges,
 };
 pub use self::status::{
     Alarm, Backend, CacheUse, Capacity, Checkpoint, Health, Memory, MemoryPart, Month, Move,

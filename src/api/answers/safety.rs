@@ -28,6 +28,55 @@ pub struct Safety {
     pub conflicts: Vec<ConflictSummary>,
     /// Weaknesses of the configuration.
     pub warnings: Vec<String>,
+    /// Changes to open files that are on no backend yet.
+    pub unreplicated: UnreplicatedChanges,
+    /// Committed data in the replication queue; absent while the queue is empty.
+    pub backlog: Option<Backlog>,
+}
+
+/// The size and age of the replication queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The total size of the queued files.
+    pub bytes: u64,
+    /// How long the oldest has been queued, in seconds.
+    pub oldest_s: u64,
+    /// Only the head of a long queue was read, so both figures are lower bounds.
+    pub partial: bool,
+}
+
+impl std::fmt::Display for Backlog {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let bound = if self.partial { "at least " } else { "" };
+        let age = humantime::format_duration(std::time::Duration::from_secs(self.oldest_s));
+        write!(
+            f,
+            "{bound}{} waiting for copies, for {bound}{age}",
+            crate::types::ByteSize(self.bytes)
+        )
+    }
+}
+
+/// Data written to files since their last commit, which hands it to the replication queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UnreplicatedChanges {
+    /// The number of such files.
+    pub files: u64,
+    /// Bytes written to them, at most their size.
+    pub bytes: u64,
+    /// The age of the oldest change, in seconds.
+    pub oldest_s: u64,
+}
+
+impl std::fmt::Display for UnreplicatedChanges {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let files = crate::types::counted(self.files, "file", "files");
+        let age = humantime::format_duration(std::time::Duration::from_secs(self.oldest_s));
+        let bytes = crate::types::ByteSize(self.bytes);
+        write!(f, "{bytes} in {files} not replicated yet; the oldest change is {age} old")
+    }
 }
 
 /// One reason why the volume is not `ok`.
@@ -57,6 +106,8 @@ pub enum ConditionKind {
     LocalOnlyFiles,
     /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
     LocalSyncs,
+    /// Changes to open files have not been committed long after `commit.replicate_open_s`.
+    OpenFilesOverdue,
     /// A backend has newer changes, which the next mount fast-forwards to.
     Behind,
     /// A backend has just come back, and has not been compared with the volume yet.
@@ -74,6 +125,7 @@ impl ConditionKind {
             Self::CheckpointNotReplicated => "checkpoint_not_replicated",
             Self::LocalOnlyFiles => "local_only_files",
             Self::LocalSyncs => "local_syncs",
+            Self::OpenFilesOverdue => "open_files_overdue",
             Self::Behind => "behind",
             Self::BackendUnchecked => "backend_unchecked",
         }

@@ -31,6 +31,7 @@ pub(super) async fn overview(view: View) -> Page {
             p.state { (badge(class, word)) }
             h1 { (status.summary) }
             (alarms(&status.alarms))
+            @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
             @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
             @if is_empty {
                 p { "Copy something into the mount, or " a href="/files" { "send files from here" } "." }

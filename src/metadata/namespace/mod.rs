@@ -19,6 +19,7 @@ mod load;
 mod marks;
 mod moves;
 mod notes;
+mod orphans;
 mod paths;
 mod pins;
 mod policies;

@@ -77,6 +77,25 @@ pub(super) fn new_inode(node: &NewNode) -> InodeRecord {
     }
 }
 
+/// A new inode with the group and ACL that it inherits from its directory.
+pub(super) fn inherit(
+    tx: &mut Tx<'_>,
+    (parent, directory): (Ino, &InodeRecord),
+    ino: Ino,
+    node: &NewNode,
+) -> Result<InodeRecord, MetadataError> {
+    let mut inode = new_inode(node);
+    inode.parent = parent;
+    if directory.mode & SETGID != 0 {
+        inode.gid = directory.gid;
+        inode.mode |= if node.kind == FileKind::Directory { SETGID } else { 0 };
+    }
+    if let Some(umask) = node.umask.filter(|_| node.kind != FileKind::Symlink) {
+        super::acl::inherit(tx, (parent, directory), (ino, &mut inode), umask)?;
+    }
+    Ok(inode)
+}
+
 pub(super) fn dentry_key(parent: Ino, name: &Name) -> Vec<u8> {
     keys::under(keys::DENTRY, parent, name.as_bytes())
 }
@@ -238,15 +257,7 @@ impl Namespace {
             if is_directory && directory.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(parent));
             }
-            let mut inode = new_inode(node);
-            inode.parent = parent;
-            if directory.mode & SETGID != 0 {
-                inode.gid = directory.gid;
-                inode.mode |= if is_directory { SETGID } else { 0 };
-            }
-            if let Some(umask) = node.umask.filter(|_| node.kind != FileKind::Symlink) {
-                super::acl::inherit(tx, (parent, &directory), (ino, &mut inode), umask)?;
-            }
+            let inode = inherit(tx, (parent, &directory), ino, node)?;
             add_entry(tx, (parent, &mut directory), name, (ino, node.kind), node.now);
             tx.charge_new(parent, &inode)?;
             tx.put_inode(parent, &directory);

@@ -1,0 +1,83 @@
+//! `[commit]`: how soon changes become durable when no program syncs them.
+//!
+//! The section is not a field of [`Config`], because a new field would break programs that
+//! construct one.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Config, ConfigError};
+
+pub(super) const SECTION: &str = "commit";
+const LONGEST_S: u64 = 24 * 60 * 60;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct CommitConfig {
+    interval_s: u64,
+    replicate_open_s: u64,
+}
+
+impl Default for CommitConfig {
+    fn default() -> Self {
+        Self { interval_s: 5, replicate_open_s: 60 }
+    }
+}
+
+impl CommitConfig {
+    pub fn interval(self) -> Duration {
+        Duration::from_secs(self.interval_s)
+    }
+
+    pub fn replicate_open(self) -> Duration {
+        Duration::from_secs(self.replicate_open_s)
+    }
+
+    pub(super) fn check(self) -> Result<(), String> {
+        let values = [("interval_s", self.interval_s), ("replicate_open_s", self.replicate_open_s)];
+        match values.iter().find(|(_, seconds)| !(1..=LONGEST_S).contains(seconds)) {
+            Some((key, seconds)) => {
+                Err(format!("{SECTION}.{key} = {seconds}: use a value from 1 to {LONGEST_S}"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// Every section of `cairn.toml`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Settings {
+    #[serde(flatten)]
+    pub config: Config,
+    pub commit: CommitConfig,
+}
+
+impl Settings {
+    /// As [`Config::load`].
+    pub fn load(volume: &Path) -> Result<(Self, super::load::Origins), ConfigError> {
+        Config::load_settings(volume, &|name| std::env::var(name).ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set(volume: &Path, key: &str, value: &str) -> Result<(), String> {
+        let values = [(key.to_owned(), value.to_owned())].into();
+        Config::set(volume, &values).map(drop).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn intervals_are_set_and_checked() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(Config::path(dir.path()), crate::config::TEMPLATE).unwrap();
+        assert_eq!(Settings::load(dir.path()).unwrap().0, Settings::default());
+        set(dir.path(), "commit.interval_s", "30").unwrap();
+        assert_eq!(Settings::load(dir.path()).unwrap().0.commit.interval().as_secs(), 30);
+        assert!(set(dir.path(), "commit.interval_s", "0").unwrap_err().contains("from 1 to"));
+        assert!(set(dir.path(), "commit.interval", "1").unwrap_err().contains("`interval_s`"));
+    }
+}

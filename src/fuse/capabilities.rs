@@ -1,0 +1,48 @@
+//! The features and limits that are negotiated with the kernel at INIT.
+
+use fuser::{InitFlags, KernelConfig};
+
+/// Bytes of one write request.
+const MAX_WRITE: u32 = 1 << 20;
+/// Background requests in flight. Readahead is one, and keeps its slot while it waits for a
+/// backend; when all slots are taken, the kernel blocks reads of local files too. A sequential
+/// reader uses about a dozen. For an ordinary user the kernel caps this at `max_user_bgreq`.
+const MAX_BACKGROUND: u16 = 4096;
+
+/// These are left off on purpose:
+///
+/// - the writeback cache, which would hide the time of a write, and a full disk, from the writer;
+/// - `O_TRUNC` in `open`, which the kernel would send before it finds that the file is being
+///   executed, and which would leave setuid on the file;
+/// - asynchronous direct I/O, after which the kernel (6.18, fs/fuse/file.c) keeps stale pages
+///   that a reader loaded during the write.
+const WANTED: [InitFlags; 9] = [
+    // The kernel enforces ACLs. New inodes inherit them here, so the umask is applied here too.
+    InitFlags::FUSE_POSIX_ACL,
+    InitFlags::FUSE_DONT_MASK,
+    InitFlags::FUSE_PARALLEL_DIROPS,
+    InitFlags::FUSE_DO_READDIRPLUS,
+    InitFlags::FUSE_READDIRPLUS_AUTO,
+    InitFlags::FUSE_CACHE_SYMLINKS,
+    InitFlags::FUSE_EXPORT_SUPPORT,
+    InitFlags::FUSE_NO_OPENDIR_SUPPORT,
+    // Without it, the kernel asks for `security.capability` before each write.
+    InitFlags::FUSE_HANDLE_KILLPRIV_V2,
+];
+
+pub(super) fn negotiate(config: &mut KernelConfig) {
+    for wanted in WANTED {
+        if config.add_capabilities(wanted).is_err() {
+            tracing::debug!(?wanted, "the kernel lacks a capability");
+        }
+    }
+    if let Err(limit) = config.set_max_write(MAX_WRITE) {
+        tracing::debug!(limit, "the kernel limits the size of writes");
+    }
+    if let Err(limit) = config.set_max_readahead(MAX_WRITE) {
+        tracing::debug!(limit, "the kernel limits readahead");
+    }
+    if let Err(limit) = config.set_max_background(MAX_BACKGROUND) {
+        tracing::debug!(limit, "the number of background requests is limited");
+    }
+}

@@ -1,0 +1,56 @@
+//! Files that are created without a name, and the quota charges of inodes that have none.
+
+use super::quota::{Chain, orphan_row};
+use super::tree::inherit;
+use super::{Created, Namespace, NewNode};
+use crate::metadata::{MetadataError, keys};
+use crate::types::{FileKind, Ino};
+
+impl Namespace {
+    /// Creates an `O_TMPFILE` inode. It inherits group, ACL, policy and quotas from `parent`.
+    pub(crate) fn create_unnamed(
+        &self,
+        parent: Ino,
+        node: &NewNode,
+    ) -> Result<Created, MetadataError> {
+        let ino = self.next_ino()?;
+        self.run(|tx| {
+            let directory = tx.directory(parent)?;
+            let mut inode = inherit(tx, (parent, &directory), ino, node)?;
+            inode.nlink = 0;
+            tx.charge_new(parent, &inode)?;
+            let chain = if self.has_quotas() { tx.quotas_in(parent)? } else { Chain::default() };
+            tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
+            tx.put_inode(ino, &inode);
+            tx.delta.inode(None, Some(&inode));
+            Ok(Created { ino, inode, directory: None })
+        })
+    }
+
+    /// Charges an orphan to the quotas of its last directory, or releases it from all quotas.
+    pub(crate) fn charge_orphan(&self, ino: Ino, charged: bool) -> Result<(), MetadataError> {
+        if !self.has_quotas() {
+            return Ok(());
+        }
+        self.run(|tx| {
+            let inode = match tx.inode(ino) {
+                Ok(inode) if inode.nlink == 0 => inode,
+                Ok(_) | Err(MetadataError::NotFound) => return Ok(()),
+                Err(error) => return Err(error),
+            };
+            let key = keys::number(keys::ORPHAN, ino.0);
+            // Read, so that a concurrent change of the charge conflicts with this one.
+            tx.inner.get(&key)?;
+            let chain = match charged.then(|| tx.inode(inode.parent)) {
+                None => Chain::default(),
+                Some(Ok(parent)) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
+                    tx.quotas_in(inode.parent)?
+                }
+                Some(Ok(_) | Err(MetadataError::NotFound)) => tx.quotas_in(Ino::ROOT)?,
+                Some(Err(error)) => return Err(error),
+            };
+            tx.inner.put(&key, &orphan_row(&chain));
+            tx.charge_move(ino, &inode, chain, true)
+        })
+    }
+}
