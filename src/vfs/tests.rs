@@ -5,6 +5,7 @@ mod access;
 mod ahead;
 mod appends;
 mod asides;
+mod commit_timer;
 mod errors;
 mod hashing;
 mod last_read;

@@ -216,7 +216,7 @@ fn a_write_takes_capabilities_away() {
 }
 
 #[test]
-fn flags_of_chattr_are_enotty_and_the_time_of_creation_is_not_told() {
+fn chattr_flags_are_enotty() {
     let Some(world) = World::mountable("edges::flags") else { return };
     let volume = single(&world);
     let mount = volume.mount();
@@ -224,10 +224,30 @@ fn flags_of_chattr_are_enotty_and_the_time_of_creation_is_not_told() {
     assert_eq!(rustix::fs::ioctl_getflags(&file).unwrap_err(), Errno::NOTTY);
     let flags = rustix::fs::IFlags::IMMUTABLE;
     assert_eq!(rustix::fs::ioctl_setflags(&file, flags).unwrap_err(), Errno::NOTTY);
-    let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
-    let told = rustix::fs::statx(CWD, mount.path("file"), AtFlags::empty(), wanted).unwrap();
-    assert_eq!(told.stx_mask & StatxFlags::BTIME.bits(), 0);
     drop(file);
+    mount.umount().ok();
+}
+
+#[test]
+fn statx_reports_the_birth_time() {
+    let Some(world) = World::mountable("edges::birth_time") else { return };
+    let volume = single(&world);
+    let mount = volume.mount();
+    let times = |path: std::path::PathBuf| {
+        let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+        let stat = rustix::fs::statx(CWD, path, AtFlags::empty(), wanted).unwrap();
+        assert_ne!(stat.stx_mask & StatxFlags::BTIME.bits(), 0);
+        [stat.stx_btime, stat.stx_mtime].map(|time| (time.tv_sec, time.tv_nsec))
+    };
+    File::create(mount.path("file")).unwrap();
+    let [born, modified] = times(mount.path("file"));
+    assert_eq!(born, modified);
+    fs::write(mount.path("file"), b"later").unwrap();
+    fs::rename(mount.path("file"), mount.path("renamed")).unwrap();
+    mount.umount().ok();
+    let mount = volume.mount();
+    let [still, modified] = times(mount.path("renamed"));
+    assert!(still == born && modified != born);
     mount.umount().ok();
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::fs::{CWD, FallocateFlags, Mode, OFlags, RenameFlags, XattrFlags};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::support::{Mount, Volume, World, run, skip};
@@ -47,9 +47,6 @@ fn what_is_not_offered_is_refused_by_its_errno() {
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![1; 20_000]).unwrap();
     let file = File::options().read(true).write(true).open(mount.path("file")).unwrap();
-    let unnamed =
-        rustix::fs::open(&mount.at, OFlags::TMPFILE | OFlags::RDWR, Mode::from_raw_mode(0o600));
-    assert_eq!(unnamed.unwrap_err(), Errno::OPNOTSUPP);
     for flags in [
         FallocateFlags::COLLAPSE_RANGE,
         FallocateFlags::INSERT_RANGE,

@@ -539,3 +539,40 @@ fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
         .collect();
     assert!(states.contains(&"down") && states.contains(&"up"), "{states:?}");
 }
+
+#[test]
+fn readahead_that_waits_for_a_backend_does_not_block_local_reads() {
+    let test = "stuck::readahead";
+    let Some(world) = World::mountable(test) else { return };
+    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let lost = volume(&world, "min=1,target=2,max=2", 3600);
+    let mount = lost.mount();
+    let names: Vec<String> = (0..40).map(|n| format!("cold-{n}")).collect();
+    for name in &names {
+        fs::write(mount.path(name), name.repeat(30_000)).unwrap();
+    }
+    mount.umount().ok();
+    for shard in fs::read_dir(lost.dir.join("store/segments")).unwrap() {
+        fs::remove_dir_all(shard.unwrap().path()).unwrap();
+    }
+    let mount = lost.mount_with(&["-o", "wait_on=fsync"]);
+    fs::write(mount.path("local"), vec![1; 5 << 20]).unwrap();
+    let local = fs::File::open(mount.path("local")).unwrap();
+    rustix::fs::fadvise(&local, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    hanging.hang();
+    let mut readers: Vec<Child> =
+        names.iter().map(|name| start(&world, &["cat", &mount.text(name)])).collect();
+    let is_reading = |child: &Child| {
+        let input = fs::read_link(format!("/proc/{}/fd/3", child.id()));
+        input.is_ok_and(|path| path.starts_with(&mount.at)) && sleeps(child)
+    };
+    wait_until("all readers wait", || readers.iter().all(is_reading));
+    let mut reader = Ended([start(&world, &["cat", &mount.text("local")])]);
+    wait_until("the local file is read", || reader.0[0].try_wait().unwrap().is_some());
+    assert!(reader.0[0].wait().unwrap().success());
+    assert!(readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()));
+    hanging.go_on();
+    assert!(readers.iter_mut().all(|child| child.wait().unwrap().success()));
+    drop(local);
+    mount.umount().ok();
+}

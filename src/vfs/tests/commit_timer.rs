@@ -1,0 +1,145 @@
+//! Ticks of the commit timer at chosen times, followed by power cuts.
+
+use std::time::{Duration, Instant};
+
+use super::world::{Ground, World};
+use crate::backends::MemoryBackend;
+use crate::metadata::RenameMode;
+use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::vfs::{CommitIntervals, HandleId, OpenOptions, SetAttr, Vfs};
+
+const INTERVALS: CommitIntervals =
+    CommitIntervals { local: Duration::from_mins(50), replication: Duration::from_hours(10) };
+
+fn name(text: &str) -> Name {
+    Name::new(text).unwrap()
+}
+
+fn local_world() -> World {
+    World::new(Ground::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20)
+}
+
+fn create(vfs: &Vfs, parent: Ino, text: &str) -> (Ino, HandleId) {
+    let ino = vfs.make(parent, &name(text), FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
+    (ino, vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap())
+}
+
+fn read(vfs: &Vfs, ino: Ino) -> Vec<u8> {
+    let id = vfs.open_file(ino, OpenOptions::default()).unwrap();
+    let mut bytes = vec![0; vfs.attributes(ino).unwrap().size as usize];
+    assert_eq!(vfs.read(id, 0, &mut bytes).unwrap(), bytes.len());
+    vfs.release(id).unwrap();
+    bytes
+}
+
+fn tick_after(vfs: &Vfs, delay: Duration) {
+    vfs.commit_tick(INTERVALS, Instant::now() + delay).unwrap();
+}
+
+/// The latest moment at which a flush must start.
+fn tick_when_due(vfs: &Vfs) {
+    tick_after(vfs, INTERVALS.local * 4 / 5);
+}
+
+#[test]
+fn open_files_survive_a_power_cut_without_being_hashed() {
+    for seed in 0..60 {
+        let (mut world, mut random) = (local_world(), fastrand::Rng::with_seed(seed));
+        let (ino, mut id) = create(world.vfs(), Ino::ROOT, "file");
+        let mut model = Vec::new();
+        for _ in 0..3 {
+            let vfs = world.vfs();
+            // Takes up what the last cut left, so that the next changes lie over a base.
+            vfs.commit_all().unwrap();
+            let hashed = vfs.hashed_bytes();
+            for _ in 0..random.usize(1..12) {
+                let at = if random.bool() { model.len() } else { random.usize(..=model.len()) };
+                if random.u8(..6) == 0 {
+                    let size = Some(at as u64);
+                    vfs.set_attributes(ino, &SetAttr { size, ..SetAttr::default() }).unwrap();
+                    model.truncate(at);
+                } else {
+                    let data = vec![random.u8(1..); random.usize(1..900)];
+                    vfs.write(id, at as u64, &data).unwrap();
+                    model.resize(model.len().max(at + data.len()), 0);
+                    model[at..][..data.len()].copy_from_slice(&data);
+                }
+                if random.bool() {
+                    tick_when_due(vfs);
+                }
+            }
+            tick_when_due(vfs);
+            assert_eq!(vfs.hashed_bytes(), hashed, "seed {seed}");
+            world.cut_power(&mut random);
+            assert!(read(world.vfs(), ino) == model, "seed {seed}");
+            let write = OpenOptions { write: true, ..OpenOptions::default() };
+            id = world.vfs().open_file(ino, write).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_rename_and_a_new_mtime_survive_a_power_cut() {
+    for seed in 0..20 {
+        let mut world = local_world();
+        let vfs = world.vfs();
+        let made = vfs.make(Ino::ROOT, &name("part"), FileKind::Directory, (0o755, 0), (0, 0), b"");
+        let (ino, id) = create(vfs, made.unwrap().ino, "file");
+        vfs.write(id, 0, &[1; 20_000]).unwrap();
+        tick_when_due(vfs);
+        let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
+        vfs.set_attributes(ino, &SetAttr { mtime: Some(Some(mtime)), ..SetAttr::default() })
+            .unwrap();
+        let (from, to) = (name("part"), name("done"));
+        vfs.rename((Ino::ROOT, &from), (Ino::ROOT, &to), RenameMode::Replace).unwrap();
+        tick_when_due(vfs);
+        world.cut_power(&mut fastrand::Rng::with_seed(seed));
+        assert_eq!(world.vfs().resolve(&[to, name("file")]).unwrap(), ino);
+        assert_eq!(world.vfs().attributes(ino).unwrap().mtime, mtime);
+    }
+}
+
+#[test]
+fn young_and_unchanged_files_are_not_flushed() {
+    let world = local_world();
+    let vfs = world.vfs();
+    let (ino, id) = create(vfs, Ino::ROOT, "file");
+    vfs.write(id, 0, &[1; 20_000]).unwrap();
+    tick_after(vfs, Duration::ZERO);
+    assert!(world.namespace().staged().unwrap().is_empty());
+    tick_when_due(vfs);
+    assert_eq!(world.namespace().staged().unwrap().len(), 1);
+    assert!(!vfs.has_acknowledged_changes(ino));
+    let syncs = world.disk().unwrap().syncs();
+    // Without a backend, the replication interval commits nothing either.
+    tick_after(vfs, INTERVALS.replication * 3);
+    assert_eq!(world.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
+    assert_eq!(vfs.uncommitted().bytes, 20_000);
+    vfs.fsync(id).unwrap();
+    assert!(vfs.has_acknowledged_changes(ino));
+}
+
+#[test]
+fn replicating_an_open_file_hashes_only_what_changed() {
+    let backend = std::sync::Arc::new(MemoryBackend::new("b"));
+    let world = World::with_place(backend, "min=1,target=2,level=LOCAL_DURABILITY,wait_on=fsync");
+    let vfs = world.vfs();
+    let (_, id) = create(vfs, Ino::ROOT, "log");
+    let mut random = fastrand::Rng::with_seed(1);
+    let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(1 << 20).collect();
+    let hashed_by_timed_commit = || {
+        let late = Instant::now() + INTERVALS.replication * 3;
+        assert_eq!(vfs.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
+        let (before, mut commits) = (vfs.hashed_bytes(), vfs.commits_ended.subscribe());
+        tick_after(vfs, INTERVALS.replication);
+        while vfs.uncommitted().files > 0 {
+            let ended = async { Ok::<_, crate::vfs::VfsError>(commits.changed().await.is_ok()) };
+            assert!(vfs.replicator.block_on(ended).unwrap());
+        }
+        vfs.hashed_bytes() - before
+    };
+    vfs.write(id, 0, &bytes).unwrap();
+    hashed_by_timed_commit();
+    vfs.write(id, 1 << 20, b"one more line").unwrap();
+    assert!(hashed_by_timed_commit() < (1 << 20) / 50);
+}
