@@ -132,12 +132,12 @@ impl Assessor {
             let detail = "The volume has no backend outside this disk.".to_owned();
             add(ConditionKind::LocalOnlyFiles, detail);
         }
-        let local_syncs = metadata.local_syncs || self.has_staged_syncs();
+        let open = self.vfs.uncommitted();
+        let local_syncs = metadata.local_syncs || open.acknowledged || self.has_stranded_bytes();
         if local_syncs && has_remote && !is_empty {
             let detail = "Some synced changes are only on this disk so far.".to_owned();
             add(ConditionKind::LocalSyncs, detail);
         }
-        let open = self.vfs.uncommitted();
         if open.overdue > 0 {
             let detail =
                 format!("{} changes that are overdue for replication.", files(open.overdue));
@@ -179,14 +179,10 @@ impl Assessor {
         }
     }
 
-    /// Whether open files have synced bytes that are not committed yet.
-    fn has_staged_syncs(&self) -> bool {
-        let unknown = |error: MetadataError| {
+    fn has_stranded_bytes(&self) -> bool {
+        self.vfs.has_stranded_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the staged files");
             true
-        };
-        self.namespace.staged().map_or_else(unknown, |staged| {
-            staged.iter().any(|(ino, _)| self.vfs.has_acknowledged_changes(*ino))
         })
     }
 

@@ -18,7 +18,6 @@ use parking_lot::{Condvar, Mutex};
 use super::node::Node;
 use super::pending::Changes;
 use super::{Vfs, VfsError};
-use crate::types::Ino;
 
 /// Ticks per local interval. A flush starts between the third and the fourth tick after a change,
 /// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.
@@ -43,6 +42,8 @@ pub(crate) struct Uncommitted {
     pub oldest: Duration,
     /// Files that need copies and are still uncommitted long after the replication interval.
     pub overdue: u64,
+    /// An `fsync` has acknowledged some of the changes.
+    pub acknowledged: bool,
 }
 
 #[derive(Default)]
@@ -126,8 +127,9 @@ impl Vfs {
     /// The dirty files that have a name; a crash deletes the others anyway.
     fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
-            let changes = node.pending.get().filter(|_| node.row().nlink > 0)?;
-            Some((node, changes))
+            let (changes, row) = (node.pending.get()?, node.row());
+            let changes = Changes { written: changes.written.min(row.size), ..changes };
+            (row.nlink > 0).then_some((node, changes))
         })
     }
 
@@ -172,20 +174,11 @@ impl Vfs {
         let mut total = Uncommitted::default();
         for (node, changes) in self.changed_files() {
             total.files += 1;
-            total.bytes += changes.written.min(node.row().size);
+            total.bytes += changes.written;
+            total.acknowledged |= changes.acknowledged;
             total.oldest = total.oldest.max(changes.age(now));
             total.overdue += u64::from(changes.age(now) > limit && self.needs_copies(&node));
         }
         total
-    }
-
-    /// Whether a staged record of this inode may hold bytes that an `fsync` acknowledged.
-    pub(crate) fn has_acknowledged_changes(&self, ino: Ino) -> bool {
-        let changes = self.nodes.get(ino).and_then(|node| node.pending.get());
-        if let Some(changes) = changes {
-            return changes.acknowledged;
-        }
-        // It was committed a moment ago, or its record could not be adopted.
-        !matches!(self.namespace.staged_page(ino, 0), Ok(None))
     }
 }

@@ -56,7 +56,7 @@ pub use self::near::Brought;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use quick_cache::sync::Cache;
@@ -202,6 +202,7 @@ pub struct Vfs {
     stripes: Vec<Mutex<()>>,
     committer: Committer,
     commit_timer: CommitTimer,
+    may_have_stranded_bytes: AtomicBool,
     /// Changes when a commit is over.
     commits_ended: tokio::sync::watch::Sender<u64>,
     retries: retry::Retries,
@@ -251,6 +252,7 @@ impl Vfs {
             stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
             committer: Committer::default(),
             commit_timer: CommitTimer::default(),
+            may_have_stranded_bytes: AtomicBool::new(true),
             commits_ended: tokio::sync::watch::Sender::new(0),
             retries: retry::Retries::default(),
             behind: Behind::default(),

@@ -4,6 +4,7 @@
 //! small appends are stored in the record itself (decision 0028).
 
 use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
 
 use super::file::Handle;
 use super::node::{Node, NodeState};
@@ -118,6 +119,19 @@ impl Vfs {
         state.recorded = true;
         node.pending.update(|changes| changes.unflushed_since = None);
         Ok(())
+    }
+
+    /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
+    /// or their row or staging file is damaged.
+    pub(crate) fn has_stranded_bytes(&self) -> Result<bool, VfsError> {
+        // The scan is skipped once it has found none, since only a crash makes more.
+        if !self.may_have_stranded_bytes.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
+        let found = self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino));
+        self.may_have_stranded_bytes.store(found, Ordering::Relaxed);
+        Ok(found)
     }
 
     /// Takes up staged bytes that a crash left.

@@ -11,6 +11,15 @@ use crate::support::{World, detach, run, skip, wait_until};
 
 const USER: u32 = 65534;
 
+/// Removes the mount when the test ends, which ends its daemon.
+struct Detached<'a>(&'a std::path::Path);
+
+impl Drop for Detached<'_> {
+    fn drop(&mut self) {
+        detach(self.0);
+    }
+}
+
 #[test]
 fn an_exiting_daemon_leaves_the_next_mount_alone() {
     let test = "user_mounts::next_mount";
@@ -33,6 +42,8 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
     // Another test may have forked while the copy was open for writing.
     wait_until("the copy runs", || as_user("./cairn --version").output().unwrap().status.success());
 
+    let _unmount = Detached(&at);
+
     // A comma in the volume's path must not be taken for the next mount option.
     sh("./cairn mount mnt --volume first,volume");
     let mut holder = as_user("cd mnt && touch ../held && read line");
@@ -46,9 +57,7 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared).is_ok()
     });
 
-    let written = as_user("echo kept >mnt/file && ./cairn umount mnt").output().unwrap();
-    detach(&at);
-    assert!(written.status.success(), "{written:?}");
+    sh("echo kept >mnt/file && ./cairn umount mnt");
     assert_eq!(fs::read_dir(&at).unwrap().count(), 0, "the file is on the bare disk");
     let script = "./cairn mount -q mnt --volume second && cat mnt/file && ./cairn umount mnt";
     assert!(sh(script).contains("kept\n"));

@@ -103,20 +103,20 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
 fn young_and_unchanged_files_are_not_flushed() {
     let world = local_world();
     let vfs = world.vfs();
-    let (ino, id) = create(vfs, Ino::ROOT, "file");
+    let (_, id) = create(vfs, Ino::ROOT, "file");
     vfs.write(id, 0, &[1; 20_000]).unwrap();
     tick_after(vfs, Duration::ZERO);
     assert!(world.namespace().staged().unwrap().is_empty());
     tick_when_due(vfs);
     assert_eq!(world.namespace().staged().unwrap().len(), 1);
-    assert!(!vfs.has_acknowledged_changes(ino));
+    assert!(!vfs.uncommitted().acknowledged);
     let syncs = world.disk().unwrap().syncs();
     // Without a backend, the replication interval commits nothing either.
     tick_after(vfs, INTERVALS.replication * 3);
     assert_eq!(world.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
     assert_eq!(vfs.uncommitted().bytes, 20_000);
     vfs.fsync(id).unwrap();
-    assert!(vfs.has_acknowledged_changes(ino));
+    assert!(vfs.uncommitted().acknowledged);
 }
 
 #[test]
