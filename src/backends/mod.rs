@@ -41,6 +41,8 @@ pub use self::memory::MemoryBackend;
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub use self::operation::Operation;
 pub use self::overlap::{overlaps, refuse_overlap};
+#[cfg(any(test, fuzzing))]
+pub use self::pack::fuzz::fuzz_pack;
 pub use self::pinning::PinningBackend;
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;

@@ -22,6 +22,8 @@ use crate::telemetry::metrics;
 
 use self::conflicts::{Conflicts, Reads, Running};
 use self::expired::Expired;
+#[cfg(any(test, fuzzing))]
+pub use self::log::fuzz::fuzz_log;
 use self::rows::{NOW, Rows, Visit, scan_over};
 use self::tree::{Tree, View};
 use super::{Commit, Engine, MetadataError, Reader, Transaction};

@@ -25,6 +25,8 @@ mod run;
 mod tests;
 
 pub use self::embedded::EmbeddedEngine;
+#[cfg(any(test, fuzzing))]
+pub use self::embedded::fuzz_log;
 pub use self::engine::{Commit, Engine, Reader, Transaction, transact};
 pub use self::error::MetadataError;
 pub use self::events::{

@@ -10,6 +10,8 @@ mod car;
 mod commit;
 mod compact;
 mod form;
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
 #[cfg(test)]
 mod golden_tests;
 mod head;

@@ -4,6 +4,9 @@
 //! `src/docs/format.md` has the bytes. Each record says up to where the stream was durable when it
 //! was written: that tells damage of what was acknowledged from the torn tail of a power cut.
 
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
+
 use std::fs::File;
 use std::io;
 use std::ops::Range;

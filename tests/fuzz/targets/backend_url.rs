@@ -1,0 +1,20 @@
+//! Backend URLs. They are only parsed: nothing is opened and no connection is made.
+
+#![no_main]
+
+use cairnfs::backends::{BackendSpec, kind_of};
+
+libfuzzer_sys::fuzz_target!(|text: &str| {
+    let spec = match BackendSpec::parse(text, &[]) {
+        Ok(spec) => spec,
+        Err(error) => return assert!(!error.to_string().contains(['\n', '\x1b']), "{error:?}"),
+    };
+    // The stored form is parsed again at every mount.
+    let stored = BackendSpec::parse(&spec.url, &[]).expect("the stored URL parses");
+    assert_eq!(stored.url, spec.url);
+    assert_eq!(kind_of(&stored.url), kind_of(&spec.url));
+    for derived in [spec.read_only(), spec.with_auth_of(&stored), spec.moved_to(&stored)] {
+        assert!(derived.is_same_place(&spec), "{derived:?} is not at {spec:?}");
+    }
+    std::hint::black_box((spec.settings(), spec.path(), spec.without_auth()));
+});

@@ -1,0 +1,8 @@
+//! Replay of the metadata's write-ahead log.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let dir = tempfile::tempdir().unwrap();
+    cairnfs::metadata::fuzz_log(dir.path(), input).unwrap();
+});

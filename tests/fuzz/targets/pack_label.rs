@@ -1,0 +1,5 @@
+//! Pack labels, and the CAR and Parquet packs that carry them.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::backends::fuzz_pack(input));
