@@ -164,7 +164,8 @@ impl Default for Policy {
 
 /// Text that is no policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("policy `{text}`: {reason}")]
+// The reason quotes the input, and an error is one line.
+#[error("policy `{text}`: {}", .reason.replace(char::is_control, "?"))]
 pub struct InvalidPolicy {
     /// As given.
     pub text: String,

@@ -88,16 +88,19 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, Bad> {
     let mut expected = Vec::new();
     let field = |at: usize| head[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
     let data_size = field(data_offset - 16);
+    if data_size.checked_add(V2_DATA_OFFSET).is_none() {
+        return Err("its data size overflows".into());
+    }
     put_v2_header(&mut expected, data_size).map_err(|error| error.to_string())?;
     if head[..data_offset] != expected[..] {
         return Err("it does not begin as a pack".into());
     }
     let (map_len, prefix) = varint(&head[data_offset..])?;
-    let header_len = prefix as u64 + map_len;
-    let section = data_offset as u64 + header_len;
+    let header_len = map_len.saturating_add(prefix as u64);
     if header_len > 1024 {
         return Err("its header is longer than that of one root".into());
     }
+    let section = data_offset as u64 + header_len;
     let Some(rest) = head.get(section as usize..).filter(|rest| rest.len() >= 64) else {
         return Ok(Read::More(section + 64));
     };
@@ -252,6 +255,16 @@ mod tests {
             }
         }
         assert!(scan(backend, b"").rows.is_empty());
+    }
+
+    #[test]
+    fn huge_lengths_do_not_overflow() {
+        let pack = seal(Uuid::nil(), &blocks(2)).unwrap().bytes;
+        let start = V2_DATA_OFFSET as usize;
+        let long_header = [&pack[..start], &[0xff; 9], &[1]].concat();
+        let mut long_data = pack.to_vec();
+        long_data[start - 16..start - 8].fill(0xff);
+        assert!(read_label(&long_header).is_err() && read_label(&long_data).is_err());
     }
 
     #[test]

@@ -195,3 +195,11 @@ fn a_text_with_every_part_is_read_and_empty_lists_clear() {
         "a:2:until=1d2h3m4s/b:2"
     );
 }
+
+#[test]
+fn errors_contain_no_control_characters() {
+    for text in ["min=1\n2", "\x1b[2Jx", "level=a\x1bb"] {
+        let error = text.parse::<Policy>().unwrap_err().to_string();
+        assert!(!error.contains(char::is_control), "{error:?}");
+    }
+}
