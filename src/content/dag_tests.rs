@@ -213,6 +213,22 @@ fn a_tree_of_16_tib_of_zeros_is_built_read_and_counted_by_its_paths() {
     assert_eq!(holes(&smaller.root, from_ref(&(0..size)), &zeros, load).unwrap(), size);
 }
 
+#[test]
+fn holes_of_a_repeated_subtree_are_counted_once() {
+    let profile = Profile::UNIXFS_V1_2025;
+    let (blocks, zeros) = (Blocks::default(), Zeros::new(&profile));
+    let mut children = vec![zeros.full(0).unwrap(), leaf(&profile, b"data").0];
+    for _ in 0..4 {
+        let (link, block) = super::dag::encode_inner(&profile, &children);
+        blocks.borrow_mut().insert(link.cid, block);
+        children = vec![link; 1000];
+    }
+    // Each node can be loaded once.
+    let load = &mut |id: &Cid| blocks.borrow_mut().remove(id).ok_or(ContentError::Missing(*id));
+    let root = children[0];
+    assert_eq!(holes(&root, from_ref(&(0..root.size)), &zeros, load).unwrap(), 1_000_000_000 << 20);
+}
+
 fn fresh_chunks(profile: &Profile, rebuilt: &Rebuilt, blocks: &Blocks) -> Vec<Vec<u8>> {
     let bytes = read_back(&rebuilt.root, blocks);
     bytes.chunks(profile.chunk_size as usize).map(<[u8]>::to_vec).collect()

@@ -8,7 +8,7 @@ use super::{ContentError, Link, Load, Node, Zeros, parse_node};
 use crate::types::{Cid, cid};
 
 /// No builder makes deeper trees: 64 levels of files, shards and directories.
-const MAX_FILE_DEPTH: usize = 64;
+pub(super) const MAX_FILE_DEPTH: usize = 64;
 
 /// A leaf and where its content lies in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,16 +91,7 @@ pub fn runs(
             }
             continue;
         }
-        let block = inline_block(&link.cid).map_or_else(|| load(&link.cid), Ok)?;
-        let Node::File { data, links, size, .. } = parse_node(&link.cid, &block)? else {
-            let reason = "not a file".to_owned();
-            return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
-        };
-        if size != link.size {
-            let reason = format!("{size} bytes where its parent says {}", link.size);
-            return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
-        }
-        let inline = data.len() as u64;
+        let (inline, links) = file_node(&link, load)?;
         if inline > 0 && wanted(offset, offset + inline) {
             let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline });
             if visit(leaf)?.is_break() {
@@ -114,6 +105,23 @@ pub fn runs(
         }
     }
     Ok(())
+}
+
+/// Loads a dag-pb node of a file: the length of its own data, and its children.
+pub(super) fn file_node(
+    link: &Link,
+    load: &mut Load<'_>,
+) -> Result<(u64, Vec<Link>), ContentError> {
+    let block = inline_block(&link.cid).map_or_else(|| load(&link.cid), Ok)?;
+    let Node::File { data, links, size, .. } = parse_node(&link.cid, &block)? else {
+        let reason = "not a file".to_owned();
+        return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
+    };
+    if size != link.size {
+        let reason = format!("{size} bytes where its parent says {}", link.size);
+        return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
+    }
+    Ok((data.len() as u64, links))
 }
 
 /// Visits every block below `root`, each once, children before parents.

@@ -2,6 +2,7 @@
 //! node whose children are full subtrees of them: both are told from the link,
 //! and nothing below is loaded, read or visited.
 
+use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::slice::from_ref;
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::dag::{encode_inner, leaf};
-use super::walk::{Run, runs};
+use super::walk::{MAX_FILE_DEPTH, Run, file_node, runs};
 use super::{ContentError, Link, Load, Profile};
 use crate::types::{Cid, cid};
 
@@ -94,8 +95,8 @@ impl Zeros {
 }
 
 /// Bytes of a file within `ranges` (in order, apart) that are leaves of zeros.
-/// Only nodes that overlap a range are loaded. At most too low: a tree of more
-/// nodes than any file has is not walked to its end.
+/// Only nodes that overlap a range are loaded, and a repeated subtree is counted once.
+/// At most too low: a tree of more distinct nodes than any file has is not walked to its end.
 ///
 /// # Errors
 /// Of `load`; `Malformed` when `root` is not a file.
@@ -105,23 +106,56 @@ pub fn holes(
     zeros: &Zeros,
     load: &mut Load<'_>,
 ) -> Result<u64, ContentError> {
-    let (mut total, mut loaded) = (0, 0);
-    let mut load = |id: &Cid| {
-        loaded += 1;
-        if loaded > MOST_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
-    };
-    let counted = runs(root, ranges, Some(zeros), &mut load, &mut |run| {
-        if let Run::Hole(hole) = run {
-            let first = ranges.partition_point(|range| range.end <= hole.start);
-            for range in ranges[first..].iter().take_while(|range| range.start < hole.end) {
-                total += range.end.min(hole.end) - range.start.max(hole.start);
+    Holes { ranges, zeros, load, loaded: 0, known: HashMap::new() }.below(root, 0, 0)
+}
+
+/// One count of [`holes`].
+struct Holes<'a, 'l> {
+    ranges: &'a [Range<u64>],
+    zeros: &'a Zeros,
+    load: &'a mut Load<'l>,
+    loaded: u64,
+    /// The holes of whole subtrees, by CID and size.
+    known: HashMap<(Cid, u64), u64>,
+}
+
+impl Holes<'_, '_> {
+    fn below(&mut self, link: &Link, offset: u64, depth: usize) -> Result<u64, ContentError> {
+        let end = offset.saturating_add(link.size);
+        let first = self.ranges.partition_point(|range| range.end <= offset);
+        let overlapping = self.ranges[first..].iter().take_while(|range| range.start < end);
+        let wanted: u64 = overlapping
+            .map(|range| range.end.min(end).saturating_sub(range.start.max(offset)))
+            .sum();
+        if wanted == 0 {
+            return Ok(0);
+        }
+        // Telling whether a short raw leaf is zeros takes a hash; a full one takes nothing.
+        let is_raw = link.cid.codec() == cid::RAW;
+        let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
+        let key = (wanted == link.size && !is_cheap).then_some((link.cid, link.size));
+        if let Some(known) = key.and_then(|key| self.known.get(&key)) {
+            return Ok(*known);
+        }
+        let mut total = 0;
+        if self.zeros.covers(link) {
+            total = wanted;
+        } else if !is_raw && self.loaded < MOST_NODES {
+            if depth > MAX_FILE_DEPTH {
+                return Err(ContentError::TooDeep(link.cid));
+            }
+            self.loaded += 1;
+            let (inline, children) = file_node(link, self.load)?;
+            let mut at = offset.saturating_add(inline);
+            for child in &children {
+                total += self.below(child, at, depth + 1)?;
+                at = at.saturating_add(child.size);
             }
         }
-        Ok(ControlFlow::Continue(()))
-    });
-    match counted {
-        Err(_) if loaded > MOST_NODES => Ok(total),
-        other => other.map(|()| total),
+        if let Some(key) = key.filter(|_| (self.known.len() as u64) < MOST_NODES) {
+            self.known.insert(key, total);
+        }
+        Ok(total)
     }
 }
 
