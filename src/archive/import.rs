@@ -2,19 +2,22 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{BufWriter, Read, Seek, Write};
+use std::io::{BufWriter, ErrorKind, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::limits::{Allowance, Census};
 use super::places::{Key, Place, Places};
+use super::survey::Survey;
 use super::{ArchiveError, IndexState, Report, io_error};
 use crate::content::car::{
     self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
 };
-use crate::content::{ContentError, inline_block, parse_node};
+use crate::content::{ContentError, inline_block};
 use crate::runtime::buffers;
 use crate::types::{Cid, cid};
 
@@ -25,6 +28,8 @@ pub struct Archive {
     spool_dir: PathBuf,
     places: Places,
     report: Report,
+    census: Census,
+    allowance: Allowance,
     /// Sections with a block that came before.
     pub duplicates: u64,
     /// Blocks that no root leads to (the first 1,000).
@@ -76,17 +81,40 @@ impl Spool {
     }
 }
 
+/// An input that ends with an error when the caller withdraws, even while a non-blocking pipe
+/// is idle.
+struct Interruptible<'a> {
+    file: File,
+    allowance: &'a Allowance,
+}
+
+impl Read for Interruptible<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
+        const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+        loop {
+            self.allowance.proceed()?;
+            match self.file.read(buf) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    poll(&mut [PollFd::new(&self.file, PollFlags::IN)], Some(&PAUSE))?;
+                }
+                read => return read,
+            }
+        }
+    }
+}
+
 /// Reads an archive to its end and reports all that is wrong with it; damaged
 /// and missing blocks do not stop it. `progress` gets sections so far.
 ///
 /// # Errors
-/// `Car` of the header; `Unusable` without a root; `Io`. All later damage is in the report.
+/// `Car` of the header; `Unusable` without a root, or past the block or path limit; `Io`. All
+/// later damage is in the report.
 pub fn verify(
     input: &mut dyn Read,
     spool_dir: &Path,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Report, ArchiveError> {
-    Ok(Archive::scan(input, None, spool_dir, progress)?.report)
+    Ok(Archive::scan(input, None, spool_dir, &Allowance::default(), progress)?.report)
 }
 
 impl Archive {
@@ -99,7 +127,7 @@ impl Archive {
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        Self::scan(input, None, spool_dir, progress)?.whole()
+        Self::scan(input, None, spool_dir, &Allowance::default(), progress)?.whole()
     }
 
     /// As [`Archive::read`]; a regular file is not copied, but read a second time.
@@ -107,13 +135,24 @@ impl Archive {
     /// # Errors
     /// As there.
     pub fn read_file(
-        mut input: File,
+        input: File,
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        let stays = input.metadata()?.is_file() && input.stream_position()? == 0;
-        let itself = stays.then(|| input.try_clone()).transpose()?;
-        Self::scan(&mut input, itself, spool_dir, progress)?.whole()
+        Self::read_within(input, spool_dir, &Allowance::default(), progress)
+    }
+
+    /// As [`Archive::read_file`]. `allowance` also applies to all later use of the archive.
+    pub(crate) fn read_within(
+        mut file: File,
+        spool_dir: &Path,
+        allowance: &Allowance,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<Self, ArchiveError> {
+        let stays = file.metadata()?.is_file() && file.stream_position()? == 0;
+        let itself = stays.then(|| file.try_clone()).transpose()?;
+        let mut input = Interruptible { file, allowance };
+        Self::scan(&mut input, itself, spool_dir, allowance, progress)?.whole()
     }
 
     fn whole(self) -> Result<Self, ArchiveError> {
@@ -128,6 +167,7 @@ impl Archive {
         input: &mut dyn Read,
         itself: Option<File>,
         spool_dir: &Path,
+        allowance: &Allowance,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
         let mut reader = CarReader::new(input)?;
@@ -154,6 +194,9 @@ impl Archive {
             };
             report.sections += 1;
             progress(report.sections);
+            if places.len() + repeated.len() as u64 >= allowance.blocks {
+                return Err(allowance.too_many_blocks());
+            }
             if !shared {
                 let mut buffer = unsigned_varint::encode::u64_buffer();
                 spool.write_all(unsigned_varint::encode::u64(body.len() as u64, &mut buffer))?;
@@ -167,7 +210,7 @@ impl Archive {
                         report.bytes += u64::from(len);
                     } else {
                         report.duplicates.push(id, at, "");
-                        repeated.insert(section.offset);
+                        repeated.extend((header.index_offset != 0).then_some(section.offset));
                     }
                 }
                 // An identity CID is its own block.
@@ -191,72 +234,44 @@ impl Archive {
                 report.index = check_index(&header, &mut reader, &spool, &mut places, &repeated);
             }
         }
-        let indexed = report.index == IndexState::Good;
-        let duplicates = report.duplicates.count;
-        let spool_dir = spool_dir.to_owned();
-        let mut archive = Self {
-            header,
-            spool,
-            spool_dir,
-            places,
-            report,
-            duplicates,
-            extra: Vec::new(),
-            indexed,
+        allowance.proceed()?;
+        let load = |id: &Cid, place: &Place| {
+            allowance.proceed()?;
+            spool.block(id, place)
         };
-        archive.walk()?;
-        archive.extra = archive.report.extra.listed.iter().map(|found| found.cid).collect();
-        Ok(archive)
-    }
-
-    /// Follows every link from the roots.
-    fn walk(&mut self) -> Result<(), ArchiveError> {
-        let damaged: HashSet<Cid> =
-            self.report.damaged.listed.iter().map(|found| found.cid).collect();
-        let mut others = HashSet::new();
-        let mut stack: Vec<(Cid, Option<(Cid, u64)>)> =
-            self.header.roots.iter().rev().map(|root| (*root, None)).collect();
-        while let Some((id, from)) = stack.pop() {
-            let (block, offset) = if let Some(inline) = inline_block(&id) {
-                if !others.insert(id) {
-                    continue;
-                }
-                (inline, from.map_or(0, |(_, offset)| offset))
-            } else if let Some(place) = self.places.get_mut(&id) {
-                if std::mem::replace(&mut place.reached, true) || id.codec() == cid::RAW {
-                    continue;
-                }
-                let place = *place;
-                (self.spool.block(&id, &place)?, place.offset)
-            } else {
-                // What is damaged is not missing as well.
-                if others.insert(id) && !damaged.contains(&id) {
-                    let note = from.map_or_else(
-                        || "is a root".to_owned(),
-                        |(parent, _)| format!("is linked from {parent}"),
-                    );
-                    self.report.missing.push(id, from.map(|(_, offset)| offset), note);
-                }
-                continue;
-            };
-            match parse_node(&id, &block) {
-                Ok(node) => {
-                    let children = node.children().into_iter().rev();
-                    stack.extend(children.map(|child| (child, Some((id, offset)))));
-                }
-                Err(error) => {
-                    self.report.damaged.push(id, Some(offset), format!("is no UnixFS: {error}"));
-                }
-            }
-        }
+        let census = Survey::new(&mut places, &mut report, &load).run(&header.roots)?;
         // Where a section is damaged or the end is missing, nobody can say what
         // its links would have led to.
-        if self.report.is_whole() {
-            for (key, place) in self.places.sorted(|place| !place.reached) {
-                self.report.extra.push(key.cid(), Some(place.offset), "");
+        if report.is_whole() {
+            for place in places.iter().filter(|place| !place.reached) {
+                report.extra.push(place.key().cid(), Some(place.offset), "");
             }
         }
-        Ok(())
+        Ok(Self {
+            header,
+            spool,
+            spool_dir: spool_dir.to_owned(),
+            places,
+            census,
+            allowance: allowance.clone(),
+            duplicates: report.duplicates.count,
+            extra: report.extra.listed.iter().map(|found| found.cid).collect(),
+            indexed: report.index == IndexState::Good,
+            report,
+        })
+    }
+
+    /// Fails when the archive stands for more than an import accepts.
+    pub(crate) fn check_limits(&self) -> Result<(), ArchiveError> {
+        self.census.check()
+    }
+
+    pub(super) fn census(&self) -> &Census {
+        &self.census
+    }
+
+    pub(super) fn allowance(&self) -> &Allowance {
+        &self.allowance
     }
 
     /// What the archive says of itself.
@@ -287,7 +302,12 @@ impl Archive {
     /// blocks, which need no storing, are left out.
     #[must_use]
     pub fn cids(&self) -> Vec<Cid> {
-        self.places.sorted(|place| place.reached).into_iter().map(|(key, _)| key.cid()).collect()
+        self.reached().collect()
+    }
+
+    /// [`Archive::cids`] without the list.
+    pub(crate) fn reached(&self) -> impl Iterator<Item = Cid> {
+        self.places.iter().filter(|place| place.reached).map(|place| place.key().cid())
     }
 
     /// A block, from the spool.
@@ -295,6 +315,7 @@ impl Archive {
     /// # Errors
     /// `Missing` when the archive lacks it; `Io`.
     pub fn load(&self, id: &Cid) -> Result<Bytes, ArchiveError> {
+        self.allowance.proceed()?;
         if let Some(inline) = inline_block(id) {
             return Ok(inline);
         }
@@ -342,8 +363,8 @@ fn check_index(
             return Err(nothing());
         }
         // The bytes at an offset inside a block could look like a section.
-        match places.get_mut(&id) {
-            Some(place) if place.offset == offset || repeated.contains(&offset) => {
+        match places.find_mut(&id) {
+            Some((_, place)) if place.offset == offset || repeated.contains(&offset) => {
                 place.indexed = true;
                 Ok(())
             }

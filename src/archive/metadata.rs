@@ -2,30 +2,25 @@
 //! Parquet tables of the exported subtree, in the schema of checkpoints. The
 //! top inode is the one whose parent is itself.
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::{Archive, ArchiveError, ImportNode};
+use super::pages::too_large;
+use super::tables::{TABLES, Tables, file_name};
+use super::{Archive, ArchiveError};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
     measure_file, parse_node, read_directory,
 };
-use crate::metadata::checkpoint::{BaseWriter, Table, read_table};
-use crate::metadata::{Change, InodeRecord};
-use crate::types::{Block, Cid, FileKind, Ino, Name};
+use crate::metadata::Change;
+use crate::metadata::checkpoint::BaseWriter;
+use crate::types::{Block, ByteSize, Cid};
 
-/// The tables that an archive carries.
-const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xattrs];
-/// Virtual attributes: computed, never stored.
-const VIRTUAL: &[u8] = b"user.cairn.";
-
-fn file_name(table: Table) -> String {
-    format!("{}.parquet", table.name())
-}
+/// How much larger than the archive's blocks a table may be. Parquet hardly deduplicates.
+const TABLE_SLACK: u64 = 64 << 20;
 
 /// Writes rows into Parquet files and these into `UnixFS`; gives the directory's
 /// CID and all blocks. The row of the exported inode has itself as its parent.
@@ -77,19 +72,14 @@ impl Drop for TableFiles {
     }
 }
 
-type Names = HashMap<Ino, Vec<(Name, Ino)>>;
-type Attributes = HashMap<Ino, Vec<(Vec<u8>, Vec<u8>)>>;
-
-/// The metadata rows of an archive.
-pub(super) struct Tables {
-    top: Ino,
-    inodes: HashMap<Ino, InodeRecord>,
-    entries: Names,
-    xattrs: Attributes,
+/// The metadata of an archive, in temporary files.
+pub(super) struct Metadata {
+    pub tables: Tables,
+    _files: TableFiles,
 }
 
 /// Reads the tables below a root; `None` when it is no such directory.
-pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Tables>, ArchiveError> {
+pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, ArchiveError> {
     if !matches!(parse_node(root, &archive.load(root)?)?, Node::Directory { .. }) {
         return Ok(None);
     }
@@ -109,12 +99,17 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Tables>, Arch
     for file in &files {
         copy_out(archive, &file.link.cid, &dir.0.join(&file.name))?;
     }
-    read_tables(&dir.0).map(Some)
+    let tables = Tables::read(&dir.0, archive.census(), archive.allowance())?;
+    Ok(Some(Metadata { tables, _files: dir }))
 }
 
 fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveError> {
     let load = &mut |id: &Cid| archive.load_node(id);
     let link = measure_file(root, load, &mut |id| archive.block_len(id))?.link;
+    let most = archive.report().bytes + TABLE_SLACK;
+    if link.size > most {
+        return Err(too_large(&format!("a table of more than {}", ByteSize(most))));
+    }
     let mut out = File::create_new(path)?;
     leaves(&link, 0..link.size, load, &mut |leaf| match parse_node(
         &leaf.cid,
@@ -124,80 +119,4 @@ fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveErr
         _ => Err(ContentError::Missing(leaf.cid)),
     })?;
     Ok(())
-}
-
-fn unusable(text: &str) -> ArchiveError {
-    ArchiveError::Unusable(format!("its metadata: {text}"))
-}
-
-fn read_tables(dir: &Path) -> Result<Tables, ArchiveError> {
-    let (mut top, mut inodes) = (None, HashMap::new());
-    let (mut entries, mut xattrs) = (Names::new(), Attributes::new());
-    for table in TABLES {
-        for change in read_table(dir, table)? {
-            match change? {
-                Change::Inode(ino, Some(row)) => {
-                    let times = [row.atime, row.mtime, row.ctime, row.btime];
-                    if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
-                        return Err(unusable("a time has more nanoseconds than a second"));
-                    }
-                    if row.parent == ino && top.replace(ino).is_some() {
-                        return Err(unusable("two inodes are the top"));
-                    }
-                    if inodes.insert(ino, row).is_some() {
-                        return Err(unusable("an inode occurs twice"));
-                    }
-                }
-                Change::Dentry(parent, name, Some(dentry)) => {
-                    entries.entry(parent).or_default().push((name, dentry.ino));
-                }
-                Change::Xattr(ino, name, Some(value)) if !name.starts_with(VIRTUAL) => {
-                    xattrs.entry(ino).or_default().push((name, value));
-                }
-                _ => {}
-            }
-        }
-    }
-    let top = top.ok_or_else(|| unusable("no inode is the top"))?;
-    Ok(Tables { top, inodes, entries, xattrs })
-}
-
-impl Tables {
-    /// The exported inode.
-    pub fn top(&self) -> Ino {
-        self.top
-    }
-
-    /// The names in a directory.
-    pub fn entries(&self, directory: Ino) -> HashMap<Name, Ino> {
-        self.entries.get(&directory).into_iter().flatten().cloned().collect()
-    }
-
-    /// Gives a node the attributes of a row; false when the row is about a node
-    /// of another kind.
-    pub fn describe(&self, ino: Ino, node: &mut ImportNode) -> bool {
-        let Some(row) = self.inodes.get(&ino).filter(|row| row.kind == node.kind) else {
-            return false;
-        };
-        node.mode = Some(row.mode & 0o7777);
-        node.uid = Some(row.uid);
-        node.gid = Some(row.gid);
-        node.atime = Some(row.atime);
-        node.mtime = Some(row.mtime);
-        node.ctime = Some(row.ctime);
-        node.btime = Some(row.btime);
-        node.xattrs = self.xattrs.get(&ino).cloned().unwrap_or_default();
-        true
-    }
-
-    /// A node that `UnixFS` cannot express: a FIFO, socket or device.
-    pub fn special(&self, ino: Ino) -> Option<ImportNode> {
-        let row = self.inodes.get(&ino)?;
-        let known = matches!(
-            row.kind,
-            FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice
-        );
-        let mut node = ImportNode { rdev: row.rdev, ..ImportNode::of(row.kind) };
-        (known && self.describe(ino, &mut node)).then_some(node)
-    }
 }

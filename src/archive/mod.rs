@@ -3,25 +3,32 @@
 //! An export is plain `UnixFS` that any IPFS tool opens; with metadata a second
 //! root holds Parquet tables, so that modes, owners, times, xattrs and hard
 //! links come back. An import trusts nothing: lengths, varints and hashes are
-//! checked, and the DAG is walked from the root before anything becomes visible.
+//! checked, and the DAG is held against the `limits` before anything is stored.
 //! Nothing here writes into a volume: an [`ImportPlan`] says what to make, and
 //! [`Archive::load`] gives the blocks.
 mod error;
 mod export;
 mod import;
+mod limits;
 mod metadata;
+mod pages;
 mod places;
 mod plan;
 mod report;
 mod shelf;
+mod survey;
+mod tables;
+mod tree;
 
 pub use self::error::{ArchiveError, io_error};
 pub use self::export::{ExportReport, Soon, export, export_telling};
 pub use self::import::{Archive, verify};
+pub(crate) use self::limits::Allowance;
 pub use self::metadata::encode_metadata;
 pub use self::plan::{ImportContent, ImportEntry, ImportNode, ImportPlan};
 pub use self::report::{Finding, Findings, IndexState, Report};
 pub use self::shelf::Shelf;
+pub(crate) use self::tree::{Step, Tree};
 
 #[cfg(test)]
 mod tests;

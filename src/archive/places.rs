@@ -1,6 +1,8 @@
-//! Where blocks lie in an archive: some 90 bytes of memory a block.
+//! Where blocks lie in an archive: about 64 bytes of memory a block.
 
-use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+
+use hashbrown::HashTable;
 
 use crate::types::{Cid, cid};
 
@@ -36,6 +38,10 @@ impl Key {
 /// Where a block lies, and what is known of it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Place {
+    // The fields of its key, apart: a nested struct would add eight bytes of padding.
+    codec: u64,
+    version: u8,
+    digest: [u8; 32],
     /// Of its section, in the archive.
     pub offset: u64,
     /// Of its data.
@@ -46,57 +52,70 @@ pub(super) struct Place {
     pub indexed: bool,
 }
 
+impl Place {
+    pub fn key(&self) -> Key {
+        Key { codec: self.codec, version: self.version, digest: self.digest }
+    }
+}
+
 /// The blocks of an archive.
 #[derive(Debug, Default)]
 pub(super) struct Places {
-    map: HashMap<Key, Place>,
+    /// In the archive's order.
+    rows: Vec<Place>,
+    /// Row numbers by key. The block limit keeps them within 32 bits.
+    table: HashTable<u32>,
+    hasher: RandomState,
 }
 
 impl Places {
     /// Notes a block; false when it was noted before.
     pub fn insert(&mut self, key: Key, offset: u64, len: u32) -> bool {
-        let place = Place { offset, len, reached: false, indexed: false };
-        match self.map.entry(key) {
-            std::collections::hash_map::Entry::Occupied(_) => false,
-            std::collections::hash_map::Entry::Vacant(entry) => {
-                entry.insert(place);
-                true
-            }
+        if self.row_of(&key).is_some() {
+            return false;
         }
+        let (Self { rows, table, hasher }, Key { codec, version, digest }) = (self, key);
+        rows.push(Place { codec, version, digest, offset, len, reached: false, indexed: false });
+        let hash_of = |row: &u32| hasher.hash_one(rows[*row as usize].key());
+        table.insert_unique(hasher.hash_one(key), rows.len() as u32 - 1, hash_of);
+        true
     }
 
     pub fn len(&self) -> u64 {
-        self.map.len() as u64
+        self.rows.len() as u64
+    }
+
+    fn row_of(&self, key: &Key) -> Option<usize> {
+        let is_it = |row: &u32| self.rows[*row as usize].key() == *key;
+        self.table.find(self.hasher.hash_one(key), is_it).map(|row| *row as usize)
     }
 
     pub fn get(&self, id: &Cid) -> Option<&Place> {
-        self.map.get(&Key::of(id)?)
+        self.rows.get(self.row_of(&Key::of(id)?)?)
     }
 
-    pub fn get_mut(&mut self, id: &Cid) -> Option<&mut Place> {
-        self.map.get_mut(&Key::of(id)?)
+    /// A block with its row number.
+    pub fn find_mut(&mut self, id: &Cid) -> Option<(usize, &mut Place)> {
+        let row = self.row_of(&Key::of(id)?)?;
+        Some((row, &mut self.rows[row]))
     }
 
-    /// Those of a kind, in the archive's order.
-    pub fn sorted(&self, wanted: impl Fn(&Place) -> bool) -> Vec<(Key, Place)> {
-        let mut found: Vec<(Key, Place)> =
-            self.map.iter().filter(|(_, place)| wanted(place)).map(|(k, p)| (*k, *p)).collect();
-        found.sort_unstable_by_key(|(_, place)| place.offset);
-        found
+    /// All blocks, in the archive's order.
+    pub fn iter(&self) -> impl Iterator<Item = &Place> {
+        self.rows.iter()
     }
 
     /// A block that the index does not lead to, under its own CID or another of
     /// the same hash.
     pub fn not_indexed(&self) -> Option<Cid> {
         let sibling = |key: &Key, codec, version| {
-            let other = Key { codec, version, ..*key };
-            self.map.get(&other).is_some_and(|place| place.indexed)
+            self.row_of(&Key { codec, version, ..*key }).is_some_and(|row| self.rows[row].indexed)
         };
         let absent = |key: &Key| {
             ![(cid::RAW, 1), (cid::DAG_PB, 1), (cid::DAG_PB, 0)]
                 .into_iter()
                 .any(|(codec, version)| sibling(key, codec, version))
         };
-        self.map.iter().find(|(key, place)| !place.indexed && absent(key)).map(|(key, _)| key.cid())
+        self.iter().filter(|place| !place.indexed).map(Place::key).find(absent).map(|key| key.cid())
     }
 }

@@ -3,6 +3,7 @@
 
 mod build;
 mod damage;
+mod limits;
 mod metadata;
 mod plan;
 mod round_trip;

@@ -1,7 +1,7 @@
 //! `cairn export`, `import` and `car`.
 
 use std::fs::File;
-use std::io::{BufReader, IsTerminal, Read, Write};
+use std::io::{BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
@@ -13,6 +13,9 @@ use super::output::Output;
 use crate::api::{Command, ErrorCode, Failure};
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
+
+/// Bytes of a listing that need no temporary file.
+const LISTING_IN_MEMORY: usize = 16 << 20;
 
 fn failure(path: &Path, error: std::io::Error) -> Failure {
     let missing = error.kind() == std::io::ErrorKind::NotFound;
@@ -112,31 +115,48 @@ fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
     Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
 }
 
+/// Lists the sections. The listing is collected in a temporary file: it can be larger than the
+/// memory, and a damaged archive prints none of it.
+fn list(file: &Path, output: &Output) -> Result<(), Failure> {
+    let mut reader = CarReader::new(open(file)?).map_err(|e| of_archive(file, &e.into()))?;
+    let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
+    let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(super::failed);
+    let (is_json, mut separator) = (output.is_json(), "");
+    if is_json {
+        add(format_args!("["))?;
+    }
+    while let Some(section) = reader.next_section().map_err(|e| of_archive(file, &e.into()))? {
+        let (cid, offset, bytes) = (section.cid.to_string(), section.offset, section.data.len());
+        if is_json {
+            let row = json!({ "cid": cid, "offset": offset, "bytes": bytes });
+            add(format_args!("{}{row}", std::mem::replace(&mut separator, ",")))?;
+        } else {
+            add(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
+        }
+    }
+    if is_json {
+        add(format_args!("]\n"))?;
+    }
+    let mut listing = listing.into_inner().map_err(super::failed)?;
+    listing.rewind().map_err(super::failed)?;
+    match std::io::copy(&mut listing, &mut std::io::stdout().lock()) {
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(super::failed(format!("standard output: {error}")))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
     match verb {
-        CarVerb::Ls { file } => {
-            let mut reader =
-                CarReader::new(open(file)?).map_err(|e| of_archive(file, &e.into()))?;
-            let (mut rows, mut lines) = (Vec::new(), Vec::new());
-            while let Some(section) =
-                reader.next_section().map_err(|e| of_archive(file, &e.into()))?
-            {
-                lines.push(format!(
-                    "{} {:>12} {:>9}",
-                    section.cid,
-                    section.offset,
-                    section.data.len()
-                ));
-                rows.push(json!({ "cid": section.cid.to_string(), "offset": section.offset, "bytes": section.data.len() }));
-            }
-            output.lines(&json!(rows), &lines);
-        }
+        CarVerb::Ls { file } => list(file, output)?,
         CarVerb::Verify { file } => {
             let spool = tempfile::tempdir().map_err(super::failed)?;
             let mut bar = output.progress();
             let archive = Archive::read(&mut open(file)?, spool.path(), &mut |done| {
                 bar.show(&crate::api::ProgressReport { what: "blocks".into(), done, total: None });
             })
+            .and_then(|archive| archive.check_limits().map(|()| archive))
             .map_err(|e| of_archive(file, &e))?;
             bar.clear();
             let value = json!({

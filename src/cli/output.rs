@@ -105,6 +105,11 @@ impl Output {
         self.json
     }
 
+    /// Whether the output is JSON.
+    pub fn is_json(&self) -> bool {
+        self.json
+    }
+
     /// Some fields, a line each.
     pub fn fields(&self, value: &Value, names: &[&str]) {
         if self.printed_json(value) {

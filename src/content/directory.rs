@@ -1,3 +1,5 @@
+use std::collections::HashSet;
+
 use bytes::Bytes;
 
 use super::dag_pb::{PbLink, TYPE_DIRECTORY, TYPE_SYMLINK, UnixFs, encode, link_field_len};
@@ -55,13 +57,15 @@ fn estimate(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
 /// Reads a directory, flat or sharded, entry by entry in stored order.
 ///
 /// # Errors
-/// Of `load` and `visit`; `Malformed` when `root` is no directory.
+/// Of `load` and `visit`; `Malformed` when `root` is no directory, or has a shard with links
+/// twice: a few such shards would stand for any number of entries.
 pub fn read_directory(
     root: &Cid,
     load: &mut Load<'_>,
     visit: &mut dyn FnMut(DirectoryEntry) -> Result<(), ContentError>,
 ) -> Result<(), ContentError> {
     let mut stack = vec![(*root, 0usize)];
+    let mut seen = HashSet::new();
     while let Some((id, depth)) = stack.pop() {
         if depth > 16 {
             return Err(ContentError::TooDeep(*root));
@@ -74,6 +78,11 @@ pub fn read_directory(
                 }
             }
             Node::Shard { entries, shards, .. } => {
+                let has_links = !entries.is_empty() || !shards.is_empty();
+                if has_links && !seen.insert(xxhash_rust::xxh3::xxh3_128(&block)) {
+                    let reason = "a shard occurs twice in one directory".to_owned();
+                    return Err(ContentError::Malformed { cid: id, codec: "hamt", reason });
+                }
                 for entry in entries {
                     visit(entry)?;
                 }

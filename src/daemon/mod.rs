@@ -26,6 +26,7 @@ mod history;
 mod hooks;
 mod http;
 mod identity;
+mod interruption;
 mod listing;
 mod loss;
 mod memory;

@@ -2,14 +2,19 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
 use super::handler::{known_backend, names, of_vfs, resolve};
+use super::interruption::Interruption;
 use super::spool::Spool;
 use super::volume::{Volume, failed};
 use crate::api::{ErrorCode, Failure, ProgressReport};
-use crate::archive::{self, ArchiveError, ExportReport, ImportNode, ImportPlan};
+use crate::archive::{
+    self, Allowance, Archive, ArchiveError, ExportReport, ImportNode, Step, Tree,
+};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::metadata::{Change, NewNode, SetAttributes};
 use crate::replication::Wanted;
@@ -20,17 +25,36 @@ use crate::vfs::{GraftContent, HIDDEN, Making};
 
 /// Blocks appended to the store at a time while importing, in bytes.
 const IMPORT_BATCH: usize = 4 << 20;
+/// Names between two progress reports.
+const REPORT_EVERY: u64 = 256;
 /// Rows of a page.
 const PAGE: usize = 1024;
 /// Contents of a folder, where a backend has more than these.
 const FOLDER: usize = 10_000;
 
+/// The file that an archive is read from or written to.
+pub(super) struct ArchiveFile {
+    file: File,
+    /// The client's descriptor in /proc. It disappears when the client ends.
+    client: Option<PathBuf>,
+}
+
+impl From<File> for ArchiveFile {
+    fn from(file: File) -> Self {
+        Self { file, client: None }
+    }
+}
+
 /// A file that the asking process has open. The daemon belongs to the same
 /// user (the socket is for its owner only), so /proc lets it in.
-pub(super) fn client_file(pid: i32, fd: i32, write: bool) -> Result<File, Failure> {
-    let path = format!("/proc/{pid}/fd/{fd}");
-    let opened = if write { File::options().write(true).open(&path) } else { File::open(&path) };
-    opened.map_err(|e| failed(format!("the file of the asking process cannot be opened: {e}")))
+pub(super) fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Failure> {
+    let path = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
+    // An import that waits for a pipe must still notice an interruption.
+    let flags = if write { 0 } else { libc::O_NONBLOCK };
+    let opened = File::options().read(!write).write(write).custom_flags(flags).open(&path);
+    let file = opened
+        .map_err(|e| failed(format!("the file of the asking process cannot be opened: {e}")))?;
+    Ok(ArchiveFile { file, client: Some(path) })
 }
 
 fn of_archive(error: ArchiveError) -> Failure {
@@ -42,7 +66,7 @@ fn of_archive(error: ArchiveError) -> Failure {
 pub(super) fn export(
     volume: &Volume,
     path: &[u8],
-    out: File,
+    out: ArchiveFile,
     version: u8,
     metadata: bool,
     progress: &mut dyn FnMut(ProgressReport),
@@ -60,7 +84,7 @@ pub(super) fn export(
         volume.store.append(&blocks).map_err(failed)?;
         roots.push(root);
     }
-    let report = write(volume, &roots, out, version, progress)?;
+    let report = write(volume, &roots, out.file, version, progress)?;
     Ok(json!({
         "path": what, "cid": link.cid.to_string(), "roots": roots.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
@@ -72,7 +96,7 @@ pub(super) fn export(
 pub(super) fn export_backend(
     volume: &Volume,
     id: &str,
-    out: File,
+    out: ArchiveFile,
     version: u8,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
@@ -110,7 +134,7 @@ pub(super) fn export_backend(
         folders.push(DirectoryEntry { name, link: directory(volume, entries)? });
         directory(volume, folders)?
     };
-    let report = write(volume, &[top.cid], out, version, progress)?;
+    let report = write(volume, &[top.cid], out.file, version, progress)?;
     Ok(json!({
         "id": id, "cid": top.cid.to_string(), "contents": contents,
         "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
@@ -261,40 +285,61 @@ pub(super) fn make_new<T>(
 pub(super) fn import(
     volume: &Volume,
     path: &[u8],
-    input: File,
+    input: impl Into<ArchiveFile>,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
     // Before all of it is read.
     new_place(volume, path)?;
+    let ArchiveFile { file, client } = input.into();
+    let interruption = Interruption::new(volume, client);
+    let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
     let spool = Spool::new(&volume.dir).map_err(failed)?;
-    let mut read = archive::Archive::read_file(input, spool.path(), &mut |done| {
+    let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     })
     .map_err(of_archive)?;
-    let plan = read.plan().map_err(of_archive)?;
+    let tree = Tree::of(&read).map_err(of_archive)?;
+    let names = rehearse(&tree, progress)?;
     // No row refers to its blocks until all of it is grafted.
     let _hold = volume.store.hold();
-    store_blocks(volume, &mut read, progress)?;
-    let (files, what) = make_new(volume, path, spool, |making, place| {
-        graft(volume, place, making, &plan, progress)
+    store_blocks(volume, &read, progress)?;
+    // The closure owns the tree, whose files must go before the spool does.
+    let (files, what) = make_new(volume, path, spool, move |making, place| {
+        graft(volume, place, making, (&tree, names), progress)
     })?;
     let root = read.roots().first().map(ToString::to_string);
     Ok(json!({ "path": what, "cid": root, "nodes": files, "blocks": read.blocks() }))
 }
 
+/// Walks the tree without making it, so that a bad entry is found before anything is stored.
+/// Returns the number of names.
+fn rehearse(tree: &Tree<'_>, progress: &mut dyn FnMut(ProgressReport)) -> Result<u64, Failure> {
+    let mut done = 0u64;
+    let walked = tree.walk(None, &mut |step| {
+        if !matches!(step, Step::Filled { .. }) {
+            done += 1;
+            if done.is_multiple_of(REPORT_EVERY) {
+                progress(ProgressReport { what: "files checked".into(), done, total: None });
+            }
+        }
+        Ok(done)
+    });
+    walked.map(|_| done).map_err(of_archive)
+}
+
 fn store_blocks(
     volume: &Volume,
-    read: &mut archive::Archive,
+    read: &Archive,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<(), Failure> {
-    let (mut ids, mut done, total) = (read.cids().into_iter(), 0, Some(read.blocks()));
+    let (mut ids, mut done, total) = (read.reached(), 0, Some(read.blocks()));
     let load = || {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < IMPORT_BATCH
             && let Some(cid) = ids.next()
         {
             let data = read.load(&cid).map_err(of_archive)?;
-            bytes += data.len();
+            bytes += size_of::<Block>() + data.len();
             batch.push(Block { cid, data });
         }
         progress(ProgressReport { what: "blocks stored".into(), done, total });
@@ -310,24 +355,17 @@ fn store_blocks(
     volume.store.sync(last).map_err(failed)
 }
 
+/// Makes the tree, which has `names` names. Returns the number of nodes.
 fn graft(
     volume: &Volume,
     (parent, hidden): (Ino, &Name),
     making: &Making,
-    plan: &ImportPlan,
+    (tree, names): (&Tree<'_>, u64),
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<u64, Failure> {
-    let fs_error = |e| of_vfs(e, "import");
-    let mut made: Vec<Option<Ino>> = vec![None; plan.nodes.len()];
-    let unmade = || Failure::new(ErrorCode::Failed, "a plan names a parent before it is made");
     let now = volume.clock.now();
     let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let place = |made: &mut Vec<Option<Ino>>, at: Ino, name: &Name, index: usize| {
-        if let Some(ino) = made[index] {
-            volume.vfs.link(ino, at, name).map_err(fs_error)?;
-            return Ok::<(), Failure>(());
-        }
-        let node: &ImportNode = &plan.nodes[index];
+    let make = |at: Ino, name: &Name, node: ImportNode| {
         let directory = node.kind == FileKind::Directory;
         let new = NewNode {
             kind: node.kind,
@@ -336,7 +374,7 @@ fn graft(
             uid: node.uid.unwrap_or(owner.0),
             gid: node.gid.unwrap_or(owner.1),
             rdev: node.rdev,
-            target: node.target.clone(),
+            target: node.target,
             now,
         };
         let times = SetAttributes {
@@ -348,32 +386,41 @@ fn graft(
             btime: node.btime,
             ..SetAttributes::default()
         };
-        let content = node.content.as_ref().map(|content| GraftContent {
+        let content = node.content.map(|content| GraftContent {
             link: content.link,
             blocks: content.blocks,
-            profile: content.profile.clone(),
+            profile: content.profile,
         });
-        made[index] =
-            Some(making.graft(at, name, &new, &times, &node.xattrs, content).map_err(fs_error)?);
-        Ok(())
+        making.graft(at, name, &new, &times, &node.xattrs, content).map(|ino| ino.0)
     };
-    place(&mut made, parent, hidden, plan.root)?;
-    volume.vfs.names_changed_behind(parent);
-    for (done, entry) in plan.entries.iter().enumerate() {
-        let at = made[entry.parent].ok_or_else(unmade)?;
-        place(&mut made, at, &entry.name, entry.node)?;
-        if done.is_multiple_of(256) {
-            let total = Some(plan.entries.len() as u64);
-            progress(ProgressReport { what: "files".into(), done: done as u64, total });
+    let (mut done, mut nodes, mut failure) = (0u64, 0, None);
+    let walked = tree.walk(None, &mut |step| {
+        if !matches!(step, Step::Filled { .. }) {
+            if done.is_multiple_of(REPORT_EVERY) {
+                progress(ProgressReport { what: "files".into(), done, total: Some(names) });
+            }
+            done += 1;
         }
-    }
-    // Adding entries has touched the directories' times.
-    for (node, ino) in plan.nodes.iter().zip(&made) {
-        if let (FileKind::Directory, Some(ino)) = (node.kind, ino) {
-            let times =
-                SetAttributes { atime: node.atime, mtime: node.mtime, ..SetAttributes::default() };
-            volume.vfs.set_times(*ino, &times).map_err(fs_error)?;
-        }
-    }
-    Ok(plan.nodes.len() as u64)
+        nodes += u64::from(matches!(step, Step::Make { .. }));
+        let made = match step {
+            Step::Make { place: Some((at, name)), node } => make(Ino(at), &name, node),
+            Step::Make { place: None, node } => {
+                make(parent, hidden, node).inspect(|_| volume.vfs.names_changed_behind(parent))
+            }
+            Step::Link { parent, name, node } => {
+                volume.vfs.link(Ino(node), Ino(parent), &name).map(|_| node)
+            }
+            // Adding entries has changed the directory's times.
+            Step::Filled { node, atime, mtime } => {
+                let times = SetAttributes { atime, mtime, ..SetAttributes::default() };
+                volume.vfs.set_times(Ino(node), &times).map(|_| node)
+            }
+        };
+        made.map_err(|error| {
+            // Only ends the walk; `failure` is what is reported.
+            failure = Some(of_vfs(error, "import"));
+            ArchiveError::Io(std::io::ErrorKind::Other.into())
+        })
+    });
+    failure.map_or_else(|| walked.map(|_| nodes).map_err(of_archive), Err)
 }

@@ -11,6 +11,7 @@ mod access;
 mod access_times;
 mod acl;
 mod api;
+mod archive_limits;
 mod attributes;
 mod backend_identity;
 mod backends;

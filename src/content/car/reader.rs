@@ -9,7 +9,7 @@ use super::{CarError, HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
 use crate::runtime::buffers;
 use crate::types::{Block, Cid, cid};
 
-/// Longest header that is read: some 800,000 roots (go-car's limit).
+/// Longest header that is read (go-car's limit).
 const MAX_HEADER: u64 = 32 << 20;
 /// Longest CID in a section: identity digests have up to 128 bytes.
 const MAX_CID: u64 = 160;

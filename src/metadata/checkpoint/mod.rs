@@ -13,6 +13,7 @@ mod tables;
 mod write;
 
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
+pub(crate) use self::read::read_table_in_batches;
 pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
 pub use self::sql::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};
 pub use self::tables::Table;

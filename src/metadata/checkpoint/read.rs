@@ -15,6 +15,9 @@ use crate::types::{Cid, Ino, Name};
 /// Rows as they are read.
 pub type Rows = Box<dyn Iterator<Item = Result<Change, MetadataError>>>;
 
+/// Rows that are decoded at a time.
+const BATCH_ROWS: usize = 1024;
+
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
         "{} is damaged: {reason}; an earlier checkpoint or another backend may have it whole",
@@ -26,13 +29,14 @@ fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
 fn open(
     path: &Path,
     wanted: &dyn Fn(&str) -> bool,
+    batch_rows: usize,
 ) -> Result<ParquetRecordBatchReader, MetadataError> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
     let fields = builder.schema().fields().iter().enumerate();
     let columns = fields.filter(|(_, field)| wanted(field.name())).map(|(number, _)| number);
     let mask = ProjectionMask::roots(builder.parquet_schema(), columns);
-    builder.with_projection(mask).build().map_err(|e| damaged(path, e))
+    builder.with_projection(mask).with_batch_size(batch_rows).build().map_err(|e| damaged(path, e))
 }
 
 fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
@@ -72,10 +76,11 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<
 fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
     path: &Path,
     table: Table,
+    batch_rows: usize,
     decode: F,
 ) -> Result<impl Iterator<Item = Result<T, MetadataError>> + use<T, F>, MetadataError> {
     let path = path.to_owned();
-    let rows = open(&path, &|_| true)?.flat_map(move |batch| {
+    let rows = open(&path, &|_| true, batch_rows)?.flat_map(move |batch| {
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => return vec![Err(damaged(&path, error))],
@@ -91,19 +96,28 @@ fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
     Ok(rows)
 }
 
+/// Reads the file of one table, decoding `batch_rows` rows at a time.
+pub(crate) fn read_table_in_batches(
+    path: &Path,
+    table: Table,
+    batch_rows: usize,
+) -> Result<Rows, MetadataError> {
+    Ok(Box::new(table_rows(path, table, batch_rows, move |row| change_of(table, true, row))?))
+}
+
 /// Reads one table of a base (not `copies`, which comes with `contents`).
 ///
 /// # Errors
 /// `Io`, `Checkpoint`.
 pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
     let path = dir.join(format!("{}.parquet", table.name()));
-    let mut rows = table_rows(&path, table, move |row| change_of(table, true, row))?;
+    let mut rows = table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, true, row))?;
     if table != Table::Contents {
         return Ok(Box::new(rows));
     }
     // Both files are in the order of the CIDs: a merge join holds one content.
     let path = dir.join("copies.parquet");
-    let mut copies = table_rows(&path, Table::Copies, copy_of)?.peekable();
+    let mut copies = table_rows(&path, Table::Copies, BATCH_ROWS, copy_of)?.peekable();
     Ok(Box::new(std::iter::from_fn(move || {
         let Some(row) = rows.next() else {
             // A copy that no content took: the files do not belong together.
@@ -134,7 +148,7 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataE
     let wants =
         |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
     let mut changes: Vec<Change> = Vec::new();
-    for batch in open(path, &|column| Table::from_name(column).is_none_or(wants))? {
+    for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text =
             |name: &str| batch.column_by_name(name).and_then(|c| c.as_string_opt::<i32>().cloned());

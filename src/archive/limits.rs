@@ -1,0 +1,207 @@
+//! Limits on what an archive may stand for; `docs/format.md` lists them.
+//!
+//! A DAG may link to one block many times, so a few kilobytes can stand for more files than any
+//! disk holds. [`Totals`] are added up from the leaves, once per distinct block. The cost of
+//! checking the limits therefore depends on the size of the archive, not on what it expands to.
+
+use std::sync::Arc;
+
+use super::ArchiveError;
+use crate::types::{ByteSize, grouped};
+
+/// Levels of directories below the root (4095 bytes of path, 2 per level).
+pub(super) const MAX_DEPTH: u64 = 2048;
+/// Levels of nodes in one file.
+const MAX_FILE_DEPTH: u64 = 64;
+const MAX_FILE_SIZE: u64 = 1 << 50;
+/// Leaves room in the volume's 64-bit byte counters.
+const MAX_TOTAL_SIZE: u64 = 1 << 60;
+const MAX_ENTRIES: u64 = 1 << 28;
+/// Any archive may expand to this many entries, and to as many nodes and blocks of files...
+const BASE_EXPANSION: u64 = 1 << 22;
+/// ...plus this many for each link that it stores.
+const EXPANSION_PER_LINK: u64 = 256;
+/// The same for the blocks of one file.
+const BASE_FILE_BLOCKS: u64 = 1 << 20;
+const FILE_BLOCKS_PER_LINK: u64 = 16;
+/// Blocks of this average size never count as expansion, so sparse files pass.
+const USUAL_BLOCK: u64 = 64 << 10;
+/// A larger node of a file counts as several.
+const USUAL_LINKS: usize = 1024;
+/// A directory block is decoded wherever it occurs, so these many bytes of it count as a node.
+const DIRECTORY_UNIT: usize = 4096;
+/// Links that a walk has seen and not yet followed, about 100 bytes of memory each.
+pub(super) const MAX_PENDING: u64 = 1 << 20;
+/// Memory to allow for each block: its index row and its totals take about 100 bytes.
+const BUDGET_PER_BLOCK: u64 = 128;
+/// Blocks of an archive that is read without a memory budget.
+const MAX_BLOCKS: u64 = 1 << 26;
+
+/// What the caller allows one reading of an archive.
+#[derive(Clone)]
+pub(crate) struct Allowance {
+    pub(super) blocks: u64,
+    proceed: Arc<dyn Fn() -> std::io::Result<()> + Send + Sync>,
+}
+
+impl Default for Allowance {
+    fn default() -> Self {
+        Self { blocks: MAX_BLOCKS, proceed: Arc::new(|| Ok(())) }
+    }
+}
+
+impl Allowance {
+    /// Within `memory` bytes. `proceed` is called very often; its error ends the work.
+    pub fn new(
+        memory: u64,
+        proceed: impl Fn() -> std::io::Result<()> + Send + Sync + 'static,
+    ) -> Self {
+        Self { blocks: (memory / BUDGET_PER_BLOCK).min(MAX_BLOCKS), proceed: Arc::new(proceed) }
+    }
+
+    pub(super) fn proceed(&self) -> std::io::Result<()> {
+        (self.proceed)()
+    }
+
+    pub(super) fn too_many_blocks(&self) -> ArchiveError {
+        let raise = if self.blocks < MAX_BLOCKS { ", or raise mount.memory_bytes" } else { "" };
+        ArchiveError::Unusable(format!(
+            "it has more than {} blocks (block limit); split it into several archives{raise}",
+            grouped(self.blocks)
+        ))
+    }
+}
+
+pub(super) fn too_many_pending() -> ArchiveError {
+    ArchiveError::Unusable(format!(
+        "it is too deep and wide: the nodes on one path have more than {} links (path limit); \
+         import its subtrees separately",
+        grouped(MAX_PENDING)
+    ))
+}
+
+/// How a node links to a child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Edge {
+    /// A name in a directory, or a root of the archive.
+    Entry,
+    /// A further shard of the same directory.
+    Shard,
+    /// A part of a file.
+    Part,
+}
+
+/// What a block expands to, with repeated blocks counted each time. All sums saturate.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Totals {
+    bytes: u64,
+    /// Blocks of files.
+    blocks: u64,
+    /// Names and shards.
+    entries: u32,
+    /// Inner nodes of files, and large directory blocks.
+    nodes: u32,
+    depth: u32,
+    file_depth: u32,
+}
+
+impl Totals {
+    /// Of a block without links.
+    pub fn leaf(len: u64) -> Self {
+        Self { bytes: len, blocks: 1, ..Self::default() }
+    }
+
+    /// Of an inner node of a file, before its parts are added.
+    pub fn file(size: u64, links: usize) -> Self {
+        Self { nodes: links.div_ceil(USUAL_LINKS) as u32, ..Self::leaf(size) }
+    }
+
+    /// Of a directory or shard of `len` bytes, before its links are added.
+    pub fn directory(len: usize) -> Self {
+        Self { nodes: (len / DIRECTORY_UNIT) as u32, ..Self::default() }
+    }
+
+    pub fn add(&mut self, edge: Edge, child: &Self) {
+        let is_part = edge == Edge::Part;
+        if !is_part {
+            self.bytes = self.bytes.saturating_add(child.bytes);
+        }
+        self.blocks = self.blocks.saturating_add(child.blocks);
+        self.entries = self.entries.saturating_add(child.entries).saturating_add((!is_part).into());
+        self.nodes = self.nodes.saturating_add(child.nodes);
+        self.depth = self.depth.max(child.depth + u32::from(edge == Edge::Entry));
+        self.file_depth = self.file_depth.max(child.file_depth + u32::from(is_part));
+    }
+
+    /// Blocks beyond those that the size explains.
+    fn small_blocks(&self) -> u64 {
+        self.blocks.saturating_sub(self.bytes / USUAL_BLOCK)
+    }
+}
+
+/// The figures of a whole archive.
+#[derive(Debug, Default)]
+pub(super) struct Census {
+    /// Of all roots, as the entries of one directory.
+    pub all: Totals,
+    /// Links in the distinct blocks that the roots lead to.
+    pub links: u64,
+    largest_file: u64,
+    most_small_blocks: u64,
+}
+
+impl Census {
+    /// Records a file, or a part of one, whose totals are complete.
+    pub fn add_file(&mut self, file: &Totals) {
+        self.largest_file = self.largest_file.max(file.bytes);
+        self.most_small_blocks = self.most_small_blocks.max(file.small_blocks());
+    }
+
+    /// The most entries that this archive may expand to.
+    pub fn max_entries(&self) -> u64 {
+        (BASE_EXPANSION + EXPANSION_PER_LINK * self.links).min(MAX_ENTRIES)
+    }
+
+    /// Fails with the first limit that is exceeded.
+    pub fn check(&self) -> Result<(), ArchiveError> {
+        const REPACK: &str = "pack the data again, with a usual chunker and layout";
+        const SPLIT: &str = "split it into several archives";
+        let refuse = |cause: String, limit: &str, next: &str| {
+            Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
+        };
+        let Self { all, links, largest_file, most_small_blocks } = self;
+        // The root and the innermost entry are not levels below the root.
+        if u64::from(all.depth) > MAX_DEPTH + 2 {
+            let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));
+            return refuse(cause, "depth", "import its subtrees separately");
+        }
+        if u64::from(all.file_depth) > MAX_FILE_DEPTH {
+            let cause = format!("a file's nodes nest too deep, over {MAX_FILE_DEPTH} levels");
+            return refuse(cause, "depth", REPACK);
+        }
+        if *largest_file > MAX_FILE_SIZE {
+            let cause = format!("a file is larger than {}", ByteSize(MAX_FILE_SIZE));
+            return refuse(cause, "file size", "split that file or leave it out");
+        }
+        let expands = |most: u64, what: &str| {
+            format!("its {} links stand for more than {} {what}", grouped(*links), grouped(most))
+        };
+        let most = self.max_entries();
+        if u64::from(all.entries) > most {
+            let limit = if most == MAX_ENTRIES { "entry" } else { "expansion" };
+            return refuse(expands(most, "directory entries"), limit, SPLIT);
+        }
+        let most_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
+        if *most_small_blocks > most_in_file {
+            return refuse(expands(most_in_file, "small blocks in one file"), "expansion", REPACK);
+        }
+        if all.small_blocks().max(all.nodes.into()) > most {
+            return refuse(expands(most, "nodes or small blocks"), "expansion", SPLIT);
+        }
+        if all.bytes > MAX_TOTAL_SIZE {
+            let cause = format!("its files have more than {} in all", ByteSize(MAX_TOTAL_SIZE));
+            return refuse(cause, "total size", SPLIT);
+        }
+        Ok(())
+    }
+}

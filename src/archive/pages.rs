@@ -1,0 +1,137 @@
+//! Checks the sizes that a foreign Parquet file declares, before the decoder allocates them.
+//!
+//! A compressed page of a few kilobytes may declare gigabytes, and the footer need not agree
+//! with the pages. So every page header (Thrift, compact protocol) is read here first.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use parquet::file::metadata::ParquetMetaDataReader;
+
+use super::ArchiveError;
+use crate::metadata::MetadataError;
+use crate::types::{ByteSize, grouped};
+
+/// Memory for the decoded pages of all columns, and again for a batch of rows.
+const MAX_DECODED: u64 = 96 << 20;
+const MAX_FOOTER: u64 = 16 << 20;
+/// A decoder keeps about this many bytes for each value of a page.
+const VALUE_COST: u64 = 8;
+/// Page headers may carry statistics, which writers keep short.
+const MAX_HEADER: usize = 16 << 10;
+const MAX_NESTING: u8 = 4;
+
+pub(super) fn too_large(what: &str) -> ArchiveError {
+    ArchiveError::Unusable(format!(
+        "its metadata has {what} (metadata limit); export it in parts, or without --metadata"
+    ))
+}
+
+/// Returns how many rows of the file can be decoded at a time.
+pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, ArchiveError> {
+    let damaged = |reason: &dyn std::fmt::Display| {
+        let name = path.file_name().unwrap_or_default().display();
+        MetadataError::Checkpoint(format!("{name} of the archive is damaged: {reason}"))
+    };
+    let file = File::open(path)?;
+    let (len, mut footer) = (file.metadata()?.len(), [0; 4]);
+    file.read_exact_at(&mut footer, len.checked_sub(8).ok_or_else(|| damaged(&"it is cut off"))?)?;
+    let footer = u64::from(u32::from_le_bytes(footer));
+    if (MAX_FOOTER..len).contains(&footer) {
+        return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER))));
+    }
+    let metadata = ParquetMetaDataReader::new().parse_and_finish(&file).map_err(|e| damaged(&e))?;
+    let schema = metadata.file_metadata().schema_descr();
+    if schema.columns().iter().any(|column| column.max_rep_level() > 0) {
+        return Err(damaged(&"a column holds lists").into());
+    }
+    let (mut rows, mut stored, mut largest) = (0u64, 0u64, 1);
+    for group in metadata.row_groups() {
+        rows = rows.saturating_add(group.num_rows().cast_unsigned());
+        if rows > max_rows {
+            return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
+        }
+        let mut decoded = 0u64;
+        for column in group.columns() {
+            let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
+            let (start, size) = (start.cast_unsigned(), column.compressed_size().cast_unsigned());
+            stored = stored.saturating_add(size);
+            if start.saturating_add(size) > len || stored > len {
+                return Err(damaged(&"its columns do not fit into it").into());
+            }
+            let page = largest_page(&file, start, start + size)?;
+            decoded = decoded.saturating_add(page.ok_or_else(|| damaged(&"a bad page header"))?);
+        }
+        largest = largest.max(decoded);
+    }
+    if largest > MAX_DECODED {
+        return Err(too_large(&format!("pages that decode to over {}", ByteSize(MAX_DECODED))));
+    }
+    // With a dictionary, every row of a batch can be as large as a page.
+    Ok((MAX_DECODED / largest).min(1024) as usize)
+}
+
+/// The decoded size of the largest page of a column chunk; `None` when a header is malformed.
+fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u64>> {
+    let (mut largest, mut buffer) = (0, vec![0; MAX_HEADER]);
+    while at < end {
+        let head = &mut buffer[..MAX_HEADER.min((end - at) as usize)];
+        file.read_exact_at(head, at)?;
+        let mut header = Header { rest: head, decoded: 0, stored: 0, values: 0 };
+        if header.fields(0).is_none() {
+            return Ok(None);
+        }
+        largest = largest.max(header.decoded + header.values * VALUE_COST);
+        at += (head.len() - header.rest.len()) as u64 + header.stored;
+    }
+    Ok(Some(largest))
+}
+
+/// A `PageHeader` that is being read.
+struct Header<'b> {
+    rest: &'b [u8],
+    decoded: u64,
+    stored: u64,
+    values: u64,
+}
+
+impl Header<'_> {
+    fn varint(&mut self) -> Option<u64> {
+        let (value, rest) = unsigned_varint::decode::u64(self.rest).ok()?;
+        self.rest = rest;
+        Some(value)
+    }
+
+    /// A zigzag number; sizes and field ids are never negative.
+    fn number(&mut self) -> Option<u64> {
+        self.varint().filter(|value| value & 1 == 0 && value >> 32 == 0).map(|value| value >> 1)
+    }
+
+    fn fields(&mut self, depth: u8) -> Option<()> {
+        let mut field = 0;
+        loop {
+            let byte = *self.rest.split_off_first()?;
+            if byte == 0 {
+                return Some(());
+            }
+            field = if byte >> 4 == 0 { self.number()? } else { field + u64::from(byte >> 4) };
+            match (byte & 0xf, depth, field) {
+                (5, 0, 2) => self.decoded = self.decoded.max(self.number()?),
+                (5, 0, 3) => self.stored = self.number()?,
+                // The first field of every kind of page.
+                (5, 1, 1) => self.values = self.values.max(self.number()?),
+                (_, 0, 2 | 3) | (_, 1, 1) => return None,
+                // Booleans, then integers, binary and structs.
+                (1 | 2, ..) => {}
+                (4..=6, ..) => _ = self.varint()?,
+                (8, ..) => {
+                    let len = self.varint()? as usize;
+                    self.rest = self.rest.get(len..)?;
+                }
+                (12, ..MAX_NESTING, _) => self.fields(depth + 1)?,
+                _ => return None,
+            }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The first walk of an archive's DAG. It enters each distinct block once, reports what is
+//! missing or malformed, and adds up the figures that the limits are checked against.
+
+use std::collections::HashSet;
+
+use bytes::Bytes;
+
+use super::limits::{Census, Edge, MAX_PENDING, Totals, too_many_pending};
+use super::places::{Place, Places};
+use super::{ArchiveError, Report};
+use crate::content::{Node, inline_block, parse_node};
+use crate::types::{Cid, cid};
+
+/// Bad blocks that are remembered so as to be reported once. Later ones may be counted twice.
+const REMEMBERED: usize = 1 << 16;
+/// The memory of a frame, in pending links.
+const FRAME_COST: u64 = 4;
+
+/// A node whose children are being walked.
+struct Frame {
+    cid: Cid,
+    /// Its row in the index; an identity block has none.
+    row: Option<usize>,
+    /// Of the section that holds it.
+    offset: u64,
+    /// How its parent links to it.
+    edge: Edge,
+    is_file: bool,
+    children: std::vec::IntoIter<(Cid, Edge)>,
+    cost: u64,
+    totals: Totals,
+}
+
+pub(super) struct Survey<'a> {
+    places: &'a mut Places,
+    report: &'a mut Report,
+    load: &'a dyn Fn(&Cid, &Place) -> std::io::Result<Bytes>,
+    reported: HashSet<Cid>,
+    /// Of finished nodes, by row.
+    totals: Vec<Totals>,
+    stack: Vec<Frame>,
+    /// The sum of the costs on the stack.
+    pending: u64,
+    census: Census,
+}
+
+impl<'a> Survey<'a> {
+    pub fn new(
+        places: &'a mut Places,
+        report: &'a mut Report,
+        load: &'a dyn Fn(&Cid, &Place) -> std::io::Result<Bytes>,
+    ) -> Self {
+        // What is damaged is not missing as well.
+        let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
+        let totals = vec![Totals::default(); places.len() as usize];
+        let (stack, census) = (Vec::new(), Census::default());
+        Self { places, report, load, reported, totals, stack, pending: 0, census }
+    }
+
+    pub fn run(mut self, roots: &[Cid]) -> Result<Census, ArchiveError> {
+        for root in roots {
+            self.enter(*root, Edge::Entry)?;
+            while let Some(frame) = self.stack.last_mut() {
+                match frame.children.next() {
+                    Some((child, edge)) => self.enter(child, edge)?,
+                    None => self.leave(),
+                }
+            }
+        }
+        Ok(self.census)
+    }
+
+    fn enter(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
+        let parent = self.stack.last().map(|frame| (frame.cid, frame.offset));
+        let (block, row, offset) = if let Some(inline) = inline_block(&id) {
+            (inline, None, parent.map_or(0, |(_, offset)| offset))
+        } else if let Some((row, place)) = self.places.find_mut(&id) {
+            // A block cannot link to itself, so one that was reached before is finished.
+            if !std::mem::replace(&mut place.reached, true) && id.codec() != cid::RAW {
+                ((self.load)(&id, place)?, Some(row), place.offset)
+            } else {
+                let leaf = Totals::leaf(place.len.into());
+                let known = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
+                self.finish(None, edge, known);
+                return Ok(());
+            }
+        } else {
+            if self.is_news(id) {
+                let note = parent.map_or_else(
+                    || "is a root".to_owned(),
+                    |(parent, _)| format!("is linked from {parent}"),
+                );
+                self.report.missing.push(id, parent.map(|(_, offset)| offset), note);
+            }
+            return Ok(());
+        };
+        let node = match parse_node(&id, &block) {
+            Ok(node) => node,
+            Err(error) => {
+                if row.is_some() || self.is_news(id) {
+                    self.report.damaged.push(id, Some(offset), format!("is no UnixFS: {error}"));
+                }
+                return Ok(());
+            }
+        };
+        let children = edges(&node);
+        let (is_file, totals) = match node {
+            Node::Directory { .. } | Node::Shard { .. } => (false, Totals::directory(block.len())),
+            Node::File { size, .. } if !children.is_empty() => {
+                (true, Totals::file(size, children.len()))
+            }
+            _ => (false, Totals::leaf(block.len() as u64)),
+        };
+        let cost = children.len() as u64 + FRAME_COST;
+        self.census.links += children.len() as u64;
+        self.pending += cost;
+        if self.pending > MAX_PENDING {
+            return Err(too_many_pending());
+        }
+        let children = children.into_iter();
+        self.stack.push(Frame { cid: id, row, offset, edge, is_file, children, cost, totals });
+        Ok(())
+    }
+
+    fn leave(&mut self) {
+        let Some(frame) = self.stack.pop() else { return };
+        self.pending -= frame.cost;
+        if frame.is_file {
+            self.census.add_file(&frame.totals);
+        }
+        self.finish(frame.row, frame.edge, frame.totals);
+    }
+
+    /// Remembers a block's totals and adds them to its parent's.
+    fn finish(&mut self, row: Option<usize>, edge: Edge, totals: Totals) {
+        if let Some(row) = row {
+            self.totals[row] = totals;
+        }
+        let parent = self.stack.last_mut().map_or(&mut self.census.all, |frame| &mut frame.totals);
+        parent.add(edge, &totals);
+    }
+
+    fn is_news(&mut self, id: Cid) -> bool {
+        if self.reported.len() < REMEMBERED {
+            self.reported.insert(id)
+        } else {
+            !self.reported.contains(&id)
+        }
+    }
+}
+
+/// The children in stored order.
+fn edges(node: &Node) -> Vec<(Cid, Edge)> {
+    let children = node.children().into_iter();
+    match node {
+        Node::Shard { shards, .. } => {
+            let mut shards = shards.iter().peekable();
+            let mut edge = |id| shards.next_if(|shard| shard.cid == id).map(|_| Edge::Shard);
+            children.map(|id| (id, edge(id).unwrap_or(Edge::Entry))).collect()
+        }
+        Node::File { .. } => children.map(|id| (id, Edge::Part)).collect(),
+        _ => children.map(|id| (id, Edge::Entry)).collect(),
+    }
+}

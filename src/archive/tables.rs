@@ -1,0 +1,254 @@
+//! The metadata rows of an archive that is being imported. They are kept in a temporary
+//! `SQLite` file, so memory does not grow with the number of files.
+
+use std::path::Path;
+
+use rusqlite::{Connection, OptionalExtension, Statement, params};
+use serde::{Deserialize, Serialize};
+
+use super::limits::{Allowance, Census};
+use super::pages::{rows_per_batch, too_large};
+use super::{ArchiveError, ImportNode};
+use crate::metadata::Change;
+use crate::metadata::checkpoint::{Table, read_table_in_batches};
+use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
+
+/// The tables that an archive carries.
+pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xattrs];
+/// Virtual attributes: computed, never stored.
+const VIRTUAL: &[u8] = b"user.cairn.";
+/// Bytes of all extended attributes of one inode.
+const MAX_INODE_XATTRS: u64 = 16 << 20;
+/// Bytes of all extended attributes: this many, plus a full value for each stored link.
+const BASE_XATTRS: u64 = 1 << 30;
+const XATTRS_PER_LINK: u64 = 64 << 10;
+
+/// The file is thrown away after the import, so nothing is journaled, synced or committed.
+const SCHEMA: &str = "
+    PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
+    CREATE TABLE inodes (ino INTEGER PRIMARY KEY, attributes BLOB);
+    CREATE TABLE names (parent, name, ino, taken, PRIMARY KEY (parent, name)) WITHOUT ROWID;
+    CREATE TABLE xattrs (ino, name, value);
+    CREATE INDEX xattrs_by_inode ON xattrs (ino);
+    CREATE TABLE made (ino INTEGER PRIMARY KEY, node, cid);";
+
+pub(super) fn file_name(table: Table) -> String {
+    format!("{}.parquet", table.name())
+}
+
+fn unusable(text: &str) -> ArchiveError {
+    ArchiveError::Unusable(format!("its metadata: {text}"))
+}
+
+fn spool_error(error: impl std::fmt::Display) -> ArchiveError {
+    std::io::Error::other(format!("the archive's metadata cannot be spooled: {error}")).into()
+}
+
+/// `SQLite` has signed integers only.
+fn key(ino: Ino) -> i64 {
+    ino.0.cast_signed()
+}
+
+fn ino_of(key: i64) -> Ino {
+    Ino(key.cast_unsigned())
+}
+
+/// What an import takes from an inode's row.
+#[derive(Serialize, Deserialize)]
+struct Attributes {
+    kind: FileKind,
+    mode: u32,
+    uid: u32,
+    gid: u32,
+    rdev: u32,
+    /// Access, modification, change and birth.
+    times: [Timestamp; 4],
+}
+
+pub(super) struct Tables {
+    db: Connection,
+    /// The exported inode.
+    pub top: Ino,
+}
+
+impl Tables {
+    /// Reads the Parquet files in `dir`, and keeps the database there.
+    pub fn read(dir: &Path, census: &Census, allowance: &Allowance) -> Result<Self, ArchiveError> {
+        let db = Connection::open(dir.join("rows.sqlite")).map_err(spool_error)?;
+        db.execute_batch(SCHEMA).map_err(spool_error)?;
+        let top = fill(&db, dir, census, allowance)?;
+        Ok(Self { db, top })
+    }
+
+    /// Begins a walk of the tree: no name is taken and no node is made.
+    pub fn lookup(&self) -> Result<Lookup<'_>, ArchiveError> {
+        let reset = "DELETE FROM made; UPDATE names SET taken = 0 WHERE taken";
+        self.db.execute_batch(reset).map_err(spool_error)?;
+        let prepare = |sql| self.db.prepare(sql).map_err(spool_error);
+        Ok(Lookup {
+            take: prepare(
+                "UPDATE names SET taken = 1 WHERE parent = ?1 AND name = ?2 RETURNING ino",
+            )?,
+            untaken: prepare(
+                "SELECT name, ino FROM names WHERE parent = ?1 AND name > ?2 AND NOT taken
+                 ORDER BY name LIMIT 1",
+            )?,
+            inode: prepare("SELECT attributes FROM inodes WHERE ino = ?1")?,
+            xattrs: prepare("SELECT name, value FROM xattrs WHERE ino = ?1 ORDER BY rowid")?,
+            made: prepare("SELECT node, cid FROM made WHERE ino = ?1")?,
+            set_made: prepare("INSERT OR REPLACE INTO made VALUES (?1, ?2, ?3)")?,
+        })
+    }
+}
+
+/// Returns the top inode.
+fn fill(
+    db: &Connection,
+    dir: &Path,
+    census: &Census,
+    allowance: &Allowance,
+) -> Result<Ino, ArchiveError> {
+    let prepare = |sql| db.prepare(sql).map_err(spool_error);
+    let mut inodes = prepare("INSERT OR IGNORE INTO inodes VALUES (?1, ?2)")?;
+    let mut names = prepare("INSERT OR REPLACE INTO names VALUES (?1, ?2, ?3, 0)")?;
+    let mut xattrs = prepare("INSERT INTO xattrs VALUES (?1, ?2, ?3)")?;
+    let (max_rows, max_xattrs) =
+        (census.max_entries(), BASE_XATTRS + XATTRS_PER_LINK * census.links);
+    let (mut top, mut xattr_bytes) = (None, 0);
+    for table in TABLES {
+        let path = dir.join(file_name(table));
+        let batch = rows_per_batch(&path, max_rows)?;
+        for (count, change) in (0..).zip(read_table_in_batches(&path, table, batch)?) {
+            allowance.proceed()?;
+            // The pages may hold more rows than the footer says.
+            if count >= max_rows {
+                return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
+            }
+            match change? {
+                Change::Inode(ino, Some(row)) => {
+                    let times = [row.atime, row.mtime, row.ctime, row.btime];
+                    if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
+                        return Err(unusable("a time has more nanoseconds than a second"));
+                    }
+                    if row.parent == ino && top.replace(ino).is_some() {
+                        return Err(unusable("two inodes are the top"));
+                    }
+                    let (kind, mode, rdev) = (row.kind, row.mode & 0o7777, row.rdev);
+                    let kept = Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
+                    let kept = postcard::to_stdvec(&kept).map_err(spool_error)?;
+                    if inodes.execute(params![key(ino), kept]).map_err(spool_error)? == 0 {
+                        return Err(unusable("an inode occurs twice"));
+                    }
+                }
+                Change::Dentry(parent, name, Some(dentry)) => {
+                    let row = params![key(parent), name.as_bytes(), key(dentry.ino)];
+                    names.execute(row).map_err(spool_error)?;
+                }
+                Change::Xattr(ino, name, Some(value)) if !name.starts_with(VIRTUAL) => {
+                    xattr_bytes += (name.len() + value.len()) as u64;
+                    if xattr_bytes > max_xattrs {
+                        return Err(too_large(&format!("over {} of xattrs", ByteSize(max_xattrs))));
+                    }
+                    xattrs.execute(params![key(ino), name, value]).map_err(spool_error)?;
+                }
+                _ => {}
+            }
+        }
+    }
+    top.ok_or_else(|| unusable("no inode is the top"))
+}
+
+/// The node that was made for an inode.
+pub(super) struct Made {
+    pub node: u64,
+    /// What it was made from; `None` for a directory or a special file.
+    pub cid: Option<Cid>,
+}
+
+/// Queries of one walk of the tree.
+pub(super) struct Lookup<'t> {
+    take: Statement<'t>,
+    untaken: Statement<'t>,
+    inode: Statement<'t>,
+    xattrs: Statement<'t>,
+    made: Statement<'t>,
+    set_made: Statement<'t>,
+}
+
+impl Lookup<'_> {
+    /// The inode of a name, which is marked as found in the tree.
+    pub fn take(&mut self, directory: Ino, name: &Name) -> Result<Option<Ino>, ArchiveError> {
+        let found = self.take.query_row(params![key(directory), name.as_bytes()], |row| row.get(0));
+        Ok(found.optional().map_err(spool_error)?.map(ino_of))
+    }
+
+    /// The first name after `after` that the tree does not have.
+    pub fn untaken(
+        &mut self,
+        directory: Ino,
+        after: Option<&Name>,
+    ) -> Result<Option<(Name, Ino)>, ArchiveError> {
+        let from = params![key(directory), after.map_or(&[][..], Name::as_bytes)];
+        let found = self.untaken.query_row(from, |row| Ok((row.get(0)?, row.get(1)?)));
+        let Some((name, ino)): Option<(Vec<u8>, i64)> = found.optional().map_err(spool_error)?
+        else {
+            return Ok(None);
+        };
+        Ok(Some((Name::new(name).map_err(spool_error)?, ino_of(ino))))
+    }
+
+    pub fn made(&mut self, ino: Ino) -> Result<Option<Made>, ArchiveError> {
+        let found = self.made.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
+        let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
+            found.optional().map_err(spool_error)?
+        else {
+            return Ok(None);
+        };
+        let cid = cid.map(Cid::try_from).transpose().map_err(spool_error)?;
+        Ok(Some(Made { node: node.cast_unsigned(), cid }))
+    }
+
+    pub fn set_made(&mut self, ino: Ino, made: &Made) -> Result<(), ArchiveError> {
+        let row = params![key(ino), made.node.cast_signed(), made.cid.map(|id| id.to_bytes())];
+        self.set_made.execute(row).map(drop).map_err(spool_error)
+    }
+
+    fn attributes(&mut self, ino: Ino) -> Result<Option<Attributes>, ArchiveError> {
+        let found = self.inode.query_row([key(ino)], |row| row.get::<_, Vec<u8>>(0));
+        let found = found.optional().map_err(spool_error)?;
+        found.map(|bytes| postcard::from_bytes(&bytes)).transpose().map_err(spool_error)
+    }
+
+    /// Gives a node the attributes of a row; false when the row is about a node
+    /// of another kind.
+    pub fn describe(&mut self, ino: Ino, node: &mut ImportNode) -> Result<bool, ArchiveError> {
+        let Some(row) = self.attributes(ino)?.filter(|row| row.kind == node.kind) else {
+            return Ok(false);
+        };
+        [node.mode, node.uid, node.gid] = [row.mode, row.uid, row.gid].map(Some);
+        [node.atime, node.mtime, node.ctime, node.btime] = row.times.map(Some);
+        let xattrs = self.xattrs.query_map([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
+        let mut bytes = 0;
+        for xattr in xattrs.map_err(spool_error)? {
+            let (name, value): (Vec<u8>, Vec<u8>) = xattr.map_err(spool_error)?;
+            bytes += (size_of::<[Vec<u8>; 2]>() + name.len() + value.len()) as u64;
+            if bytes > MAX_INODE_XATTRS {
+                let most = ByteSize(MAX_INODE_XATTRS);
+                return Err(too_large(&format!("over {most} of xattrs on one file")));
+            }
+            node.xattrs.push((name, value));
+        }
+        Ok(true)
+    }
+
+    /// A node that `UnixFS` cannot express: a FIFO, socket or device.
+    pub fn special(&mut self, ino: Ino) -> Result<Option<ImportNode>, ArchiveError> {
+        let Some(row) = self.attributes(ino)? else { return Ok(None) };
+        let known = matches!(
+            row.kind,
+            FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice
+        );
+        let mut node = ImportNode { rdev: row.rdev, ..ImportNode::of(row.kind) };
+        Ok((known && self.describe(ino, &mut node)?).then_some(node))
+    }
+}

@@ -1,0 +1,291 @@
+//! Walks the tree that an archive stands for, entry by entry. Entries are handed to the caller
+//! as they are found, so memory does not grow with their number.
+
+use std::collections::{HashMap, HashSet};
+
+use super::limits::{MAX_PENDING, too_many_pending};
+use super::metadata::{self, Metadata};
+use super::tables::{Lookup, Made};
+use super::{Archive, ArchiveError, ImportContent, ImportNode};
+use crate::content::{
+    ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
+    unescape_name,
+};
+use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
+
+/// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
+const MAX_TARGET: usize = 4095;
+/// Decoded nodes that are remembered, for trees that repeat them.
+const CACHED_NODES: usize = 4096;
+/// Notes that are kept.
+const MAX_NOTES: usize = 100;
+
+/// One step of making a tree. Nodes go by the numbers that the visitor returned for them.
+#[expect(clippy::large_enum_variant, reason = "steps are passed on, never stored")]
+pub(crate) enum Step {
+    /// A new node, with its directory and name unless it is the root.
+    Make { place: Option<(u64, Name)>, node: ImportNode },
+    /// A further name of a node.
+    Link { parent: u64, name: Name, node: u64 },
+    /// A directory has all of its entries, so its times can be set.
+    Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
+}
+
+/// Carries out a step. The number that it returns matters for [`Step::Make`] only.
+pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
+
+/// The tree of an archive that is within the limits.
+pub(crate) struct Tree<'a> {
+    archive: &'a Archive,
+    metadata: Option<Metadata>,
+}
+
+impl<'a> Tree<'a> {
+    /// Checks the limits and reads the metadata, if the archive has any.
+    pub fn of(archive: &'a Archive) -> Result<Self, ArchiveError> {
+        archive.check_limits()?;
+        let metadata = match archive.roots() {
+            [_, second] => metadata::find(archive, second)?,
+            _ => None,
+        };
+        Ok(Self { archive, metadata })
+    }
+
+    /// Visits every step, a directory before its entries. Contents of the profile `own` get an
+    /// empty profile name. Returns notes on where metadata and tree disagree.
+    pub fn walk(
+        &self,
+        own: Option<&Profile>,
+        visit: &mut Visit<'_>,
+    ) -> Result<Vec<String>, ArchiveError> {
+        let tables = self.metadata.as_ref().map(|metadata| &metadata.tables);
+        let mut walk = Walk {
+            archive: self.archive,
+            own: own.map(|profile| profile.name),
+            rows: tables.map(|tables| tables.lookup()).transpose()?,
+            visit,
+            stack: Vec::new(),
+            nodes: HashMap::new(),
+            notes: Vec::new(),
+        };
+        match (self.archive.roots(), tables) {
+            ([root], _) | ([root, _], Some(_)) => walk.root(root, tables.map(|tables| tables.top)),
+            (roots, _) => walk.forest(roots),
+        }?;
+        while let Some(open) = walk.stack.pop() {
+            walk.fill(&open)?;
+        }
+        Ok(walk.notes)
+    }
+}
+
+/// A directory whose entries are still to be made.
+struct Open {
+    node: u64,
+    cid: Cid,
+    /// The row that describes it.
+    ino: Option<Ino>,
+    atime: Option<Timestamp>,
+    mtime: Option<Timestamp>,
+}
+
+struct Walk<'a, 'v> {
+    archive: &'a Archive,
+    own: Option<&'static str>,
+    rows: Option<Lookup<'a>>,
+    visit: &'a mut Visit<'v>,
+    stack: Vec<Open>,
+    nodes: HashMap<Cid, ImportNode>,
+    notes: Vec<String>,
+}
+
+impl Walk<'_, '_> {
+    /// Several roots become a directory of them, each named by its CID.
+    fn forest(&mut self, roots: &[Cid]) -> Result<(), ArchiveError> {
+        let top =
+            self.step(Step::Make { place: None, node: ImportNode::of(FileKind::Directory) })?;
+        let mut seen = HashSet::new();
+        for root in roots.iter().filter(|root| seen.insert(*root)) {
+            let name = Name::new(root.to_string().into_bytes())
+                .map_err(|e| ArchiveError::Unusable(format!("root {root} as a name: {e}")))?;
+            let node = self.node(root)?;
+            self.make(Some((top, name)), node, *root, None)?;
+        }
+        Ok(())
+    }
+
+    fn root(&mut self, root: &Cid, ino: Option<Ino>) -> Result<(), ArchiveError> {
+        let mut node = self.node(root)?;
+        if let (Some(rows), Some(ino)) = (&mut self.rows, ino)
+            && !rows.describe(ino, &mut node)?
+        {
+            return Err(ArchiveError::Unusable("its metadata describes another tree".into()));
+        }
+        self.make(None, node, *root, ino)
+    }
+
+    fn step(&mut self, step: Step) -> Result<u64, ArchiveError> {
+        self.archive.allowance().proceed()?;
+        (self.visit)(step)
+    }
+
+    /// Makes a node of the DAG; `ino` is the row that describes it.
+    fn make(
+        &mut self,
+        place: Option<(u64, Name)>,
+        node: ImportNode,
+        cid: Cid,
+        ino: Option<Ino>,
+    ) -> Result<(), ArchiveError> {
+        let (is_directory, atime, mtime) =
+            (node.kind == FileKind::Directory, node.atime, node.mtime);
+        let node = self.step(Step::Make { place, node })?;
+        if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
+            // A directory has one name; no CID equals `None`.
+            rows.set_made(ino, &Made { node, cid: (!is_directory).then_some(cid) })?;
+        }
+        if is_directory {
+            if self.stack.len() as u64 >= MAX_PENDING {
+                return Err(too_many_pending());
+            }
+            self.stack.push(Open { node, cid, ino, atime, mtime });
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, text: impl FnOnce() -> String) {
+        if self.notes.len() < MAX_NOTES {
+            self.notes.push(text());
+        }
+    }
+
+    /// Makes the entries of a directory. What is in the tree is made as the tree has it; rows
+    /// add attributes, hard links and the nodes that `UnixFS` cannot express.
+    fn fill(&mut self, open: &Open) -> Result<(), ArchiveError> {
+        let (archive, mut names, mut failure) = (self.archive, HashSet::new(), None);
+        let read = read_directory(&open.cid, &mut |id| archive.load_node(id), &mut |entry| {
+            self.entry(open, &entry, &mut names).map_err(|error| {
+                // Only ends the reading; `failure` is what is reported.
+                failure = Some(error);
+                ContentError::Missing(open.cid)
+            })
+        });
+        failure.map_or(Ok(()), Err)?;
+        read?;
+        self.specials(open)?;
+        self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
+    }
+
+    /// `names` holds hashes of the directory's names so far.
+    fn entry(
+        &mut self,
+        open: &Open,
+        entry: &DirectoryEntry,
+        names: &mut HashSet<u128>,
+    ) -> Result<(), ArchiveError> {
+        let name = Name::new(unescape_name(&entry.name)).map_err(|e| {
+            let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
+            ArchiveError::Unusable(format!("the name `{}`: {e}", printable(&shown)))
+        })?;
+        let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
+        // Beyond its share of the memory the set stops growing: making a name twice fails anyway.
+        let has_room = (names.len() as u64) < self.archive.allowance().blocks / 4;
+        if if has_room { !names.insert(hash) } else { names.contains(&hash) } {
+            return Err(ArchiveError::Unusable(format!("{name:?} occurs twice in a directory")));
+        }
+        let (cid, mut ino) = (entry.link.cid, None);
+        if let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
+            && let Some(found) = rows.take(directory, &name)?
+        {
+            match rows.made(found)? {
+                Some(made) if made.cid == Some(cid) => {
+                    let link = Step::Link { parent: open.node, name, node: made.node };
+                    return self.step(link).map(drop);
+                }
+                Some(_) => {}
+                None => ino = Some(found),
+            }
+        }
+        let mut node = self.node(&cid)?;
+        if let (Some(rows), Some(found)) = (&mut self.rows, ino)
+            && !rows.describe(found, &mut node)?
+        {
+            ino = None;
+        }
+        if ino.is_none() && open.ino.is_some() {
+            self.note(|| format!("{name:?} is in the tree, and not like this in the metadata"));
+        }
+        self.make(Some((open.node, name)), node, cid, ino)
+    }
+
+    /// Makes the entries that only the metadata has.
+    fn specials(&mut self, open: &Open) -> Result<(), ArchiveError> {
+        let (parent, mut last) = (open.node, None);
+        while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
+            && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
+        {
+            self.archive.allowance().proceed()?;
+            last = Some(name.clone());
+            match (rows.made(ino)?, rows.special(ino)?) {
+                (Some(Made { node, cid: None }), Some(_)) => {
+                    (self.visit)(Step::Link { parent, name, node })?;
+                }
+                (None, Some(node)) => {
+                    let node = (self.visit)(Step::Make { place: Some((parent, name)), node })?;
+                    rows.set_made(ino, &Made { node, cid: None })?;
+                }
+                _ => self.note(|| format!("{name:?} is in the metadata only and is left out")),
+            }
+        }
+        Ok(())
+    }
+
+    /// The node that a CID stands for.
+    fn node(&mut self, id: &Cid) -> Result<ImportNode, ArchiveError> {
+        if id.codec() == cid::RAW {
+            // Its bytes are not needed to know what it is.
+            let content = self.content(id)?;
+            return Ok(ImportNode { content, ..ImportNode::of(FileKind::File) });
+        }
+        if let Some(node) = self.nodes.get(id) {
+            return Ok(node.clone());
+        }
+        let parsed = parse_node(id, &self.archive.load(id)?)?;
+        let extra = parsed.metadata();
+        let mut node = match parsed {
+            Node::Raw(_) | Node::File { .. } => {
+                ImportNode { content: self.content(id)?, ..ImportNode::of(FileKind::File) }
+            }
+            Node::Directory { .. } | Node::Shard { .. } => ImportNode::of(FileKind::Directory),
+            Node::Symlink { target, .. } => {
+                if target.is_empty() || target.len() > MAX_TARGET || target.contains(&0) {
+                    let reason = format!("symlink {id} has a target that no filesystem takes");
+                    return Err(ArchiveError::Unusable(reason));
+                }
+                ImportNode { target: target.to_vec(), ..ImportNode::of(FileKind::Symlink) }
+            }
+        };
+        node.mode = extra.mode.map(|mode| mode & 0o7777);
+        node.mtime = extra.mtime;
+        if self.nodes.len() >= CACHED_NODES {
+            self.nodes.clear();
+        }
+        self.nodes.insert(*id, node.clone());
+        Ok(node)
+    }
+
+    fn content(&self, id: &Cid) -> Result<Option<ImportContent>, ArchiveError> {
+        let archive = self.archive;
+        let found =
+            measure_file(id, &mut |id| archive.load_node(id), &mut |id| archive.block_len(id))?;
+        if found.link.size == 0 {
+            return Ok(None);
+        }
+        let profile = match found.profile.map(|profile| profile.name) {
+            Some(name) if Some(name) == self.own => String::new(),
+            Some(name) => name.to_owned(),
+            None => "foreign".to_owned(),
+        };
+        Ok(Some(ImportContent { link: found.link, blocks: found.blocks, profile }))
+    }
+}
