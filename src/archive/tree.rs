@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
-use super::tables::{Lookup, Made};
+use super::tables::{Lookup, Made, Tables};
 use super::{Archive, ArchiveError, ImportContent, ImportNode};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
@@ -62,7 +62,7 @@ impl<'a> Tree<'a> {
         let mut walk = Walk {
             archive: self.archive,
             own: own.map(|profile| profile.name),
-            rows: tables.map(|tables| tables.lookup()).transpose()?,
+            rows: tables.map(Tables::lookup).transpose()?,
             visit,
             stack: Vec::new(),
             nodes: HashMap::new(),
@@ -190,7 +190,8 @@ impl Walk<'_, '_> {
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
         // Beyond its share of the memory the set stops growing: making a name twice fails anyway.
         let has_room = (names.len() as u64) < self.archive.allowance().blocks / 4;
-        if if has_room { !names.insert(hash) } else { names.contains(&hash) } {
+        let is_repeated = if has_room { !names.insert(hash) } else { names.contains(&hash) };
+        if is_repeated {
             return Err(ArchiveError::Unusable(format!("{name:?} occurs twice in a directory")));
         }
         let (cid, mut ino) = (entry.link.cid, None);

@@ -413,7 +413,7 @@ fn graft(
             // Adding entries has changed the directory's times.
             Step::Filled { node, atime, mtime } => {
                 let times = SetAttributes { atime, mtime, ..SetAttributes::default() };
-                volume.vfs.set_times(Ino(node), &times).map(|_| node)
+                volume.vfs.set_times(Ino(node), &times).map(|()| node)
             }
         };
         made.map_err(|error| {
