@@ -18,6 +18,7 @@ use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
 use super::linger::lingering;
 use super::provider::Provider;
+use super::user_tokens::check_route;
 
 /// A request is answered, at least begun to, within this time.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -128,6 +129,7 @@ async fn enter(
             .hint("ask less often, or raise http.rate in cairn.toml and mount again"));
     }
     if !changes {
+        check_route(&caller, request.method(), &path)?;
         request.extensions_mut().insert(caller);
         return Ok(next.run(request).await);
     }
@@ -136,12 +138,16 @@ async fn enter(
     }
     // Who only looks changes nothing, whatever a route forgets to ask for.
     caller.need(Role::Operator)?;
+    let allowed = check_route(&caller, request.method(), &path);
     let (who, what) = (caller.name.clone(), format!("{} {path}", request.method()));
     request.extensions_mut().insert(caller);
     let provider = Arc::clone(provider);
     // Who hangs up is in the audit all the same.
     let answered = tokio::spawn(async move {
-        let response = next.run(request).await;
+        let response = match allowed {
+            Ok(()) => next.run(request).await,
+            Err(problem) => problem.into_response(),
+        };
         provider.audit(who, what, response.status().to_string()).await;
         response
     });

@@ -127,6 +127,15 @@ impl Jobs {
         })
     }
 
+    /// Like [`Jobs::get`]. A token that stands for a user sees only its own jobs.
+    pub fn get_for(&self, caller: &Caller, id: &str) -> Result<Job, Problem> {
+        let job = self.get(id)?;
+        if caller.user.is_some() && job.who != caller.name {
+            return Err(Problem::new(ProblemCode::Forbidden, "another caller started this job"));
+        }
+        Ok(job)
+    }
+
     /// Forgets one that has ended.
     pub fn forget(&self, id: &str) -> Result<(), Problem> {
         if self.get(id)?.state == JobState::Running {

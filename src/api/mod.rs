@@ -32,6 +32,7 @@ mod routes;
 mod shared;
 mod snapshots;
 mod uploads;
+mod user_tokens;
 
 use std::sync::Arc;
 
@@ -54,6 +55,7 @@ pub use self::requests::{
     NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
 };
 pub use self::snapshots::SnapshotCommand;
+pub(crate) use self::user_tokens::AsUser;
 
 /// Points of a line over time, unless it is said how many.
 pub const HISTORY_POINTS: u16 = 300;

@@ -17,7 +17,8 @@ use super::news::News;
 use super::rate::Rates;
 use super::shared::SharedAnswer;
 use super::uploads::Uploads;
-use super::{Command, Handler};
+use super::user_tokens::{AsUser, check_change};
+use super::{Command, ErrorCode, Failure, Handler};
 
 /// Commands that run at a time; more wait.
 const COMMANDS: usize = 16;
@@ -99,6 +100,13 @@ pub struct Provider {
     pub(super) status: SharedAnswer,
 }
 
+pub(super) fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
+    serde_json::from_value(value).map_err(|error| {
+        let text = format!("the answer is not what its type says: {error}");
+        Problem::new(ProblemCode::Failed, text)
+    })
+}
+
 impl Provider {
     /// Of a volume that is open. `partial` is a folder for files of which a part is here.
     #[must_use]
@@ -133,13 +141,34 @@ impl Provider {
     /// # Errors
     /// The command's failure; `timeout`.
     pub async fn value(&self, command: Command) -> Result<Value, Problem> {
+        self.run(move |handler| handler.handle(command, 0, &mut |_| {})).await
+    }
+
+    /// Like [`Provider::value`], with the permissions of the user that the caller stands for.
+    pub(super) async fn value_for(
+        &self,
+        caller: &Caller,
+        command: Command,
+    ) -> Result<Value, Problem> {
+        let Some(as_user) = caller.user.clone() else { return self.value(command).await };
+        self.run(move |handler| {
+            let request = serde_json::to_value(AsUser { as_user, command });
+            handler.extension(request.map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?)
+        })
+        .await
+    }
+
+    async fn run(
+        &self,
+        request: impl FnOnce(&dyn Handler) -> Result<Value, Failure> + Send + 'static,
+    ) -> Result<Value, Problem> {
         let handler = Arc::clone(&self.handler);
         let turns = Arc::clone(&self.commands);
         let work = async move {
             let turn = turns.acquire_owned().await;
             let carried_out = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
-                handler.handle(command, 0, &mut |_| {})
+                request(handler.as_ref())
             });
             carried_out.await
         };
@@ -158,11 +187,7 @@ impl Provider {
     /// # Errors
     /// As [`Provider::value`].
     pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
-        let value = self.value(command).await?;
-        serde_json::from_value(value).map_err(|error| {
-            let text = format!("the answer is not what its type says: {error}");
-            Problem::new(ProblemCode::Failed, text)
-        })
+        typed(self.value(command).await?)
     }
 
     /// Leave to have a thread for a file or an archive.
@@ -188,6 +213,7 @@ impl Provider {
         what: (&str, Command),
         key: Option<&str>,
     ) -> Result<Changed, Problem> {
+        check_change(caller, &what.1)?;
         self.jobs.change(&self.handler, caller, what, key).await
     }
 
@@ -197,6 +223,7 @@ impl Provider {
         caller: &Caller,
         what: (&str, Command),
     ) -> Result<Job, Problem> {
+        check_change(caller, &what.1)?;
         self.jobs.carry_out(&self.handler, caller, what).await
     }
 

@@ -7,6 +7,7 @@ use url::Url;
 
 use super::cluster::{ClusterBackend, ClusterSettings};
 use super::dir::{DirSettings, Folder};
+use super::exposure::PUBLIC;
 use super::found::{Files, FoundBackend};
 use super::kubo::{self, Address, KUBO, KuboBackend, Publisher, Retriever};
 use super::object::{
@@ -83,6 +84,11 @@ impl Kind {
     /// Takes a parameter that only this kind has; `None`: it has not.
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         match self {
+            Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) | Self::Pinata(_)
+                if key == PUBLIC =>
+            {
+                Some(flag(key, value).map(drop))
+            }
             Self::Archives(_, _, size) if key == PACK_SIZE => {
                 Some(pack::size(value).map(|bytes| *size = bytes))
             }
@@ -152,14 +158,14 @@ impl Kind {
                 "endpoint, auth, anonymous, storage_class, ca, conditional, packs, pack_size, as_is, "
             }
             Self::Webdav(_) => "auth, ca, durable, packs, pack_size, as_is, ",
-            Self::Kubo(_) => "auth, ca, durable, ",
+            Self::Kubo(_) => "public, auth, ca, durable, ",
             Self::Peer(_) => "auth, ca, ",
             Self::Cluster(_) => {
                 "auth, ca, durable, kubo, kubo_auth, fetch, replication_min, replication_max, \
-                 allocations, peer, metadata, expire_in, "
+                 allocations, peer, metadata, expire_in, public, "
             }
-            Self::Pinning(_) => "auth, ca, folder, gateway, kubo, kubo_auth, keep, ",
-            Self::Pinata(_) => "auth, gateway, gateway_auth, api, uploads, ca, ",
+            Self::Pinning(_) => "auth, ca, folder, gateway, kubo, kubo_auth, keep, public, ",
+            Self::Pinata(_) => "auth, gateway, gateway_auth, api, uploads, ca, public, ",
             Self::Sftp(_) => "identity, config, known_hosts, ",
         }
     }

@@ -207,6 +207,9 @@ pub(super) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let value = Target::of_volume(volume)?.send(&Command::BackendAdd { url }, output)?;
             output.fields(&value, &["id", "url", "contents_considered"]);
             note_twin(&value, output);
+            if let Some(warning) = value["warning"].as_str() {
+                output.note(&format!("warning: {warning}"));
+            }
         }
         BackendVerb::List { target } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -260,8 +263,15 @@ pub(super) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         }
         BackendVerb::Replace { old, url, wait, stop, volume } => {
             let url = url.map(absolute).transpose()?;
-            let command = Command::BackendReplace { old, url, wait, stop };
-            moved(&Target::of_volume(volume)?.send(&command, output)?, output);
+            let (target, adds) = (Target::of_volume(volume)?, url.is_some());
+            moved(&target.send(&Command::BackendReplace { old, url, wait, stop }, output)?, output);
+            if adds {
+                let status = target.send(&Command::Status, output)?;
+                let warnings = status["safety"]["warnings"].as_array().into_iter().flatten();
+                for warning in warnings.filter_map(Value::as_str) {
+                    output.note(&format!("warning: {warning}"));
+                }
+            }
         }
         BackendVerb::Rebalance { manner: Manner { wait, dry_run, stop }, volume } => {
             let command = Command::BackendRebalance { wait, dry_run, stop };

@@ -36,8 +36,8 @@ pub(super) enum TokenVerb {
         /// How long it is good, as 90d; without it, until it is revoked.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         lasts: Option<Duration>,
-        /// Files are read and written as this user of the machine may; without it, an operator
-        /// reads what everybody may, and an admin all.
+        /// Limit the token to the files and names that this local user can access. Without it,
+        /// every role sees all names, an operator reads public files, and an admin all files.
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },

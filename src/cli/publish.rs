@@ -23,7 +23,7 @@ const REQUEST: Duration = Duration::from_mins(3);
 /// What is published, and where.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nWhat changes in the volume later is published by the next call, which takes the place of this one."
+    after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nWhat changes in the volume later is published by the next call, which takes the place of this one.\nEverything below PATH becomes public, whatever its permissions."
 )]
 pub(super) struct Publish {
     /// A path in a mount.

@@ -46,7 +46,8 @@ pub(super) struct ServeArguments {
 /// Who is let in, and how.
 #[derive(Debug, Args)]
 struct Door {
-    /// A file of lines `ROLE TOKEN`. Without it everybody who reaches it is let in.
+    /// A file of lines `ROLE TOKEN`. Without it a gateway serves everybody, and a store only you
+    /// and root.
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
     /// Certificates of this machine, in PEM form.
@@ -55,7 +56,7 @@ struct Door {
     /// Their key.
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Listen beyond this machine without certificates or tokens.
+    /// Listen beyond this machine without certificates or tokens; open a store to all users.
     #[arg(long)]
     insecure: bool,
 }
@@ -63,7 +64,7 @@ struct Door {
 /// `cairn gateway`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH is the tree as it is now: what others may read (o+r). /ipfs/CID[/PATH] is whatever the\nvolume has, as blocks, CARs or plain. It serves until it is interrupted or the volume is unmounted."
+    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH is the tree as it is now: what every user may read. /ipfs/CID[/PATH] gives blocks, CARs\nor plain files: to you and root whatever the volume has, to others what they can read at /files.\nIt serves until it is interrupted or the volume is unmounted."
 )]
 pub(super) struct GatewayArguments {
     #[command(flatten)]
@@ -73,7 +74,7 @@ pub(super) struct GatewayArguments {
     listen: SocketAddr,
     #[command(flatten)]
     door: Door,
-    /// Also files that others may not read.
+    /// Serve private files too, to everybody who is let in.
     #[arg(long)]
     all: bool,
 }
@@ -107,12 +108,18 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let tls = cert.zip(key);
     let scheme = if tls.is_some() { "cairn+https" } else { "cairn" };
     let options = Serve { listen: arguments.listen, tls, tokens, insecure };
-    let open = options.tokens.is_none();
+    let note = match (&options.tokens, insecure) {
+        (Some(_), _) => None,
+        (None, true) => {
+            Some("anyone who reaches it can read, write and delete; --tokens FILE limits that")
+        }
+        (None, false) => Some("only you and root are let in; --tokens FILE lets others in"),
+    };
     serve(store, &options, |address| {
         let said = json!({ "url": format!("{scheme}://{address}"), "store": spec.url });
         output.fields(&said, &["url", "store"]);
-        if open {
-            output.note("who reaches it may write and delete there; --tokens FILE says who may");
+        if let Some(note) = note {
+            output.note(note);
         }
     })
     .map_err(failed)
@@ -161,6 +168,11 @@ fn say_end(
 /// Serves a volume's contents until it is interrupted.
 pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<(), Failure> {
     let Door { tokens, cert, key, insecure } = arguments.door;
+    if arguments.all && tokens.is_none() {
+        output.note(
+            "warning: with --all, anyone who reaches the gateway can read every file, whatever its permissions; --tokens FILE limits that",
+        );
+    }
     // The daemon has a folder of its own.
     let absolute = |path: PathBuf| std::path::absolute(path).map_err(super::failed);
     let command = Command::Gateway {

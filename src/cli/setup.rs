@@ -10,6 +10,7 @@ use super::arguments::Init;
 use super::client::Target;
 use super::output::Output;
 use crate::api::{Command, ErrorCode, Failure};
+use crate::backends::public_warning;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::content::Profile;
 use crate::daemon::{CreateOptions, Identity, Volume, default_volume, hook_name, test_backend};
@@ -60,6 +61,10 @@ pub(super) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
         super::recover::warn_of_existing(&dir, &request.backends, false)?;
     }
     let identity = Volume::create(&dir, &options)?;
+    let (config, _) = Config::load(&dir).map_err(usage)?;
+    for warning in config.backends.iter().filter_map(public_warning) {
+        output.note(&format!("warning: {warning}"));
+    }
     let value = json!({ "volume": identity.id, "dir": dir.display().to_string(), "profile": identity.profile });
     output.fields(&value, &["volume", "dir", "profile"]);
     let (min, backends) = (usize::from(options.policy.min), options.backends.len());

@@ -1,104 +1,72 @@
 //! Who may read and write files over HTTP: judged by their modes and access lists, as the kernel
 //! judges the programs of the mount.
 
-use std::sync::Arc;
-
+use super::handler::{names, of_vfs};
 use super::through::Place;
 use super::volume::{Volume, failed};
 use crate::api::{Access, ErrorCode, Failure};
-use crate::metadata::{InodeRecord, MetadataError};
+use crate::metadata::{InodeRecord, MetadataError, Principal};
 use crate::runtime::User;
-use crate::types::acl::{ACCESS, Acl};
-use crate::types::{FileKind, Ino};
+use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 
-/// What is asked for: bits of a mode.
-pub(super) const READ: u32 = 0o4;
-const WRITE: u32 = 0o2;
-pub(super) const ENTER: u32 = 0o1;
 /// Only who owns a file, or its directory, removes it there.
 const STICKY: u32 = 0o1000;
-/// Entries of a page of a directory.
-const PAGE: usize = 1024;
 
-/// Somebody, with the groups as they are now.
-pub(super) enum Who {
-    All,
-    Others,
-    User(Arc<User>),
+/// The identity behind an [`Access`], with the user's current groups.
+///
+/// # Errors
+/// `Denied` if the user no longer exists.
+pub(super) fn principal(access: &Access) -> Result<Principal, Failure> {
+    Ok(match access {
+        Access::All => Principal::Owner,
+        Access::Others => Principal::Anyone,
+        Access::User(name) => {
+            Principal::User(User::find(name).map_err(|why| Failure::new(ErrorCode::Denied, why))?)
+        }
+    })
 }
 
-impl Who {
-    /// # Errors
-    /// When the machine does not know the user any more.
-    pub fn of(access: &Access) -> Result<Self, String> {
-        Ok(match access {
-            Access::All => Self::All,
-            Access::Others => Self::Others,
-            Access::User(name) => Self::User(User::find(name)?),
-        })
-    }
+pub(super) fn denied(what: &str) -> Failure {
+    Failure::new(ErrorCode::Denied, format!("{what}: permission denied for the token's user"))
+}
 
-    /// Whether all of `wanted` is allowed there.
-    ///
-    /// # Errors
-    /// Of the metadata.
-    pub fn may(
-        &self,
-        volume: &Volume,
-        (ino, record): (Ino, &InodeRecord),
-        wanted: u32,
-    ) -> Result<bool, MetadataError> {
-        let user = match self {
-            Self::All => return Ok(true),
-            Self::Others => return Ok(record.mode & wanted == wanted),
-            Self::User(user) if user.uid == 0 => return Ok(true),
-            Self::User(user) => user,
-        };
-        let list = match volume.namespace.get_xattr(ino, ACCESS) {
-            _ if !record.has_xattrs => None,
-            Err(MetadataError::NoAttribute) => None,
-            list => Acl::parse(&list?),
-        };
-        let list = list.filter(|list| !list.is_empty());
-        let list = list.unwrap_or_else(|| Acl::of_mode(record.mode));
-        Ok(list.allows((user.uid, &user.groups), (record.uid, record.gid), wanted))
-    }
+/// Follows `names` from `top` through directories that grant `wanted`. Each directory is checked
+/// before the lookup in it, so the error does not reveal which names exist there.
+///
+/// # Errors
+/// `Denied`, `NotFound`.
+pub(super) fn find_as(
+    volume: &Volume,
+    who: &Principal,
+    (top, names): (Ino, &[Name]),
+    wanted: u32,
+    what: &str,
+) -> Result<Ino, Failure> {
+    let (namespace, fail) = (&volume.namespace, |error: MetadataError| of_vfs(error.into(), what));
+    names.iter().try_fold(top, |at, name| {
+        let record = namespace.inode(at).map_err(fail)?;
+        if record.kind == FileKind::Directory
+            && !who.may(namespace, (at, &record), wanted).map_err(fail)?
+        {
+            return Err(denied(what));
+        }
+        Ok(namespace.lookup(at, name).map_err(fail)?.ino)
+    })
+}
 
-    /// Whether everything at and below a directory may be read: a DAG has all of it.
-    ///
-    /// # Errors
-    /// Of the metadata.
-    pub fn may_read_all(&self, volume: &Volume, top: Ino) -> Result<bool, MetadataError> {
-        if matches!(self, Self::All) {
-            return Ok(true);
-        }
-        let mut todo = vec![top];
-        while let Some(ino) = todo.pop() {
-            let record = volume.namespace.inode(ino)?;
-            let wanted = match record.kind {
-                FileKind::Directory => READ | ENTER,
-                FileKind::File => READ,
-                // What they say is a part of their directory.
-                _ => continue,
-            };
-            if !self.may(volume, (ino, &record), wanted)? {
-                return Ok(false);
-            }
-            if record.kind != FileKind::Directory {
-                continue;
-            }
-            let mut after = 0;
-            loop {
-                let page = volume.namespace.read_directory(ino, after, PAGE)?;
-                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
-                todo.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
-                if page.last {
-                    break;
-                }
-            }
-        }
-        Ok(true)
+/// Refuses a path that leads through a directory that the token's user cannot search.
+///
+/// # Errors
+/// `Denied`. Other faults of the path are left to the operation, which explains them better.
+pub(super) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<(), Failure> {
+    if !matches!(access, Access::User(_)) {
+        return Ok(());
+    }
+    let (names, what) = names(path)?;
+    match find_as(volume, &principal(access)?, (Ino::ROOT, &names), Principal::SEARCH, &what) {
+        Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
+        _ => Ok(()),
     }
 }
 
@@ -131,8 +99,8 @@ pub(super) fn may_change(
     access: &Access,
     place: &Place,
 ) -> Result<Option<(u32, u32)>, Failure> {
-    let who = Who::of(access).map_err(|why| Failure::new(ErrorCode::Denied, why))?;
-    let Who::User(user) = &who else { return Ok(None) };
+    let who = principal(access)?;
+    let Principal::User(user) = &who else { return Ok(None) };
     let denied = |why: &str| {
         let Access::User(name) = access else { return failed(why) };
         Failure::new(ErrorCode::Denied, format!("{}: {name} {why}", place.what))
@@ -140,13 +108,14 @@ pub(super) fn may_change(
     let mut at = Ino::ROOT;
     for name in &place.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
-        if !who.may(volume, (at, &record), ENTER).map_err(failed)? {
+        if !who.may(&volume.namespace, (at, &record), Principal::SEARCH).map_err(failed)? {
             return Err(denied("may not enter a directory above it"));
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
     let above = volume.namespace.inode(place.parent).map_err(failed)?;
-    if !who.may(volume, (place.parent, &above), WRITE | ENTER).map_err(failed)? {
+    let wanted = Principal::WRITE | Principal::SEARCH;
+    if !who.may(&volume.namespace, (place.parent, &above), wanted).map_err(failed)? {
         return Err(denied("may not write into its directory"));
     }
     let there = match volume.vfs.lookup(place.parent, &place.name) {

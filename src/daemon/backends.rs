@@ -15,7 +15,7 @@ use super::startup::StartOptions;
 use super::volume::{self, RECONCILE_DEADLINE, Volume, VolumeMode, failed};
 use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::archive::Shelf;
-use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, wrap};
+use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, public_warning, wrap};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, Namespace};
 use crate::replication::loss::Harm;
@@ -164,9 +164,10 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
-    Ok(Addition::Done(
-        json!({ "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": twin }),
-    ))
+    Ok(Addition::Done(json!({
+        "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": twin,
+        "warning": public_warning(&spec),
+    })))
 }
 
 /// Gives an unreachable backend the address at which its marker was found.
@@ -190,7 +191,7 @@ fn relocate(
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(json!({
         "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": null,
-        "moved": true,
+        "moved": true, "warning": public_warning(spec),
     }))
 }
 

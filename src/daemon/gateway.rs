@@ -15,13 +15,16 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::access::{ENTER, READ, Who};
+use super::access::principal;
 use super::handler::Commands;
+use super::public_cids::PublicCids;
 use super::volume::Volume;
 use crate::api::{Access, ErrorCode, Failure};
 use crate::backends::{BackendError, ErrorKind};
-use crate::metadata::InodeRecord;
-use crate::node::{Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway};
+use crate::metadata::{InodeRecord, Principal};
+use crate::node::{
+    CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway_with,
+};
 use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::Step;
 use crate::types::{Cid, FileKind, Ino, Name};
@@ -42,7 +45,7 @@ fn ending() -> BackendError {
     BackendError::new(ErrorKind::Unavailable, "the volume is being unmounted")
 }
 
-fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError> {
+pub(super) fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError> {
     volume.upgrade().ok_or_else(ending)
 }
 
@@ -106,7 +109,7 @@ struct Files {
     access: Access,
 }
 
-fn of_vfs(error: VfsError) -> BackendError {
+pub(super) fn of_vfs(error: VfsError) -> BackendError {
     let kind = match Errno::from_raw_os_error(error.errno().0) {
         Errno::NOENT | Errno::NOTDIR | Errno::STALE => ErrorKind::NotFound,
         Errno::ACCESS | Errno::PERM => ErrorKind::Denied,
@@ -120,14 +123,14 @@ fn of_vfs(error: VfsError) -> BackendError {
 }
 
 impl Files {
-    fn who(&self) -> Result<Who, BackendError> {
-        Who::of(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why))
+    fn who(&self) -> Result<Principal, BackendError> {
+        principal(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why.message))
     }
 
     fn denied(&self) -> BackendError {
         let message = match &self.access {
             Access::User(name) => format!("{name} may not read it"),
-            _ => "others may not read it: chmod o+rX, or `cairn gateway --all`".to_owned(),
+            _ => "not every user may read it: chmod go+rX, or `cairn gateway --all`".to_owned(),
         };
         BackendError::new(ErrorKind::Denied, message)
     }
@@ -138,8 +141,8 @@ impl Files {
         node: (Ino, &InodeRecord),
         wanted: u32,
     ) -> Result<(), BackendError> {
-        let may = self.who()?.may(volume, node, wanted).map_err(|error| of_vfs(error.into()))?;
-        if may { Ok(()) } else { Err(self.denied()) }
+        let may = self.who()?.may(&volume.namespace, node, wanted);
+        if may.map_err(|error| of_vfs(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
     /// What [`Tree::quick`] answers; any refusal is an error that nobody reads.
@@ -151,7 +154,7 @@ impl Files {
     ) -> Result<(Found, Option<Bytes>), VfsError> {
         let refused = |_| VfsError::from(Errno::AGAIN);
         let (ino, record) = self.walk(volume, path).map_err(refused)?;
-        self.may(volume, (ino, &record), READ).map_err(refused)?;
+        self.may(volume, (ino, &record), Principal::READ).map_err(refused)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > most as u64 {
             return Ok((found, None));
@@ -185,7 +188,7 @@ impl Files {
                 record = volume.vfs.attributes(at).map_err(of_vfs)?;
                 continue;
             }
-            self.may(volume, (at, &record), ENTER)?;
+            self.may(volume, (at, &record), Principal::SEARCH)?;
             if part.starts_with(HIDDEN.as_bytes()) {
                 return Err(none());
             }
@@ -223,7 +226,7 @@ impl Tree for Files {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, (ino, &record), READ)?;
+        self.may(&volume, (ino, &record), Principal::READ)?;
         found(ino, &record).ok_or_else(|| {
             BackendError::new(ErrorKind::NotFound, "it is neither a file nor a directory")
         })
@@ -232,7 +235,7 @@ impl Tree for Files {
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, (ino, &record), READ)?;
+        self.may(&volume, (ino, &record), Principal::READ | Principal::SEARCH)?;
         let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(of_vfs)?;
         let listed = entries.into_iter().map(|entry| {
             let is_link = entry.name == b"." || entry.name == b"..";
@@ -260,7 +263,7 @@ impl Tree for Files {
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
         let volume = upgrade(&self.volume)?;
         let cid = volume.vfs.link_of(Ino(found.inode)).map_err(of_vfs)?.cid;
-        let may = self.who()?.may_read_all(&volume, Ino(found.inode));
+        let may = self.who()?.may_read_all(&volume.namespace, Ino(found.inode));
         if may.map_err(|error| of_vfs(error.into()))? {
             return Ok(cid);
         }
@@ -322,6 +325,12 @@ pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
     Gateway { source, tree: Some(Arc::new(Files { volume, access })) }
 }
 
+/// Admits the CIDs of what anyone may read by path.
+fn public_cids(volume: Weak<Volume>, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
+    let tree = Arc::new(Files { volume: Weak::clone(&volume), access: Access::Others });
+    Arc::new(PublicCids::new(volume, tree, blocks))
+}
+
 /// How a gateway is asked for.
 pub(super) struct GatewayRequest<'r> {
     pub listen: &'r str,
@@ -354,7 +363,8 @@ impl Commands {
             return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
         };
         let access = if wanted.all { Access::All } else { Access::Others };
-        let gateway = gateway_of(volume, access);
+        let gateway = gateway_of(Weak::clone(&volume), access);
+        let policy = (!wanted.all).then(|| public_cids(volume, Arc::clone(&gateway.source)));
         let options = Serve {
             listen,
             tls: wanted.tls.map(|(cert, key)| (cert.clone(), key.clone())),
@@ -363,8 +373,9 @@ impl Commands {
         };
         let scheme = if wanted.tls.is_some() { "https" } else { "http" };
         let item = RefCell::new(item);
-        let served = serve_gateway(
+        let served = serve_gateway_with(
             gateway,
+            policy,
             &options,
             |address| {
                 let url = format!("{scheme}://{address}");

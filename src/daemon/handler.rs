@@ -6,12 +6,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::access::may_reach;
 use super::check::fsck;
 use super::gateway::GatewayRequest;
 use super::moves::Manner;
 use super::requests::Requests;
 use super::run::Ending;
-use super::safety::Assessor;
+use super::safety::{Assessor, open_folder_warning};
 use super::sql::Questions;
 use super::stats::stats;
 use super::summary::verdict;
@@ -19,11 +20,11 @@ use super::through::Through;
 use super::unmount::umount;
 use super::upload::{Sent, SentArchive, remove};
 use super::volume::{Volume, failed};
+use super::{as_user, conflicts, file_names};
 use super::{
     backends, drain, events, evict, gc, heal, history, hooks, listing, loss, moves, pins, policy,
     preview, queue, quota, settings, snapshots, transfer,
 };
-use super::{conflicts, file_names};
 use crate::api::{
     Access, Auth, Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload,
 };
@@ -124,6 +125,7 @@ pub fn status_json(volume: &Volume) -> Value {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let mut safety = Assessor::new(volume).assess();
+    safety.warnings.extend(open_folder_warning(&volume.dir));
     match super::safety::backlog(volume) {
         Ok(backlog) => safety.backlog = backlog,
         // Status must still answer when rows are damaged.
@@ -369,6 +371,11 @@ impl Handler for Commands {
     }
 
     fn extension(&self, request: Value) -> Result<Value, Failure> {
+        if request.get("as_user").is_some() {
+            let request = serde_json::from_value(request).map_err(super::volume::usage)?;
+            let run = |command| self.handle(command, 0, &mut |_| {});
+            return as_user::answer(self.volume()?.as_ref(), request, run);
+        }
         let request = serde_json::from_value(request).map_err(super::volume::usage)?;
         let answer = conflicts::handle(self.volume()?.as_ref(), request);
         self.ended.fetch_add(1, Ordering::Release);
@@ -405,7 +412,9 @@ impl Handler for Commands {
         expected: Expected,
         access: &Access,
     ) -> Result<Box<dyn Upload>, Failure> {
-        Sent::begin(self.volume()?, Arc::clone(&self.through), (path, access), expected)
+        let volume = self.volume()?;
+        may_reach(&volume, access, path)?;
+        Sent::begin(volume, Arc::clone(&self.through), (path, access), expected)
     }
 
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
@@ -414,6 +423,7 @@ impl Handler for Commands {
 
     fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
         let volume = self.volume()?;
+        may_reach(&volume, access, path)?;
         remove(&volume, &self.through, (path, access), expected)
     }
 

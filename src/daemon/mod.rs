@@ -7,6 +7,7 @@
 
 mod access;
 mod aliases;
+mod as_user;
 mod backend_test;
 mod backends;
 mod check;
@@ -38,6 +39,7 @@ mod pins;
 mod place;
 mod policy;
 mod preview;
+mod public_cids;
 mod queue;
 mod quota;
 mod rebuild;

@@ -1,6 +1,8 @@
 //! Decides whether everything that was acknowledged could be recovered if this machine vanished,
 //! and raises the alarms for what stands in the way.
 
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use crate::api::answers::{
     BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
     UnreplicatedChanges,
 };
+use crate::backends::public_warning;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
@@ -169,11 +172,19 @@ impl Assessor {
             }
         };
         let backends = places.all.iter().filter(|one| !one.id.is_local()).map(cover).collect();
+        let (mut warnings, mut public_backends) = (warnings(&places), Vec::new());
+        for spec in self.registry.specs() {
+            if let Some(warning) = public_warning(&spec) {
+                warnings.push(warning);
+                public_backends.push(spec.id.to_string());
+            }
+        }
         Safety {
             conditions,
             backends,
             conflicts,
-            warnings: warnings(&places),
+            warnings,
+            public_backends,
             unreplicated,
             backlog: None,
         }
@@ -227,6 +238,17 @@ pub(super) fn warnings(places: &Places) -> Vec<String> {
         )
     };
     places.all.iter().filter(shares_disk).map(warn).collect()
+}
+
+/// The volume folder is created with mode 0700, which is all that protects the files in it.
+pub(super) fn open_folder_warning(dir: &Path) -> Option<String> {
+    let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
+    is_open.then(|| {
+        format!(
+            "other users can enter the volume folder and read every file's content there; run `chmod 700 {}`",
+            dir.display()
+        )
+    })
 }
 
 fn summary(conflict: &Conflict) -> ConflictSummary {

@@ -41,7 +41,7 @@ pub use self::namespace::{
     RenameMode, Risk, SNAPSHOTS_FOLDER, SetAttributes, SnapshotNote, Stats, TreeCounts,
     merge_policies,
 };
-pub(crate) use self::namespace::{Holders, Note, PathFinder};
+pub(crate) use self::namespace::{Holders, Note, PathFinder, Principal, TreeCheck};
 #[cfg(test)]
 pub(crate) use self::namespace::{NoteRecord, OrphanRecord, UsageRecord};
 pub use self::records::{

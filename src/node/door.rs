@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use parking_lot::RwLock;
 use uuid::Uuid;
 
+use super::gateway::{FOR_EVER, FOR_EVER_PRIVATE};
+use super::peer::is_from_owner;
 use super::tokens::Tokens;
-use super::{Refusal, requests};
+use super::{CidPolicy, Refusal, requests};
 use crate::backends::ErrorKind;
 use crate::backends::peer::wire::{Role, STORE};
 
@@ -21,19 +23,25 @@ pub(super) struct Door {
     /// `None`: everybody who reaches it may do what `open` says.
     pub tokens: RwLock<Option<Tokens>>,
     open: Role,
+    /// Without tokens, only the server's own user and root are let in.
+    owner_only: bool,
+    /// Applies to everybody but the server's own user and root.
+    policy: Option<Arc<dyn CidPolicy>>,
     /// Said in every answer.
     store: Option<Uuid>,
 }
 
 impl Door {
-    /// Of a storage node.
-    pub fn of_store(store: Uuid, tokens: Option<Tokens>) -> Arc<Self> {
-        Arc::new(Self { tokens: RwLock::new(tokens), open: Role::Admin, store: Some(store) })
+    /// Of a storage node. Its blocks have no permissions, so other users need a token.
+    pub fn of_store(store: Uuid, tokens: Option<Tokens>, insecure: bool) -> Arc<Self> {
+        let (tokens, store) = (RwLock::new(tokens), Some(store));
+        Arc::new(Self { tokens, open: Role::Admin, owner_only: !insecure, policy: None, store })
     }
 
     /// Of what is only read.
-    pub fn of_gateway(tokens: Option<Tokens>) -> Arc<Self> {
-        Arc::new(Self { tokens: RwLock::new(tokens), open: Role::Read, store: None })
+    pub fn of_gateway(tokens: Option<Tokens>, policy: Option<Arc<dyn CidPolicy>>) -> Arc<Self> {
+        let tokens = RwLock::new(tokens);
+        Arc::new(Self { tokens, open: Role::Read, owner_only: false, policy, store: None })
     }
 
     fn role_of(&self, headers: &HeaderMap) -> Option<Role> {
@@ -52,9 +60,18 @@ impl Door {
 
 /// Lets in who has a token, and says in each answer whose it is.
 async fn guard(State(door): State<Arc<Door>>, mut request: Request, next: Next) -> Response {
+    let (is_owner, has_tokens) = (is_from_owner(&request), door.tokens.read().is_some());
     let mut response = match door.role_of(request.headers()) {
         _ if request.uri().path() == "/health" => next.run(request).await,
+        Some(_) if door.owner_only && !has_tokens && !is_owner => {
+            let message = "this node has no tokens, so it serves only the user who runs it and \
+                           root; start it with --tokens FILE";
+            Refusal::new(StatusCode::FORBIDDEN, ErrorKind::Denied, message).into_response()
+        }
         Some(role) => {
+            if let Some(policy) = door.policy.as_ref().filter(|_| !is_owner) {
+                request.extensions_mut().insert(Arc::clone(policy));
+            }
             request.extensions_mut().insert(role);
             next.run(request).await
         }
@@ -63,6 +80,10 @@ async fn guard(State(door): State<Arc<Door>>, mut request: Request, next: Next) 
             Refusal::new(StatusCode::UNAUTHORIZED, ErrorKind::Denied, message).into_response()
         }
     };
+    // `public` would let a shared cache pass the response on to clients without a token.
+    if has_tokens && response.headers().get(CACHE_CONTROL) == Some(&FOR_EVER) {
+        response.headers_mut().insert(CACHE_CONTROL, FOR_EVER_PRIVATE);
+    }
     let store = door.store.map(|store| HeaderValue::from_str(&store.to_string()));
     if let Some(Ok(store)) = store {
         response.headers_mut().insert(STORE, store);

@@ -7,6 +7,7 @@
 
 mod door;
 mod gateway;
+mod peer;
 mod requests;
 mod serve;
 mod source;
@@ -27,7 +28,9 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 pub use self::gateway::{Found, Gateway, Listed, Opened, Tree};
+pub(crate) use self::serve::serve_gateway_with;
 pub use self::serve::{Serve, serve, serve_gateway, serve_routes};
+pub(crate) use self::source::CidPolicy;
 pub use self::source::Source;
 use self::source::Stored;
 use crate::backends::peer::wire::{self, BODY_MAX, Role, Said};

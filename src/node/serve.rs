@@ -9,7 +9,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::Router;
 use axum_server::Handle;
-use axum_server::accept::NoDelayAcceptor;
 use axum_server::tls_rustls::{RustlsAcceptor, RustlsConfig};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -18,8 +17,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::door::Door;
 use super::gateway::workers;
+use super::peer::PeerAcceptor;
 use super::tokens::Tokens;
-use super::{Gateway, Node, gateway, router};
+use super::{CidPolicy, Gateway, Node, gateway, router};
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 
@@ -42,7 +42,8 @@ pub struct Serve {
     pub listen: SocketAddr,
     /// A file of certificates and one of their key, in PEM form.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// A file of lines `ROLE TOKEN`, of mode 0600. Without one everybody may do everything.
+    /// A file of lines `ROLE TOKEN`, of mode 0600. Without one a gateway serves everybody, and
+    /// a store serves its own user and root, or everybody if it is `insecure`.
     pub tokens: Option<PathBuf>,
     /// Bytes and tokens go unencrypted, or everybody may ask, beyond this machine.
     pub insecure: bool,
@@ -94,7 +95,7 @@ pub fn serve(
 ) -> Result<(), BackendError> {
     options.check("write and delete")?;
     let node = Node::new(backend)?;
-    let door = Door::of_store(node.store, options.read_tokens()?);
+    let door = Door::of_store(node.store, options.read_tokens()?, options.insecure);
     let app = door.before(router(node));
     let end = |tls| hear(Arc::clone(&door), options.clone(), tls);
     runtime()?.block_on(listen(options, app, ready, end))
@@ -110,8 +111,19 @@ pub fn serve_gateway(
     ready: impl FnOnce(SocketAddr),
     goes_on: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
+    serve_gateway_with(gateway, None, options, ready, goes_on)
+}
+
+/// Like [`serve_gateway`], with a policy for the CIDs that other users may fetch.
+pub(crate) fn serve_gateway_with(
+    gateway: Gateway,
+    policy: Option<Arc<dyn CidPolicy>>,
+    options: &Serve,
+    ready: impl FnOnce(SocketAddr),
+    goes_on: impl FnMut() -> bool,
+) -> Result<(), BackendError> {
     options.check("read all of it")?;
-    let app = Door::of_gateway(options.read_tokens()?).before(gateway::router(gateway));
+    let app = Door::of_gateway(options.read_tokens()?, policy).before(gateway::router(gateway));
     serve_routes(app, options, ready, goes_on)
 }
 
@@ -181,12 +193,12 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     // A head and its body are two writes: the second would wait 40 ms for the other side's word.
     let serving: BoxFuture<'_, io::Result<()>> = if let Some(config) = tls {
         let server = axum_server::from_tcp(listener).map_err(broken())?;
-        let server = server.acceptor(RustlsAcceptor::new(config).acceptor(NoDelayAcceptor::new()));
+        let server = server.acceptor(RustlsAcceptor::new(config).acceptor(PeerAcceptor));
         let server = server.handle(handle.clone()).http1_only();
         server.first_request_timeout(FIRST_REQUEST).serve(app).into_future().boxed()
     } else {
         let server = axum_server::from_tcp(listener).map_err(broken())?;
-        let server = server.acceptor(NoDelayAcceptor::new());
+        let server = server.acceptor(PeerAcceptor);
         let server = server.handle(handle.clone()).http1_only();
         server.first_request_timeout(FIRST_REQUEST).serve(app).into_future().boxed()
     };

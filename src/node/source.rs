@@ -42,6 +42,16 @@ pub trait Source: Send + Sync + 'static {
     }
 }
 
+/// Decides which CIDs users other than the server's own may fetch.
+#[async_trait]
+pub(crate) trait CidPolicy: Send + Sync + 'static {
+    /// The source for `root` and everything that it links to.
+    ///
+    /// # Errors
+    /// `NotFound` for a CID that is absent or private.
+    async fn admit(self: Arc<Self>, root: Cid) -> Result<Arc<dyn Source>, BackendError>;
+}
+
 /// A storage node's blocks.
 pub(super) struct Stored(pub Arc<dyn Backend>);
 

@@ -32,7 +32,7 @@ fn node_over(url: &str) -> Router {
     let backend = open_in(&BackendSpec::parse(url, &[]).unwrap(), true, None).unwrap();
     let tokens = format!("read {READ}\nwrite {WRITE}\nadmin {ADMIN}\n");
     let node = Node::new(backend).unwrap();
-    Door::of_store(node.store, Some(Tokens::parse(&tokens).unwrap())).before(router(node))
+    Door::of_store(node.store, Some(Tokens::parse(&tokens).unwrap()), false).before(router(node))
 }
 
 impl Served {

@@ -159,6 +159,13 @@ impl Acl {
         has(self.perm(OTHER).unwrap_or(0))
     }
 
+    /// Whether `wanted` is granted to every user but the owner, whatever their groups.
+    pub(crate) fn allows_anyone(&self, wanted: u32) -> bool {
+        // The mask is an entry too, and limits the others in the same way.
+        let mut entries = self.0.iter().filter(|entry| entry.tag != USER_OWNER);
+        entries.all(|entry| u32::from(entry.perm) & wanted == wanted)
+    }
+
     /// A list of named users besides the bits of `mode`.
     #[must_use]
     pub fn of_users(mode: u32, users: &[(u32, u16)], mask: u16) -> Self {

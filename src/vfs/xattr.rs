@@ -1,8 +1,8 @@
 use std::sync::Arc;
 
 use super::{Vfs, VfsError};
-use crate::metadata::PinState;
-use crate::runtime::Step;
+use crate::metadata::{PinState, Principal, TreeCheck};
+use crate::runtime::{Step, User};
 use crate::types::{Acl, FileKind, Ino, acl};
 use rustix::io::Errno;
 
@@ -54,6 +54,42 @@ impl Vfs {
                 }
                 Step::Done(_) => vfs.virtual_xattr(ino, &name).map(Step::Done),
             }
+        }
+    }
+
+    /// [`Vfs::get_xattr_steps`] for a process with this uid and these groups.
+    ///
+    /// The kernel checks only the inode itself, but a directory's CID is derived from everything
+    /// below it. It is refused with EACCES unless the process can read all of that.
+    pub(crate) fn get_xattr_steps_as<G: Fn() -> Vec<u32> + Send>(
+        self: &Arc<Self>,
+        ino: Ino,
+        name: &[u8],
+        (uid, groups): (u32, G),
+    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<G> {
+        let (vfs, mut steps) = (Arc::clone(self), self.get_xattr_steps(ino, name));
+        let is_owner = uid == 0 || uid == rustix::process::geteuid().as_raw();
+        let mut check = (!is_owner && name == b"user.cairn.cid").then(|| TreeCheck::new(ino));
+        let mut user = None;
+        move || {
+            if let Some(tree) = &mut check
+                && vfs.record(ino)?.kind == FileKind::Directory
+            {
+                let user = user.get_or_insert_with(|| {
+                    Principal::User(Arc::new(User { uid, groups: groups() }))
+                });
+                match tree.step(&vfs.namespace, user)? {
+                    Some(true) => check = None,
+                    Some(false) => return Err(Errno::ACCESS.into()),
+                    None => {
+                        return Ok(Step::wait(async {
+                            tokio::task::yield_now().await;
+                            Ok(())
+                        }));
+                    }
+                }
+            }
+            steps()
         }
     }
 

@@ -28,6 +28,9 @@ pub struct Safety {
     pub conflicts: Vec<ConflictSummary>,
     /// Weaknesses of the configuration.
     pub warnings: Vec<String>,
+    /// Ids of the backends that may serve their blocks to anyone and lack `public=1`.
+    #[serde(default)]
+    pub public_backends: Vec<String>,
     /// Changes to open files that are on no backend yet.
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.

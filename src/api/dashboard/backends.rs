@@ -9,15 +9,18 @@ use super::parts::{
 };
 use super::view::View;
 use super::{Page, Posted};
-use crate::api::answers::{Backend, Status};
+use crate::api::answers::{Backend, StatusReport};
 use crate::api::{Command, Problem, ProblemCode, Role};
 use crate::types::grouped;
 
 /// `GET /backends`.
 pub(super) async fn backends(view: View) -> Page {
-    let status: Status = view.get(Command::Status).await?;
+    let StatusReport { status, safety } = view.get(Command::Status).await?;
     let body = html! {
         h1 { "Backends" }
+        div #warnings data-live {
+            @for warning in &safety.warnings { p.notice { (super::outcome::sentence(warning)) } }
+        }
         div.tools {
             @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
             p.quiet {

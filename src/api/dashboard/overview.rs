@@ -23,7 +23,11 @@ pub(super) async fn overview(view: View) -> Page {
     let StatusReport { status, safety: recovery } = view.get(Command::Status).await?;
     let query =
         EventQuery { severity: Some(Severity::Notice), limit: LATELY, ..EventQuery::default() };
-    let events: EventsPage = view.get(Command::Events { query, follow: false }).await?;
+    // Events name files, so a token that stands for a user does not get them.
+    let events: Option<EventsPage> = match view.caller.user {
+        None => Some(view.get(Command::Events { query, follow: false }).await?),
+        Some(_) => None,
+    };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
     let (class, word) = if is_empty { ("plain", "Empty") } else { of_volume(status.state) };
     let body = html! {
@@ -47,9 +51,11 @@ pub(super) async fn overview(view: View) -> Page {
                 p { "All data is on this disk alone. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
         }
-        section #lately data-live aria-labelledby="events" {
-            h2 #events { "Lately" }
-            (lately(&events.events))
+        @if let Some(events) = &events {
+            section #lately data-live aria-labelledby="events" {
+                h2 #events { "Lately" }
+                (lately(&events.events))
+            }
         }
     };
     Ok(view.page("Overview", &body))

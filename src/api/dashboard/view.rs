@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::{Posted, Trouble, assets, outcome};
 use crate::api::jobs::Job;
+use crate::api::provider::typed;
 use crate::api::{Caller, Command, Problem, ProblemCode, Provider, Role};
 use crate::types::Timestamp;
 
@@ -43,18 +44,19 @@ impl FromRequestParts<Arc<Provider>> for View {
     ) -> Result<Self, Trouble> {
         let caller = parts.extensions.get::<Caller>().cloned();
         let nobody = || Problem::new(ProblemCode::Unauthenticated, "it is not known who asks");
+        let caller = caller.ok_or_else(nobody)?;
         let query = parts.uri.query().unwrap_or_default();
         let job = query.split('&').find_map(|part| part.strip_prefix("job="));
         // One that is forgotten by now has nothing to say.
-        let job = job.and_then(|id| provider.jobs.get(id).ok());
-        Ok(Self { provider: Arc::clone(provider), caller: caller.ok_or_else(nobody)?, job })
+        let job = job.and_then(|id| provider.jobs.get_for(&caller, id).ok());
+        Ok(Self { provider: Arc::clone(provider), caller, job })
     }
 }
 
 impl View {
     /// The typed answer to a command that only looks.
     pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
-        self.provider.get(command).await
+        typed(self.provider.value_for(&self.caller, command).await?)
     }
 
     /// Whether forms that need this role are shown.

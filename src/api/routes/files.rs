@@ -33,10 +33,11 @@ pub(super) struct InfoAsked {
 #[utoipa::path(get, path = "/api/info", tag = "files", params(InfoAsked), responses((status = 200, body = Info)))]
 pub(super) async fn info(
     State(provider): Shared,
+    Extension(caller): Extension<Caller>,
     Asked(_): Asked<InfoAsked>,
     PathAsked(path): PathAsked,
 ) -> Answer {
-    provider.value(Command::Info { path: path.unwrap_or_default() }).await.map(Json)
+    provider.value_for(&caller, Command::Info { path: path.unwrap_or_default() }).await.map(Json)
 }
 
 /// Entries of a page, unless it is said how many.
@@ -66,6 +67,7 @@ pub(super) struct TreeAsked {
 #[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeAsked), responses((status = 200, body = Tree)))]
 pub(super) async fn tree(
     State(provider): Shared,
+    Extension(caller): Extension<Caller>,
     PathAsked(path): PathAsked,
     Asked(TreeAsked { name, limit, after, .. }): Asked<TreeAsked>,
 ) -> Answer {
@@ -74,7 +76,7 @@ pub(super) async fn tree(
         return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {PAGE_MOST}")));
     }
     let path = path.unwrap_or_default();
-    provider.value(Command::List { path, name, limit, after }).await.map(Json)
+    provider.value_for(&caller, Command::List { path, name, limit, after }).await.map(Json)
 }
 
 /// What the part that reads files says when it refuses.
@@ -93,7 +95,7 @@ async fn problem(response: Response) -> Problem {
     let problem = Problem::new(code, said["message"].as_str().unwrap_or("it cannot be read"));
     match code {
         ProblemCode::Forbidden => {
-            problem.hint("an admin reads all files; others what others may read (chmod o+rX)")
+            problem.hint("an admin reads all files; others what others may read (chmod go+rX)")
         }
         ProblemCode::NotFound => problem.hint("GET /api/files/ lists the root"),
         _ => problem,
@@ -125,7 +127,7 @@ pub(super) async fn get(
     // It cannot fail: refusals are answers.
     let Ok(response) = files.oneshot(request).await;
     if let Some(path) = about.filter(|_| response.status() == StatusCode::NOT_FOUND) {
-        let about = provider.value(Command::Info { path }).await?;
+        let about = provider.value_for(&caller, Command::Info { path }).await?;
         return Ok(Json(about).into_response());
     }
     let refused = response.status().is_client_error() || response.status().is_server_error();

@@ -1,12 +1,12 @@
-use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde_json::{Value, json};
 
 use super::{Answer, Shared};
 use crate::api::answers::Health;
-use crate::api::{Command, Problem, ProblemCode};
+use crate::api::{Caller, Command, Problem, ProblemCode};
 
 /// Whether the daemon runs.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]
@@ -36,8 +36,11 @@ pub(super) async fn metrics(State(provider): Shared) -> Result<Response, Problem
 
 /// How safe the data is, in one sentence, and the alarms.
 #[utoipa::path(get, path = "/api/health", tag = "about", responses((status = 200, body = Health)))]
-pub(super) async fn health(State(provider): Shared) -> Answer {
-    let mut status = provider.value(Command::Status).await?;
+pub(super) async fn health(
+    State(provider): Shared,
+    Extension(caller): Extension<Caller>,
+) -> Answer {
+    let mut status = provider.value_for(&caller, Command::Status).await?;
     let [state, summary, alarms] = ["state", "summary", "alarms"].map(|part| status[part].take());
     Ok(Json(json!({ "state": state, "summary": summary, "alarms": alarms })))
 }

@@ -1,11 +1,11 @@
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::{Extension, Json};
 
 use super::Shared;
-use crate::api::Problem;
 use crate::api::jobs::Job;
 use crate::api::query::Named;
+use crate::api::{Caller, Problem};
 
 /// Changes that were asked for since the daemon began, the newest first; at most 256.
 #[utoipa::path(get, path = "/api/jobs", tag = "jobs", responses((status = 200, body = Vec<Job>)))]
@@ -15,8 +15,12 @@ pub(super) async fn list(State(provider): Shared) -> Json<Vec<Job>> {
 
 /// One of them: how far it is, and what came of it.
 #[utoipa::path(get, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Job)))]
-pub(super) async fn show(State(provider): Shared, Named(id): Named) -> Result<Json<Job>, Problem> {
-    provider.jobs.get(&id).map(Json)
+pub(super) async fn show(
+    State(provider): Shared,
+    Extension(caller): Extension<Caller>,
+    Named(id): Named,
+) -> Result<Json<Job>, Problem> {
+    provider.jobs.get_for(&caller, &id).map(Json)
 }
 
 /// Forget a job that has ended (operator).

@@ -1,6 +1,6 @@
-use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -9,7 +9,7 @@ use crate::api::answers::{Explanation, Policies};
 use crate::api::change::Asker;
 use crate::api::jobs::Job;
 use crate::api::query::{Asked, Given, PathAsked};
-use crate::api::{Command, Problem, ProblemCode, Role};
+use crate::api::{Caller, Command, Problem, ProblemCode, Role};
 
 /// The volume's policy, and those that have a name.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]
@@ -31,11 +31,12 @@ pub(super) struct Explained {
 #[utoipa::path(get, path = "/api/policies/explain", tag = "policies", params(Explained), responses((status = 200, body = Explanation)))]
 pub(super) async fn explain(
     State(provider): Shared,
+    Extension(caller): Extension<Caller>,
     Asked(_): Asked<Explained>,
     PathAsked(path): PathAsked,
 ) -> Answer {
     let path = path.unwrap_or_default();
-    provider.value(Command::PolicyExplain { path }).await.map(Json)
+    provider.value_for(&caller, Command::PolicyExplain { path }).await.map(Json)
 }
 /// A policy that is to hold.
 #[derive(Debug, Deserialize, ToSchema)]

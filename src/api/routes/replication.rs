@@ -1,14 +1,14 @@
-use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::answers::{PinsOf, PinsPage, QueuePage, StatusReport};
 use crate::api::query::{Asked, Named, PathAsked};
-use crate::api::{Command, PinCommand, Problem, ProblemCode, QueueCommand, What, time_of};
+use crate::api::{Caller, Command, PinCommand, Problem, ProblemCode, QueueCommand, What, time_of};
 use crate::types::ByteSize;
 
 /// Rows of a page, unless it is said how many.
@@ -35,7 +35,13 @@ fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
 
 /// The volume's state: copies, queue, backends, checkpoint, alarms.
 #[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = StatusReport)))]
-pub(super) async fn status(State(provider): Shared) -> Result<Response, Problem> {
+pub(super) async fn status(
+    State(provider): Shared,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, Problem> {
+    if caller.user.is_some() {
+        return Ok(Json(provider.value_for(&caller, Command::Status).await?).into_response());
+    }
     let handler = provider.handler();
     let seen = || handler.seen();
     let made = provider.status.get(&seen, async || {

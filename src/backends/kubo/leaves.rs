@@ -29,7 +29,7 @@ use crate::types::{Block, Cid};
 const AHEAD: usize = 2;
 /// How often a collection may come between an inventory and its pin.
 const TRIES: usize = 8;
-/// Nothing is pinned, and nothing told to the network.
+/// No pin and no immediate announcement. Kubo still announces blocks by its `Provide.Strategy`.
 const UNPINNED: [(&str, &str); 3] =
     [("pin-roots", "false"), ("fast-provide-root", "false"), ("fast-provide-dag", "false")];
 

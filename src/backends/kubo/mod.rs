@@ -18,6 +18,7 @@ mod inventory;
 mod leaves;
 mod listing;
 pub(super) mod names;
+mod privacy;
 mod publish;
 mod retrieve;
 mod rpc;
@@ -138,6 +139,7 @@ async fn hello(rpc: &Rpc) -> Result<bool, BackendError> {
             format!("{} is Kubo {version}: {}.{} or newer is needed", rpc.at(), OLDEST.0, OLDEST.1);
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
+    privacy::check(rpc).await;
     Ok(flushes(rpc).await)
 }
 
@@ -440,6 +442,8 @@ impl Backend for KuboBackend {
     async fn probe(&self) -> Result<(), BackendError> {
         self.listings.forget_old();
         self.rpc.renew().await?;
-        self.rpc.ask::<Version>("version", &[]).await.map(drop)
+        self.rpc.ask::<Version>("version", &[]).await?;
+        privacy::check(&self.rpc).await;
+        Ok(())
     }
 }

@@ -21,7 +21,8 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
 use axum::http::header::{
     ACCEPT, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_RANGE,
-    CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION, X_CONTENT_TYPE_OPTIONS,
+    CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION, VARY,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -32,7 +33,7 @@ use percent_encoding::percent_decode_str;
 pub(super) use self::files::workers;
 pub use self::files::{Found, Listed, Opened, Tree};
 use self::range::{is_known, is_of_this, range_of};
-use super::source::Source;
+use super::source::{CidPolicy, Source};
 use super::{Answer, Refusal, need};
 use crate::backends::peer::wire::{CAR, RAW, Role};
 use crate::backends::{BackendError, ErrorKind};
@@ -40,7 +41,11 @@ use crate::content::{Node, bucket_of, inline_block, parse_node};
 use crate::types::{Cid, path_in_url};
 
 /// What never changes is kept for a year or so by whoever asked.
-const FOR_EVER: HeaderValue = HeaderValue::from_static("public, max-age=29030400, immutable");
+pub(super) const FOR_EVER: HeaderValue =
+    HeaderValue::from_static("public, max-age=29030400, immutable");
+/// The same for responses that shared caches must not keep.
+pub(super) const FOR_EVER_PRIVATE: HeaderValue =
+    HeaderValue::from_static("private, max-age=29030400, immutable");
 /// A page that others wrote runs nothing here, and sees nothing of what else is served.
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 
@@ -250,6 +255,7 @@ fn behind(uri: &Uri, folder: &str) -> Vec<u8> {
 async fn by_cid(
     State(served): State<Served>,
     Extension(role): Extension<Role>,
+    policy: Option<Extension<Arc<dyn CidPolicy>>>,
     Query(query): Query<HashMap<String, String>>,
     headers: HeaderMap,
     uri: Uri,
@@ -264,16 +270,21 @@ async fn by_cid(
         .map_err(|error| invalid(format!("`{}` is no CID: {error}", text.escape_debug())))?;
     let names: Vec<&str> = names.collect();
     let form = form(&query, &headers, served.tree.is_some())?;
+    let source = match policy {
+        Some(Extension(policy)) => policy.admit(root).await?,
+        None => Arc::clone(&served.source),
+    };
     let mut response = if form == Form::Plain {
-        let chain = resolve(&*served.source, root, &names).await?;
-        unixfs::answer(&served.source, chain, &path, &headers).await?
+        let chain = resolve(&*source, root, &names).await?;
+        unixfs::answer(&source, chain, &path, &headers).await?
     } else {
         let dups = wants_dups(&query, &headers);
-        dag(&served.source, root, &names, (form, scope(&query)?, dups), &headers).await?
+        dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await?
     };
     let path = HeaderValue::from_str(&format!("/ipfs/{}", path_in_url(path.as_bytes())));
     let path = path.map_err(|error| invalid(format!("a header: {error}")))?;
     response.headers_mut().insert(HeaderName::from_static("x-ipfs-path"), path);
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 

@@ -1,0 +1,268 @@
+//! Decides which CIDs the gateway serves to users other than the volume's owner.
+//!
+//! Permissions belong to paths, so a CID is served while a path that anyone may read has it.
+//! No index leads from CIDs to paths: the tree is searched, and the result is cached. Cached
+//! paths are only candidates, which every request verifies.
+
+use std::any::Any;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::gateway::{of_vfs, upgrade};
+use super::volume::Volume;
+use crate::backends::{BackendError, ErrorKind};
+use crate::content::{Node, inline_block, parse_node, unescape_name};
+use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
+use crate::node::{CidPolicy, Source, Tree};
+use crate::types::{Cid, FileKind, Ino, Name, cid};
+
+/// Admitted roots, and blocks that served nodes link to.
+const ORIGINS: usize = 32_768;
+/// Files that searches passed on their way.
+const HINTS: usize = 65_536;
+/// For one search, and for the wait until it can start.
+const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
+const PAGE: usize = 1024;
+
+/// The path that makes a DAG public.
+struct Origin {
+    path: Vec<u8>,
+    root: Cid,
+    /// The namespace's commit count when the whole tree at `path` was last verified.
+    verified_at: AtomicU64,
+}
+
+/// What a search looks for.
+enum Wanted {
+    File,
+    /// A directory, with one of its names if the node has any.
+    Directory(Option<Name>),
+}
+
+pub(super) struct PublicCids {
+    volume: Weak<Volume>,
+    /// The tree as anyone sees it.
+    tree: Arc<dyn Tree>,
+    blocks: Arc<dyn Source>,
+    origins: Cache<Cid, Arc<Origin>>,
+    /// Paths by a hash of their content's CID.
+    hints: Cache<u64, Vec<u8>>,
+    /// One search runs at a time, so anonymous requests can occupy one core at most.
+    searches: Arc<Semaphore>,
+}
+
+/// The same error for private and absent blocks: a difference would confirm a guessed content.
+fn refusal(id: &Cid) -> BackendError {
+    let message = format!(
+        "no file or directory that every user may read has the CID {id}; only the volume's owner \
+         can fetch other CIDs, unless the gateway runs with --all"
+    );
+    BackendError::new(ErrorKind::NotFound, message)
+}
+
+fn too_slow() -> BackendError {
+    BackendError::new(ErrorKind::Timeout, "the search for this CID timed out; use /files/PATH")
+}
+
+fn of_metadata(error: MetadataError) -> BackendError {
+    of_vfs(error.into())
+}
+
+/// `None` for what was removed meanwhile or may not be read.
+fn if_visible<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
+    match result {
+        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn hint_key(id: &Cid) -> u64 {
+    xxh3_64(id.hash().digest())
+}
+
+impl PublicCids {
+    pub fn new(volume: Weak<Volume>, tree: Arc<dyn Tree>, blocks: Arc<dyn Source>) -> Self {
+        Self {
+            volume,
+            tree,
+            blocks,
+            origins: Cache::new(ORIGINS),
+            hints: Cache::new(HINTS),
+            searches: Arc::new(Semaphore::new(1)),
+        }
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self, &Volume) -> Result<T, BackendError> + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let this = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || work(&this, &*upgrade(&this.volume)?)).await;
+        done.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
+    }
+
+    /// Whether the path is still public and still has the origin's CID.
+    fn holds(&self, volume: &Volume, origin: &Origin) -> Result<bool, BackendError> {
+        let commits = volume.namespace.commits();
+        let Some(found) = if_visible(self.tree.find(&origin.path))? else { return Ok(false) };
+        if origin.verified_at.load(Ordering::Acquire) == commits {
+            return Ok(true);
+        }
+        let holds = if_visible(self.tree.cid(&found))? == Some(origin.root);
+        if holds {
+            origin.verified_at.store(commits, Ordering::Release);
+        }
+        Ok(holds)
+    }
+
+    fn try_path(
+        &self,
+        volume: &Volume,
+        path: Vec<u8>,
+        root: Cid,
+    ) -> Result<Option<Arc<Origin>>, BackendError> {
+        let origin = Origin { path, root, verified_at: AtomicU64::new(u64::MAX) };
+        Ok(self.holds(volume, &origin)?.then(|| Arc::new(origin)))
+    }
+
+    fn cached(&self, volume: &Volume, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
+        if let Some(origin) = self.origins.get(&id)
+            && self.holds(volume, &origin)?
+        {
+            return Ok(Some(origin));
+        }
+        self.hints.get(&hint_key(&id)).map_or(Ok(None), |path| self.try_path(volume, path, id))
+    }
+
+    /// `None` if no path can have this CID.
+    async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
+        let content =
+            self.blocking(move |_, volume| volume.namespace.content(&id).map_err(of_metadata));
+        if content.await?.is_some_and(|record| record.refs > 0) {
+            return Ok(Some(Wanted::File));
+        }
+        if id.codec() != cid::DAG_PB {
+            return Ok(None);
+        }
+        // Why a block cannot be read is not this user's business.
+        let node = self.blocks.whole(&id).await.ok().and_then(|data| parse_node(&id, &data).ok());
+        let Some(Node::Directory { entries, .. } | Node::Shard { entries, .. }) = node else {
+            return Ok(None);
+        };
+        let name = entries.first().and_then(|entry| Name::new(unescape_name(&entry.name)).ok());
+        Ok(Some(Wanted::Directory(name)))
+    }
+
+    /// Walks the directories that anyone may search: the live tree, then the snapshots.
+    fn search(
+        &self,
+        volume: &Volume,
+        id: Cid,
+        wanted: &Wanted,
+    ) -> Result<Option<Arc<Origin>>, BackendError> {
+        let (namespace, start) = (&volume.namespace, Instant::now());
+        let inode = |ino| -> Result<Option<InodeRecord>, BackendError> {
+            if_visible(namespace.inode(ino).map_err(of_metadata))
+        };
+        let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
+        while let Some((directory, path)) = pending.pop() {
+            let Some(record) = inode(directory)? else { continue };
+            let open = Principal::Anyone.may(namespace, (directory, &record), Principal::SEARCH);
+            if !open.map_err(of_metadata)? {
+                continue;
+            }
+            if let Wanted::Directory(name) = wanted
+                && name.as_ref().is_none_or(|name| namespace.lookup(directory, name).is_ok())
+                && let Some(origin) = self.try_path(volume, path.clone(), id)?
+            {
+                return Ok(Some(origin));
+            }
+            let mut after = Some(0);
+            while let Some(cookie) = after {
+                if start.elapsed() > SEARCH_DEADLINE || volume.shutdown.is_triggered() {
+                    return Err(too_slow());
+                }
+                let page =
+                    namespace.read_directory(directory, cookie, PAGE).map_err(of_metadata)?;
+                after = page.entries.last().filter(|_| !page.last).map(|(_, last)| last.cookie);
+                for (name, entry) in page.entries {
+                    let below = [&path, &b"/"[..], name.as_bytes()].concat();
+                    if entry.kind == FileKind::Directory {
+                        pending.push((entry.ino, below));
+                    } else if matches!(wanted, Wanted::File)
+                        && let Some(content) = inode(entry.ino)?.and_then(|file| file.content)
+                    {
+                        if content != id {
+                            self.hints.insert(hint_key(&content), below);
+                        } else if let Some(origin) = self.try_path(volume, below, id)? {
+                            return Ok(Some(origin));
+                        }
+                    }
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn origin_of(self: &Arc<Self>, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
+        if let Some(origin) = self.blocking(move |this, volume| this.cached(volume, id)).await? {
+            return Ok(Some(origin));
+        }
+        let Some(wanted) = self.classify(id).await? else { return Ok(None) };
+        let permit = Arc::clone(&self.searches).acquire_owned();
+        let Ok(Ok(permit)) = tokio::time::timeout(SEARCH_DEADLINE, permit).await else {
+            return Err(too_slow());
+        };
+        self.blocking(move |this, volume| {
+            let _permit = permit;
+            this.search(volume, id, &wanted)
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl CidPolicy for PublicCids {
+    async fn admit(self: Arc<Self>, root: Cid) -> Result<Arc<dyn Source>, BackendError> {
+        // These reveal nothing. An inline dag-pb node would: it can link to any block.
+        let is_empty = cid::verify(&root, b"") == cid::Verdict::Match;
+        if root.codec() == cid::RAW && (is_empty || inline_block(&root).is_some()) {
+            return Ok(Arc::clone(&self.blocks));
+        }
+        let origin = self.origin_of(root).await?.ok_or_else(|| refusal(&root))?;
+        self.origins.insert(root, Arc::clone(&origin));
+        Ok(Arc::new(Admitted { policy: self, origin }))
+    }
+}
+
+/// The blocks of a public DAG. Remembers their links, for clients that fetch block by block.
+struct Admitted {
+    policy: Arc<PublicCids>,
+    origin: Arc<Origin>,
+}
+
+#[async_trait]
+impl Source for Admitted {
+    async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
+        let data = self.policy.blocks.whole(id).await?;
+        if id.codec() == cid::DAG_PB
+            && let Ok(node) = parse_node(id, &data)
+        {
+            for child in node.children() {
+                self.policy.origins.insert(child, Arc::clone(&self.origin));
+            }
+        }
+        Ok(data)
+    }
+
+    fn hold(&self) -> Option<Box<dyn Any + Send>> {
+        self.policy.blocks.hold()
+    }
+}

@@ -1,0 +1,158 @@
+//! Evaluates modes and ACLs for requests that the kernel does not check: HTTP, and anything that
+//! reveals a whole tree at once.
+
+use std::sync::Arc;
+
+use super::{MAX_DEPTH, Namespace};
+use crate::metadata::records::damaged;
+use crate::metadata::{InodeRecord, MetadataError, keys};
+use crate::runtime::User;
+use crate::types::{Acl, FileKind, Ino, acl};
+
+/// Directory entries that one step of a [`TreeCheck`] examines.
+const PAGE: usize = 1024;
+
+/// The identity that permissions are evaluated for.
+pub(crate) enum Principal {
+    /// The volume's owner or root, who can read the volume folder anyway.
+    Owner,
+    /// An unidentified user, who may be in any group and in any ACL entry.
+    Anyone,
+    User(Arc<User>),
+}
+
+impl Principal {
+    pub const READ: u32 = 0o4;
+    pub const WRITE: u32 = 0o2;
+    pub const SEARCH: u32 = 0o1;
+
+    /// Whether the inode itself grants all of `wanted`. Its ancestors are not examined.
+    pub fn may(
+        &self,
+        namespace: &Namespace,
+        (ino, record): (Ino, &InodeRecord),
+        wanted: u32,
+    ) -> Result<bool, MetadataError> {
+        Ok(match self {
+            Self::Owner => true,
+            Self::Anyone => namespace.access_list(ino, record)?.allows_anyone(wanted),
+            Self::User(user) if user.uid == 0 => true,
+            Self::User(user) => {
+                let list = namespace.access_list(ino, record)?;
+                list.allows((user.uid, &user.groups), (record.uid, record.gid), wanted)
+            }
+        })
+    }
+
+    /// Whether everything at and below `top` is readable, which its CID and its DAG require.
+    pub fn may_read_all(&self, namespace: &Namespace, top: Ino) -> Result<bool, MetadataError> {
+        let mut check = TreeCheck::new(top);
+        loop {
+            if let Some(allowed) = check.step(namespace, self)? {
+                return Ok(allowed);
+            }
+        }
+    }
+}
+
+/// [`Principal::may_read_all`] in short steps, for callers that must stay interruptible.
+pub(crate) struct TreeCheck {
+    unchecked: Vec<Ino>,
+    /// Directories that passed, each with the cookie after which its listing continues.
+    unlisted: Vec<(Ino, u64)>,
+}
+
+impl TreeCheck {
+    pub fn new(top: Ino) -> Self {
+        Self { unchecked: vec![top], unlisted: Vec::new() }
+    }
+
+    /// The verdict, or `None` if another step is needed.
+    pub fn step(
+        &mut self,
+        namespace: &Namespace,
+        who: &Principal,
+    ) -> Result<Option<bool>, MetadataError> {
+        if matches!(who, Principal::Owner) {
+            return Ok(Some(true));
+        }
+        for ino in self.unchecked.drain(..) {
+            let record = match namespace.inode(ino) {
+                // Removed since it was listed.
+                Err(MetadataError::NotFound) => continue,
+                record => record?,
+            };
+            let wanted = match record.kind {
+                FileKind::Directory => Principal::READ | Principal::SEARCH,
+                FileKind::File => Principal::READ,
+                // Whoever can search a directory can read the symlinks in it.
+                _ => continue,
+            };
+            if !who.may(namespace, (ino, &record), wanted)? {
+                return Ok(Some(false));
+            }
+            if record.kind == FileKind::Directory {
+                self.unlisted.push((ino, 0));
+            }
+        }
+        let Some((directory, after)) = self.unlisted.pop() else { return Ok(Some(true)) };
+        let page = namespace.read_directory(directory, after, PAGE)?;
+        if let Some((_, last)) = page.entries.last().filter(|_| !page.last) {
+            self.unlisted.push((directory, last.cookie));
+        }
+        self.unchecked.extend(page.entries.iter().map(|(_, entry)| entry.ino));
+        Ok(None)
+    }
+}
+
+impl Namespace {
+    /// The inode's access ACL, or the equivalent of its mode.
+    fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl, MetadataError> {
+        let stored = match record.has_xattrs.then(|| self.get_xattr(ino, acl::ACCESS)) {
+            None | Some(Err(MetadataError::NoAttribute)) => None,
+            Some(value) => Acl::parse(&value?),
+        };
+        Ok(stored.filter(|list| !list.is_empty()).unwrap_or_else(|| Acl::of_mode(record.mode)))
+    }
+
+    /// Removes from a snapshot's copy of `top` each permission class that could let in a user
+    /// whom an ancestor of `top` keeps out. The snapshot has no copy of those ancestors.
+    pub(super) fn restrict_to_ancestors(
+        &self,
+        top: Ino,
+        copy: &mut InodeRecord,
+        xattrs: &mut [(Vec<u8>, Vec<u8>)],
+    ) -> Result<(), MetadataError> {
+        let original = self.inode(top)?;
+        let has_named_entries = !self.access_list(top, &original)?.is_minimal();
+        let mut at = original.parent;
+        for _ in 0..MAX_DEPTH {
+            // The root is on the path to the snapshot too.
+            if top == Ino::ROOT || at == Ino::ROOT {
+                let stored = xattrs.iter_mut().find(|(name, _)| name == acl::ACCESS);
+                if let Some((_, value)) = stored
+                    && let Some(mut list) = Acl::parse(value)
+                {
+                    list.set_mode(copy.mode);
+                    *value = list.to_bytes();
+                }
+                return Ok(());
+            }
+            let ancestor = self.inode(at)?;
+            let list = self.access_list(at, &ancestor)?;
+            if !list.allows_anyone(Principal::SEARCH) {
+                let same_group = ancestor.gid == copy.gid && !has_named_entries;
+                let group_enters = same_group && list.is_minimal() && ancestor.mode & 0o010 != 0;
+                copy.mode &= if group_enters { !0o007 } else { !0o077 };
+                // An owner without an account is in no group.
+                let owner = User::find(&copy.uid.to_string())
+                    .unwrap_or_else(|_| Arc::new(User { uid: copy.uid, groups: Vec::new() }));
+                if !Principal::User(owner).may(self, (at, &ancestor), Principal::SEARCH)? {
+                    copy.mode &= !0o700;
+                }
+            }
+            at = ancestor.parent;
+        }
+        Err(damaged(&keys::inode(top), "its parents form a cycle"))
+    }
+}

@@ -1,0 +1,142 @@
+//! Finds out whether a TCP connection comes from the user who runs the server, or from root.
+//!
+//! TCP has no `SO_PEERCRED`. For a connection within this machine, `sock_diag(7)` reports the
+//! owner of the socket at the other end.
+
+use std::future::{Ready, ready};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Once;
+
+use axum::Extension;
+use axum::extract::Request;
+use axum::middleware::AddExtension;
+use axum_server::accept::Accept;
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use tokio::net::TcpStream;
+use tower::Layer as _;
+
+/// Headers that show that the peer is a proxy, which asks for somebody else.
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const TCP_LISTEN: u8 = 10;
+/// `nlmsghdr` and `inet_diag_req_v2`.
+const REQUEST_LEN: u32 = 72;
+/// Offsets in a response: of `nlmsghdr`, and of the `inet_diag_msg` or error that follows it.
+const TYPE_AT: usize = 4;
+const ERROR_AT: usize = 16;
+const STATE_AT: usize = 17;
+const UID_AT: usize = 80;
+const INODE_AT: usize = 84;
+
+/// The other end of a connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Peer {
+    is_owner: bool,
+}
+
+/// Whether the server's own user, or root, makes this request for themselves.
+pub(super) fn is_from_owner(request: &Request) -> bool {
+    request.extensions().get::<Peer>().is_some_and(|peer| peer.is_owner)
+        && !PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name))
+}
+
+/// Attaches a [`Peer`] to the requests of each connection, and sets `TCP_NODELAY`.
+#[derive(Clone, Copy)]
+pub(super) struct PeerAcceptor;
+
+impl<S> Accept<TcpStream, S> for PeerAcceptor {
+    type Stream = TcpStream;
+    type Service = AddExtension<S, Peer>;
+    type Future = Ready<io::Result<(TcpStream, Self::Service)>>;
+
+    fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
+        let peer = stream.set_nodelay(true).and_then(|()| identify(&stream));
+        ready(peer.map(|peer| (stream, Extension(peer).layer(service))))
+    }
+}
+
+fn identify(stream: &TcpStream) -> io::Result<Peer> {
+    static REPORTED: Once = Once::new();
+    let uid = socket_owner(stream.peer_addr()?, stream.local_addr()?).unwrap_or_else(|error| {
+        REPORTED.call_once(|| {
+            tracing::warn!(%error, "sock_diag is unavailable; local clients count as other users");
+        });
+        None
+    });
+    let own = rustix::process::geteuid().as_raw();
+    Ok(Peer { is_owner: uid.is_some_and(|uid| uid == own || uid == 0) })
+}
+
+/// The uid of the open socket on this machine that is connected from `source` to `destination`.
+fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<u32>> {
+    let (from, to) = (source.ip().to_canonical(), destination.ip().to_canonical());
+    if !from.is_loopback() && from != to {
+        return Ok(None);
+    }
+    let family = if from.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let mut request = Vec::new();
+    request.extend(REQUEST_LEN.to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(NLM_F_REQUEST.to_ne_bytes());
+    request.extend([0; 8]); // sequence number, port id
+    request.extend([family.as_raw() as u8, 6, 0, 0]); // TCP, no extensions
+    request.extend([0xff; 4]); // any state
+    request.extend(source.port().to_be_bytes());
+    request.extend(destination.port().to_be_bytes());
+    for address in [from, to] {
+        match address {
+            IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(address) => request.extend(address.octets()),
+        }
+    }
+    request.extend([0; 4]); // any interface
+    request.extend([0xff; 8]); // no cookie
+
+    let (kind, protocol) = (SocketType::DGRAM, Some(netlink::SOCK_DIAG));
+    let socket =
+        rustix::net::socket_with(AddressFamily::NETLINK, kind, SocketFlags::CLOEXEC, protocol)?;
+    // The kernel queues its response before `send` returns.
+    rustix::net::send(&socket, &request, SendFlags::DONTWAIT)?;
+    let mut response = [0u8; 256];
+    rustix::net::recv(&socket, &mut response, RecvFlags::DONTWAIT)?;
+
+    let word = |at: usize| std::array::from_fn(|index| response[at + index]);
+    if response[TYPE_AT..TYPE_AT + 2] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        let error = io::Error::from_raw_os_error(-i32::from_ne_bytes(word(ERROR_AT)));
+        let is_gone = Errno::from_io_error(&error) == Some(Errno::NOENT);
+        return if is_gone { Ok(None) } else { Err(error) };
+    }
+    // A socket that its process has closed has no inode, and may be reported as root's. Without
+    // an exact match the kernel reports a listener on the source port.
+    let is_open = u32::from_ne_bytes(word(INODE_AT)) != 0 && response[STATE_AT] != TCP_LISTEN;
+    Ok(is_open.then(|| u32::from_ne_bytes(word(UID_AT))))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn only_an_open_connection_has_an_owner() {
+        let own = rustix::process::geteuid().as_raw();
+        for address in ["127.0.0.1:0", "[::1]:0"] {
+            // IPv6 may be disabled.
+            let Ok(listener) = TcpListener::bind(address) else { continue };
+            let server = listener.local_addr().unwrap();
+            let client = TcpStream::connect(server).unwrap();
+            let (_accepted, source) = listener.accept().unwrap();
+            assert_eq!(socket_owner(source, server).unwrap(), Some(own));
+            let unconnected = SocketAddr::new(server.ip(), 1);
+            assert_eq!(socket_owner(server, unconnected).unwrap(), None, "a listener");
+            drop(client);
+            // A child that another test is starting may hold the descriptor for a moment.
+            assert!((0..1_000_000).any(|_| socket_owner(source, server).unwrap().is_none()));
+        }
+    }
+}
