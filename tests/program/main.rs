@@ -58,6 +58,7 @@ mod pinning_backend;
 mod pins;
 mod policies;
 mod postgres;
+mod privacy;
 mod programs;
 mod quota;
 mod recovery;
