@@ -1,13 +1,22 @@
 //! Finds out whether a Kubo node keeps its blocks from other machines.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 use super::rpc::Rpc;
 use crate::backends::{BackendError, exposure};
 
+/// A slow answer must not fail the opening or the probe that this check is part of.
+const DEADLINE: Duration = Duration::from_secs(2);
+
 /// Checks the node and records the result. A node that refuses to tell counts as public.
 pub(super) async fn check(rpc: &Rpc) {
-    let is_private = ask(rpc).await.unwrap_or_else(|error| {
+    let Ok(answer) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
+        tracing::debug!("the privacy check timed out; its last result stands");
+        return;
+    };
+    let is_private = answer.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot tell whether the Kubo node is private");
         false
     });
