@@ -30,6 +30,9 @@ pub(super) fn explain(path: &Path, action: &str, errno: Errno) -> BackendError {
         Errno::MFILE | Errno::NFILE => {
             (ErrorKind::Other, "too many files are open: raise the limit (`ulimit -n`)")
         }
+        Errno::OPNOTSUPP | Errno::NOSYS => {
+            (ErrorKind::Other, "its filesystem does not support this call")
+        }
         Errno::IO => (ErrorKind::Other, "the disk failed: look at the kernel's log (`dmesg`)"),
         _ => (ErrorKind::Other, "look at the disk and the kernel's log (`dmesg`)"),
     };

@@ -20,6 +20,7 @@ mod names;
 mod packs;
 mod place;
 mod settings;
+mod suitability;
 mod sync;
 #[cfg(test)]
 mod tests;

@@ -194,7 +194,7 @@ impl Folder {
         let lock = lock.map_err(fail)?;
         match rustix::fs::flock(&lock, FlockOperation::LockExclusive) {
             // A filesystem without locks: the fence of names has to do.
-            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK) => {}
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::INVAL) => {}
             Err(errno) => return Err(fail(errno)),
         }
         let now = self.read(HEAD, None)?.map(|bytes| Tag::of(&bytes));

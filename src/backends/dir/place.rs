@@ -3,8 +3,9 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, Stat};
+use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use uuid::Uuid;
 
@@ -16,6 +17,8 @@ use crate::runtime::Writeback;
 
 /// What stands in a place; all that an unfinished creation may have left.
 const OURS: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
+/// Without locks, a temporary file of this age is taken to be left by a crash.
+const STALE_AGE: Duration = Duration::from_hours(24);
 
 /// The directory that was opened. All work is relative to its descriptors, so
 /// that nothing is ever written into another directory that took its path.
@@ -47,6 +50,13 @@ pub(super) fn make_dir(at: impl AsFd, name: &str) -> Result<bool, Errno> {
         Err(Errno::EXIST) => Ok(false),
         Err(errno) => Err(errno),
     }
+}
+
+/// Has the effect of `close` on the file's data, and keeps the file open and locked. Some network
+/// filesystems upload, or report a failed upload, only then.
+pub(super) fn flush(file: &File) -> Result<(), Errno> {
+    let copy = file.try_clone().map_err(|error| errno_of(&error))?;
+    nix::unistd::close(copy).map_err(|errno| Errno::from_raw_os_error(errno as i32))
 }
 
 /// Entries of a directory that are text, without `.` and `..`, sorted.
@@ -96,7 +106,7 @@ impl Place {
             // A tool that copied the place may have left out empty folders.
             Err(Errno::NOENT) if writable => {
                 make_dir(&root, name)?;
-                rustix::fs::fsync(&root)?;
+                Syncer::new(&root).dir(&root)?;
                 open_dir(&root, name)
             }
             other => other,
@@ -161,11 +171,11 @@ impl Place {
         let fd = rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR)
             .map_err(|errno| self.fail("write in", errno))?;
         let file = File::from(fd);
-        let temporary = Temporary { place: self, name, file, moved: false };
-        // The lock says "in use" to another process that clears `tmp`. A
-        // filesystem without locks is cleared by nobody.
+        let temporary = Temporary { name: TemporaryName { place: self, name, moved: false }, file };
+        // The lock says "in use" to another process that clears `tmp`. It is exclusive because
+        // NFS refuses a shared lock on a write-only file, and on SMB one forbids writing.
         if let Err(errno) =
-            rustix::fs::flock(&temporary.file, FlockOperation::NonBlockingLockShared)
+            rustix::fs::flock(&temporary.file, FlockOperation::NonBlockingLockExclusive)
         {
             tracing::debug!(%errno, "no lock on a temporary file");
         }
@@ -182,17 +192,25 @@ impl Place {
             Vec::new()
         });
         for name in names {
-            let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-            let removed =
-                rustix::fs::openat(&self.tmp, &name, flags, Mode::empty()).and_then(|file| {
-                    rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-                    rustix::fs::unlinkat(&self.tmp, &name, AtFlags::empty())
-                });
-            match removed {
+            match self.remove_if_stale(&name) {
                 Ok(()) => tracing::info!(name, "removed a file that a crash left"),
                 Err(errno) => tracing::debug!(name, %errno, "a temporary file stays"),
             }
         }
+    }
+
+    fn remove_if_stale(&self, name: &str) -> Result<(), Errno> {
+        let flags = OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let open = |access| rustix::fs::openat(&self.tmp, name, flags | access, Mode::empty());
+        // NFS grants an exclusive lock only on a file that is open for writing.
+        let file = File::from(open(OFlags::RDWR).or_else(|_| open(OFlags::RDONLY))?);
+        if let Err(errno) = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            let age = file.metadata().ok().and_then(|meta| meta.modified().ok()?.elapsed().ok());
+            if errno == Errno::WOULDBLOCK || age.is_none_or(|age| age < STALE_AGE) {
+                return Err(errno);
+            }
+        }
+        rustix::fs::unlinkat(&self.tmp, name, AtFlags::empty())
     }
 
     /// Asks the disk itself: of one that died, what the kernel has in memory can be read
@@ -231,6 +249,10 @@ impl Place {
         let fd =
             rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
         let wrote = rustix::io::write(&fd, b"probe").and_then(|_| rustix::fs::fdatasync(&fd));
+        let fd = File::from(fd);
+        let wrote = wrote.and_then(|()| flush(&fd));
+        // Some shares cannot remove an open file.
+        drop(fd);
         rustix::fs::unlinkat(&self.tmp, &name, AtFlags::empty()).map_err(fail)?;
         wrote.map_err(fail)
     }
@@ -238,9 +260,14 @@ impl Place {
 
 /// A file in `tmp`; goes when it was not moved to its place.
 pub(super) struct Temporary<'a> {
+    /// Dropped first: some shares cannot remove an open file.
+    file: File,
+    name: TemporaryName<'a>,
+}
+
+struct TemporaryName<'a> {
     place: &'a Place,
     name: String,
-    file: File,
     moved: bool,
 }
 
@@ -263,14 +290,24 @@ impl Temporary<'_> {
 
     /// Moves it to `name` in `dir`, over what is there. Not durable before
     /// `dir` is synced.
-    pub(super) fn move_to(mut self, dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
-        rustix::fs::renameat(&self.place.tmp, &self.name, dir, name)?;
-        self.moved = true;
+    pub(super) fn move_to(self, dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
+        let Self { file, name: mut from } = self;
+        flush(&file)?;
+        let rename = || rustix::fs::renameat(&from.place.tmp, &from.name, dir, name);
+        match rename() {
+            // Some shares cannot rename an open file.
+            Err(Errno::BUSY | Errno::TXTBSY | Errno::ACCESS) => {
+                drop(file);
+                rename()?;
+            }
+            result => result?,
+        }
+        from.moved = true;
         Ok(())
     }
 }
 
-impl Drop for Temporary<'_> {
+impl Drop for TemporaryName<'_> {
     fn drop(&mut self) {
         if self.moved {
             return;
@@ -296,7 +333,8 @@ fn make_path(path: &Path) -> Result<(), BackendError> {
             }
             _ => {}
         }
-        File::open(parent).and_then(|dir| dir.sync_all()).map_err(fail)?;
+        let parent = File::open(parent).map_err(fail)?;
+        Syncer::new(&parent).dir(&parent).map_err(|errno| explain(path, "make", errno))?;
     }
     Ok(())
 }
@@ -332,32 +370,42 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
     for folder in &OURS[..3] {
         make_dir(root, folder).map_err(fail)?;
     }
-    let marker = Marker::new();
-    let text = marker.encode()?;
     let tmp = open_dir(root, "tmp").map_err(fail)?;
+    super::suitability::check(path, &tmp)?;
+    let text = Marker::new().encode()?;
     let name = Uuid::new_v4().simple().to_string();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let mut file =
         File::from(rustix::fs::openat(&tmp, &name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?);
     file.write_all(&text).and_then(|()| file.sync_all()).map_err(|error| fail(errno_of(&error)))?;
-    // Two that create at once must agree on one id: the second link fails, and
-    // its maker reads the first one's marker.
-    let linked = rustix::fs::linkat(&tmp, &name, root, MARKER, AtFlags::empty());
-    let placed = match linked {
-        // No hard links there (FAT): a rename, for which the last one wins.
-        Err(Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS) => {
-            rustix::fs::renameat(&tmp, &name, root, MARKER).map(|()| false)
-        }
-        Ok(()) | Err(Errno::EXIST) => {
-            rustix::fs::unlinkat(&tmp, &name, AtFlags::empty()).map_err(fail)?;
-            Ok(linked.is_err())
-        }
-        Err(errno) => Err(errno),
-    };
-    let was_there = placed.map_err(fail)?;
-    rustix::fs::fsync(root).map_err(fail)?;
-    if was_there && let Some(first) = read_marker(path, root)? {
-        return Ok(first);
+    flush(&file).map_err(fail)?;
+    drop(file);
+    match place_marker(&tmp, &name, root) {
+        // Another process has created it first, and may have cleared `tmp`.
+        Ok(()) | Err(Errno::EXIST | Errno::NOENT) => {}
+        Err(errno) => return Err(fail(errno)),
     }
-    Ok(marker)
+    if let Err(errno) = rustix::fs::unlinkat(&tmp, &name, AtFlags::empty()) {
+        tracing::trace!(%errno, "the marker's temporary name was not removed");
+    }
+    Syncer::new(root).dir(root).map_err(fail)?;
+    read_marker(path, root)?.ok_or_else(|| fail(Errno::NOENT))
+}
+
+/// Gives the marker its name unless there is one, so that two processes which create the backend
+/// at once agree on its id. Filesystems report a missing feature with many errnos, even `EIO`.
+fn place_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> {
+    let or_try = |result, next: &dyn Fn() -> Result<(), Errno>| match result {
+        Ok(()) | Err(Errno::EXIST) => result,
+        Err(_) => next(),
+    };
+    let linked = rustix::fs::linkat(tmp, name, root, MARKER, AtFlags::empty());
+    let renamed = or_try(linked, &|| {
+        rustix::fs::renameat_with(tmp, name, root, MARKER, RenameFlags::NOREPLACE)
+    });
+    // Not atomic. The loser of a race sees the marker's id change, and distrusts its copies.
+    or_try(renamed, &|| match rustix::fs::statat(root, MARKER, AtFlags::empty()) {
+        Err(Errno::NOENT) => rustix::fs::renameat(tmp, name, root, MARKER),
+        found => found.and(Err(Errno::EXIST)),
+    })
 }

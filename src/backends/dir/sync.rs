@@ -49,7 +49,7 @@ impl Syncer {
     /// sync a directory: then everything of that filesystem is synced.
     pub fn dir(&self, dir: impl AsFd) -> Result<(), Errno> {
         match rustix::fs::fsync(&dir) {
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => {
+            Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => {
                 if !self.warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         "this filesystem cannot sync a directory; all of it is synced instead, and names are as durable as it makes them"
