@@ -19,6 +19,8 @@ mod http;
 mod local;
 mod loss;
 mod mount;
+mod mount_helper;
+mod mount_options;
 mod output;
 mod pins;
 mod policy;
@@ -49,8 +51,9 @@ pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let words = match called.and_then(|name| name.to_str()) {
-        Some("mount.cairn" | "mount.fuse.cairn") => match mount::helper_arguments(&words[1..]) {
-            Ok(words) => words,
+        Some("mount.cairn" | "mount.fuse.cairn") => match mount_helper::translate(&words[1..]) {
+            Ok(Some(words)) => words,
+            Ok(None) => return ExitCode::SUCCESS,
             Err(failure) => return finish(&failure),
         },
         _ => words,

@@ -1,6 +1,6 @@
 //! `cairn mount` and `cairn umount`.
 
-use std::ffi::OsString;
+use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -12,18 +12,18 @@ use serde_json::json;
 
 use super::arguments::Mount;
 use super::client::{Target, mounts};
+use super::mount_options::Options;
 use super::output::{Output, say};
 use super::setup::{create_options, volume_dir};
 use crate::api::{Command, ErrorCode, Failure};
 use crate::config::{Config, LocalChange};
 use crate::daemon::{
     Identity, Intent, Lock, MountRequest, StartOptions, Volume, VolumeMode, add_to_unmounted,
-    check_local, run_mount_with,
+    check_folder, check_local, run_mount_with,
 };
 use crate::fuse::MountOptions;
 use crate::runtime::Shutdown;
 use crate::telemetry::{LogFormat, init_logging};
-use crate::types::AccessTimes;
 
 /// A daemon's log is set aside at a mount when it is longer.
 const LOG_BYTES: u64 = 16 << 20;
@@ -41,140 +41,6 @@ fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
 }
 
-/// `mount.cairn SOURCE MOUNTPOINT [-sfnv] [-o OPTS]`, as mount(8) calls it.
-pub(super) fn helper_arguments(words: &[OsString]) -> Result<Vec<OsString>, Failure> {
-    let (mut places, mut options) = (Vec::new(), Vec::new());
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        match word.to_str() {
-            Some("-o") => {
-                options.push(words.next().cloned().ok_or_else(|| usage("-o needs options"))?);
-            }
-            // Sloppy, fake, no mtab, verbose, type: nothing here depends on them.
-            Some("-t") => drop(words.next()),
-            Some(flag) if flag.starts_with('-') && flag.len() > 1 => {}
-            _ => places.push(word.clone()),
-        }
-    }
-    let [source, mountpoint] = places.as_slice() else {
-        return Err(usage("usage: mount.cairn VOLUME MOUNTPOINT [-o OPTS]"));
-    };
-    let mut out = ["cairn", "mount", "--quiet", "--must-exist"].map(OsString::from).to_vec();
-    out.extend([mountpoint.clone(), "--volume".into(), source.clone()]);
-    for option in options {
-        out.extend(["-o".into(), option]);
-    }
-    Ok(out)
-}
-
-/// What `-o` said.
-#[expect(clippy::struct_excessive_bools, reason = "each is an option")]
-#[derive(Debug, Default, PartialEq, Eq)]
-struct Options {
-    policy: Vec<String>,
-    kernel: Vec<String>,
-    read_only: bool,
-    remount: bool,
-    create: bool,
-    take_over: bool,
-    passthrough: bool,
-    allow_other: Option<bool>,
-    volume: Option<PathBuf>,
-}
-
-impl Options {
-    fn access_times(&self) -> AccessTimes {
-        let said = |word| self.kernel.iter().any(|known| known == word);
-        match (said("noatime"), said("nodiratime")) {
-            (true, _) => AccessTimes::None,
-            (false, true) => AccessTimes::NotDirectories,
-            (false, false) => AccessTimes::All,
-        }
-    }
-}
-
-fn parse_options(lists: &[String]) -> Result<Options, Failure> {
-    let mut options = Options::default();
-    for word in
-        lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|word| !word.is_empty())
-    {
-        let (key, value) =
-            word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
-        match (key, value) {
-            ("level" | "wait_on" | "on_degraded" | "min" | "target" | "max", Some(_)) => {
-                options.policy.push(word.to_owned());
-            }
-            ("volume", Some(dir)) => options.volume = Some(dir.into()),
-            ("remount", None) => options.remount = true,
-            ("create", None) => options.create = true,
-            ("take_over", None) => options.take_over = true,
-            ("ro", None) => options.read_only = true,
-            ("rw", None) => options.read_only = false,
-            ("allow_other", None) => options.allow_other = Some(true),
-            (
-                "noatime" | "nodiratime" | "nosuid" | "nodev" | "noexec" | "nosymfollow" | "sync"
-                | "dirsync",
-                None,
-            ) => {
-                options.kernel.push(word.to_owned());
-            }
-            ("passthrough", Some("unverified")) => options.passthrough = true,
-            ("passthrough", _) => {
-                return Err(usage(
-                    "with passthrough a byte that the disk has changed reaches the reader until a scrub finds it: say passthrough=unverified if that is right",
-                ));
-            }
-            ("strictatime", None) => {
-                return Err(usage(
-                    "`strictatime` cannot be kept: reads of cached pages do not reach the daemon; leave it out for relatime, or say noatime".to_owned(),
-                ));
-            }
-            // What fstab has for mount(8), systemd and people.
-            (
-                "defaults"
-                | "auto"
-                | "noauto"
-                | "user"
-                | "nouser"
-                | "users"
-                | "owner"
-                | "group"
-                | "nofail"
-                | "_netdev"
-                | "atime"
-                | "relatime"
-                | "norelatime"
-                | "nostrictatime"
-                | "diratime"
-                | "lazytime"
-                | "nolazytime"
-                | "suid"
-                | "dev"
-                | "exec"
-                | "symfollow"
-                | "async"
-                | "silent"
-                | "loud"
-                | "nomand"
-                | "noiversion"
-                | "default_permissions"
-                | "comment"
-                // What mount(8) takes from /proc/mounts at a remount.
-                | "user_id"
-                | "group_id",
-                _,
-            ) => {}
-            (other, _) if other.starts_with("x-") || other.starts_with("X-") => {}
-            _ => {
-                return Err(usage(format!(
-                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, create, take_over, passthrough=unverified, ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
-                )));
-            }
-        }
-    }
-    Ok(options)
-}
-
 pub(super) fn mount(
     request: &Mount,
     level: Option<&str>,
@@ -184,7 +50,24 @@ pub(super) fn mount(
     if request.foreground {
         super::allocator::settle();
     }
-    let options = parse_options(&request.options)?;
+    let result = mount_with_options(request, level, format, output);
+    if let (Err(failure), Some(ready)) = (&result, &request.ready) {
+        // The process that waits prints it; ours goes to the log.
+        let text = format!("{} {}\n", super::exit_code(failure.code), one_line(&failure.message));
+        if let Err(error) = crate::daemon::tell(ready, &text) {
+            say(format_args!("cairn: nobody waits for this mount: {error}"));
+        }
+    }
+    result
+}
+
+fn mount_with_options(
+    request: &Mount,
+    level: Option<&str>,
+    format: Option<LogFormat>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let options = Options::parse(&request.options)?;
     if options.remount {
         return remount(request, &options);
     }
@@ -197,13 +80,7 @@ pub(super) fn mount(
         ..VolumeMode::default()
     };
     crate::fuse::clear_dead(&mountpoint).map_err(super::failed)?;
-    if crate::backends::overlaps(&dir, &mountpoint).map_err(super::failed)? {
-        return Err(usage(format!(
-            "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
-            dir.display(),
-            mountpoint.display()
-        )));
-    }
+    check_places(&dir, &mountpoint)?;
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
         (false, true) => Intent::TakeOver,
@@ -211,41 +88,77 @@ pub(super) fn mount(
     };
     let start =
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
-    let result = prepare(&dir, request, &options, &start).and_then(|()| {
-        if request.foreground {
-            let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
-            let filter = level.unwrap_or(&config.log.level);
-            init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
-            let kernel = MountOptions {
-                allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
-                kernel_options: options.kernel.clone(),
-                passthrough: options.passthrough,
-                ..MountOptions::default()
-            };
-            let mount = MountRequest {
-                volume: dir.clone(),
-                mountpoint: mountpoint.clone(),
-                mode: mode.clone(),
-                options: kernel,
-                ready: request.ready.clone(),
-                http: request.http.http,
-            };
-            run_mount_with(&mount, &start)
-        } else {
-            spawn(&dir, request, level, format)?;
-            let value = json!({ "mountpoint": mountpoint.display().to_string(), "volume": dir.display().to_string() });
-            if !request.quiet {
-                output.fields(&value, &["mountpoint", "volume"]);
-            }
-            Ok(())
-        }
-    });
-    if let (Err(failure), Some(ready)) = (&result, &request.ready) {
-        // The process that waits prints it; ours goes to the log.
-        let text = format!("{} {}\n", super::exit_code(failure.code), one_line(&failure.message));
-        crate::daemon::tell(ready, &text).map_err(super::failed)?;
+    prepare(&dir, request, &options, &start)?;
+    if request.ready.is_none() && !options.nonempty {
+        warn_if_not_empty(&mountpoint);
     }
-    result
+    if !request.foreground {
+        spawn(&dir, &mountpoint, request, level, format)?;
+        let value = json!({ "mountpoint": mountpoint.display().to_string(), "volume": dir.display().to_string() });
+        if !request.quiet {
+            output.fields(&value, &["mountpoint", "volume"]);
+        }
+        return Ok(());
+    }
+    let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
+    let filter = level.unwrap_or(&config.log.level);
+    init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
+    let kernel = MountOptions {
+        allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
+        kernel_options: options.kernel,
+        passthrough: options.passthrough,
+        ..MountOptions::default()
+    };
+    let (ready, http) = (request.ready.clone(), request.http.http);
+    let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
+    run_mount_with(&mount, &start)
+}
+
+/// Refuses an unusable mountpoint before a volume is created or taken from its owner.
+pub(super) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
+    if crate::backends::overlaps(volume, mountpoint).map_err(super::failed)? {
+        return Err(usage(format!(
+            "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
+            volume.display(),
+            mountpoint.display()
+        )));
+    }
+    let reason = match std::fs::metadata(mountpoint) {
+        Ok(found) if found.is_dir() => return Ok(()),
+        Ok(_) => "not a directory".to_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            "there is no such directory; make it with mkdir -p".to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(super::failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
+}
+
+fn warn_if_not_empty(mountpoint: &Path) {
+    if std::fs::read_dir(mountpoint).is_ok_and(|mut entries| entries.next().is_some()) {
+        say(format_args!(
+            "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
+             (-o nonempty turns this warning off)",
+            mountpoint.display()
+        ));
+    }
+}
+
+pub(super) fn missing_volume(dir: &Path) -> Failure {
+    let text = format!(
+        "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
+         run `cairn recover`; the option `create` makes a new, empty volume",
+        dir.display()
+    );
+    Failure::new(ErrorCode::NotFound, text)
+}
+
+/// The folder of the volume that is mounted at `mountpoint`.
+pub(super) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf, Failure> {
+    let found = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
+    found.map(|mount| mount.volume).ok_or_else(|| {
+        Failure::new(ErrorCode::NotFound, format!("{} is not a cairn mount", mountpoint.display()))
+    })
 }
 
 /// Mounts an existing volume read-only, in the background.
@@ -292,11 +205,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         ..MountOptions::default()
     };
     let tell = || {
-        let dir = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
-        let dir = dir.map(|mount| mount.volume).ok_or_else(|| {
-            let text = format!("{} is not a cairn mount", mountpoint.display());
-            Failure::new(ErrorCode::NotFound, text)
-        })?;
+        let dir = mounted_volume(&mountpoint)?;
         let (read_only, access_times) = (kernel.read_only, options.access_times());
         let command = Command::Remount { read_only, access_times };
         let gone = || super::failed(format!("{}: no daemon answers", mountpoint.display()));
@@ -336,13 +245,9 @@ fn prepare(
     }
     if !Identity::exists(dir) {
         if request.must_exist && !options.create {
-            let text = format!(
-                "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
-                 run `cairn recover`; the option `create` makes a new, empty volume",
-                dir.display()
-            );
-            return Err(Failure::new(ErrorCode::NotFound, text));
+            return Err(missing_volume(dir));
         }
+        check_folder(dir)?;
         let local = request.local.change();
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
         super::recover::warn_of_existing(dir, &request.backends, true)?;
@@ -381,36 +286,45 @@ fn prepare(
     Ok(())
 }
 
+fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
+    move |error| super::failed(format!("cannot {action} {}: {error}", path.display()))
+}
+
+fn open_log(path: &Path) -> std::io::Result<File> {
+    if std::fs::metadata(path).is_ok_and(|meta| meta.len() > LOG_BYTES) {
+        std::fs::rename(path, path.with_extension("log.1"))?;
+    }
+    File::options().create(true).append(true).open(path)
+}
+
+/// The FIFO through which the daemon reports: its directory, its path and its reading end.
+fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("ready");
+    rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, 0o600.into(), 0)?;
+    // Opened for both ways: reading does not end before the daemon has written.
+    let reader = File::options().read(true).write(true).open(&path)?;
+    Ok((dir, path, reader))
+}
+
 /// Starts the daemon and waits until it says that the mount answers.
 fn spawn(
     dir: &Path,
+    mountpoint: &Path,
     request: &Mount,
     level: Option<&str>,
     format: Option<LogFormat>,
 ) -> Result<(), Failure> {
     let log_path = dir.join("daemon.log");
-    if std::fs::metadata(&log_path).is_ok_and(|meta| meta.len() > LOG_BYTES) {
-        std::fs::rename(&log_path, dir.join("daemon.log.1")).map_err(super::failed)?;
-    }
-    let log = std::fs::File::options()
-        .create(true)
-        .append(true)
-        .open(&log_path)
-        .map_err(super::failed)?;
-    let pipe = tempfile::tempdir().map_err(super::failed)?;
-    let ready = pipe.path().join("ready");
-    rustix::fs::mknodat(rustix::fs::CWD, &ready, rustix::fs::FileType::Fifo, 0o600.into(), 0)
-        .map_err(super::failed)?;
-    // Opened for both ways: reading does not end before the daemon has written.
-    let reader =
-        std::fs::File::options().read(true).write(true).open(&ready).map_err(super::failed)?;
-    let binary = std::env::current_exe().map_err(super::failed)?;
-    let mut command = Process::new(binary);
+    let log = open_log(&log_path).map_err(cannot("open the log", &log_path))?;
+    let temporary = std::env::temp_dir();
+    let (_pipe_dir, ready, reader) =
+        ready_pipe().map_err(cannot("create a pipe in the temporary directory", &temporary))?;
+    let binary =
+        std::env::current_exe().map_err(cannot("find this program in", Path::new("/proc")))?;
+    let mut command = Process::new(&binary);
     // The program may lie there as `mount.cairn`, and goes by its name.
-    command
-        .arg0("cairn")
-        .arg("mount")
-        .arg(std::path::absolute(&request.mountpoint).map_err(super::failed)?);
+    command.arg0("cairn").arg("mount").arg(mountpoint);
     command.arg("--volume").arg(dir).arg("--foreground").arg("--ready").arg(&ready);
     if request.read_only {
         command.arg("--read-only");
@@ -437,7 +351,7 @@ fn spawn(
         .stdout(Stdio::null())
         .stderr(log)
         .process_group(0);
-    let mut child = command.spawn().map_err(super::failed)?;
+    let mut child = command.spawn().map_err(cannot("start the daemon", &binary))?;
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
@@ -468,6 +382,9 @@ fn spawn(
         }
         // What a daemon wrote before it ended is in the pipe: one more look.
         if let Some(status) = ended {
+            if let Err(error) = crate::fuse::clear_dead(mountpoint) {
+                say(format_args!("cairn: cannot remove the dead mount: {error}"));
+            }
             let text = format!(
                 "the daemon ended ({status}) before the mount answered; see {}",
                 log_path.display()
@@ -538,46 +455,4 @@ pub(super) fn umount(
         output.note(note);
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn options_are_sorted_out_and_unknown_ones_refused() {
-        let options = parse_options(&[
-            "defaults,_netdev,ro,noatime,level=ALL".into(),
-            "x-systemd.automount".into(),
-        ])
-        .unwrap();
-        assert_eq!(
-            (options.read_only, options.kernel, options.policy),
-            (true, vec!["noatime".to_owned()], vec!["level=ALL".to_owned()])
-        );
-        assert!(parse_options(&["strictatime".into()]).unwrap_err().message.contains("relatime"));
-        assert!(parse_options(&["colour=red".into()]).unwrap_err().message.contains("wait_on="));
-    }
-
-    #[test]
-    fn mount_8_calls_are_understood() {
-        let words: Vec<OsString> =
-            ["/srv/volume", "/mnt", "-sn", "-o", "rw,noatime"].iter().map(Into::into).collect();
-        let out = helper_arguments(&words).unwrap();
-        assert_eq!(
-            out,
-            [
-                "cairn",
-                "mount",
-                "--quiet",
-                "--must-exist",
-                "/mnt",
-                "--volume",
-                "/srv/volume",
-                "-o",
-                "rw,noatime"
-            ]
-            .map(OsString::from)
-        );
-    }
 }

@@ -35,6 +35,8 @@ const LOOK: Duration = Duration::from_secs(1);
 const REST: Duration = Duration::from_secs(10);
 /// Between two because of a full disk.
 const REST_FULL: Duration = Duration::from_secs(2);
+/// The interval between collections while nothing changes. Each one reads and writes the disk.
+const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Seconds for which contents that nobody has are remembered: two passes over a
 /// backend and their grace period, and a week for one that is away.
@@ -102,10 +104,16 @@ impl Collector {
 
     fn work(self) {
         let (mut last, mut released, mut more) = (Instant::now(), 0, false);
-        while !self.shutdown.wait(LOOK.min(self.interval)) {
+        let activity = self.replicator.registry().activity();
+        // The metadata's commit count when the last successful collection began.
+        let mut collected_at = None;
+        while !activity.pause(&self.shutdown, LOOK.min(self.interval)) {
             let now = self.namespace.released_bytes() + self.store.aside_bytes();
             let (since, given_up) = (last.elapsed(), now - released);
-            let due = since >= self.interval
+            let commits = self.namespace.commits();
+            let unchanged = activity.is_idle() && collected_at == Some(commits);
+            let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { self.interval };
+            let due = since >= interval
                 || (since >= REST && (more || given_up >= self.bytes))
                 || (since >= REST_FULL && (more || given_up > 0) && self.is_short(given_up))
                 || (since >= REST_FULL && given_up > 0 && self.is_cache_full());
@@ -131,7 +139,7 @@ impl Collector {
                     let metrics = telemetry::metrics();
                     metrics.store_collections.inc();
                     metrics.store_freed_bytes.inc_by(report.bytes_freed);
-                    (released, more) = (now, report.more);
+                    (released, more, collected_at) = (now, report.more, Some(commits));
                 }
                 Ok(None) => {}
                 Err(failure) => {

@@ -14,7 +14,7 @@ use crate::metadata::{
     EventKind, EventLog, EventPage, EventQuery, NumberedEvent, PathFinder, Retention,
 };
 use crate::replication::{Alarm, EventFiles, Events};
-use crate::runtime::{Clock, Shutdown};
+use crate::runtime::{Activity, Clock, Shutdown};
 
 /// Events are in the tree this soon after they happened.
 const FLUSH: Duration = Duration::from_secs(1);
@@ -37,16 +37,18 @@ pub(super) struct Keeper {
     pub config: EventsConfig,
     pub clock: Arc<dyn Clock>,
     pub shutdown: Shutdown,
+    pub activity: Activity,
 }
 
 impl Keeper {
     /// Starts the thread that writes events, and the one that brings sealed files to
     /// backends.
     pub fn start(self) -> std::io::Result<()> {
-        let Self { events, log, files, config, clock, shutdown } = self;
+        let Self { events, log, files, config, clock, shutdown, activity } = self;
         let (out_log, out_shutdown) = (Arc::clone(&log), shutdown.clone());
+        let out_activity = activity.clone();
         std::thread::Builder::new().name("cairn-events-out".into()).spawn(move || {
-            while !out_shutdown.wait(LOOK) {
+            while !out_activity.pause(&out_shutdown, LOOK) {
                 files.bring(&out_log);
             }
         })?;
@@ -54,7 +56,9 @@ impl Keeper {
             let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
             let mut kept: Option<Instant> = None;
             while !shutdown.is_triggered() {
-                events.wait_for_urgent(FLUSH);
+                if !activity.sleep() {
+                    events.wait_for_urgent(FLUSH);
+                }
                 if shutdown.wait(GATHER) {
                     break;
                 }

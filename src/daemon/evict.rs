@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::volume::{Volume, failed};
 use crate::api::Failure;
 use crate::replication::{CacheState, Evictor};
-use crate::runtime::Shutdown;
+use crate::runtime::{Activity, Shutdown};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::ByteSize;
@@ -28,6 +28,7 @@ pub(super) struct Keeper {
     evictor: Arc<Evictor>,
     store: Arc<LocalStore>,
     shutdown: Shutdown,
+    activity: Activity,
 }
 
 impl Keeper {
@@ -36,6 +37,7 @@ impl Keeper {
             evictor: Arc::clone(&volume.evictor),
             store: Arc::clone(&volume.store),
             shutdown: volume.shutdown.clone(),
+            activity: volume.registry.activity().clone(),
         }
     }
 
@@ -55,14 +57,16 @@ impl Keeper {
                 Ok(Some(done)) if done.wanted == 0 => {
                     stuck = STUCK.0;
                     let due = |(at, took): (Instant, Duration)| at.elapsed() >= SHOWN.max(took * 5);
-                    if shown.is_none_or(due) {
+                    if shown.is_none_or(|shown| due(shown) && !self.activity.is_idle()) {
                         let start = Instant::now();
                         if let Err(error) = self.evictor.look() {
                             tracing::warn!(%error, "what the cache has is not known");
                         }
                         shown = Some((Instant::now(), start.elapsed()));
                     }
-                    self.store.wait_for_excess(LOOK);
+                    if !self.activity.sleep() {
+                        self.store.wait_for_excess(LOOK);
+                    }
                     Duration::ZERO
                 }
                 Ok(Some(done)) => {

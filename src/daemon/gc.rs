@@ -65,7 +65,7 @@ impl Schedule {
         let mut due: HashMap<BackendId, Instant> = HashMap::new();
         let mut said: HashMap<BackendId, String> = HashMap::new();
         let mut before = Duration::ZERO;
-        while !self.shutdown.wait(LOOK) {
+        while !self.registry.activity().pause(&self.shutdown, LOOK) {
             let Some((interval, grace)) = times(&self.upkeep.read().replication) else { continue };
             if interval != before {
                 // What is due by the new one may be so long since.

@@ -19,6 +19,8 @@ use crate::types::BackendId;
 const EVERY: Duration = Duration::from_mins(1);
 /// Between two writes of the file; a killed daemon forgets no more.
 const SAVE: Duration = Duration::from_mins(10);
+/// The same while the volume is idle, so that its disk can sleep.
+const IDLE_SAVE: Duration = Duration::from_hours(24);
 /// A question without `from` is about so many seconds.
 const DAY: i64 = 86_400;
 
@@ -97,7 +99,7 @@ impl Measurer {
             }
         }
         self.history.add(self.clock.now(), &all);
-        if self.saved.elapsed() >= SAVE {
+        if self.saved.elapsed() >= if registry.activity().is_idle() { IDLE_SAVE } else { SAVE } {
             self.saved = Instant::now();
             save(&self.history);
         }

@@ -224,9 +224,10 @@ impl Hooks {
             told: channel(),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
+        let activity = volume.registry.activity().clone();
         std::thread::Builder::new().name("cairn-hooks".into()).spawn(move || {
             this.go_on();
-            while !shutdown.wait(LOOK) {
+            while !activity.pause(&shutdown, LOOK) {
                 this.look();
             }
         })?;

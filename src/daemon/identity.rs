@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::FlockOperation;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::folder_check::unsupported;
 use crate::api::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, VolumeId, WriterId};
@@ -165,8 +167,10 @@ impl Lock {
         let pause = Shutdown::default();
         let (start, mut number, mut said) = (Instant::now(), 0, false);
         loop {
-            if rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-                break;
+            match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => break,
+                Err(Errno::WOULDBLOCK | Errno::INTR) => {}
+                Err(errno) => return Err(unsupported(volume, "file locks", errno)),
             }
             let mut holder = String::new();
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
@@ -218,7 +222,8 @@ impl Lock {
     #[must_use]
     pub fn is_held(volume: &Path) -> bool {
         File::open(volume.join("lock")).is_ok_and(|file| {
-            rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).is_err()
+            rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared)
+                == Err(Errno::WOULDBLOCK)
         })
     }
 }

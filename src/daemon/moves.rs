@@ -53,10 +53,12 @@ impl Mover {
     /// Starts the thread of a mount.
     pub fn start(self) -> std::io::Result<()> {
         std::thread::Builder::new().name("cairn-move".into()).spawn(move || {
-            while !self.shutdown.wait(STEP) {
+            let activity = self.replicator.registry().activity();
+            while !activity.pause(&self.shutdown, STEP) {
                 if self.replicator.machine().moves().is_empty() {
                     continue;
                 }
+                activity.note();
                 if let Err(failure) = self.step() {
                     tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
                     if self.shutdown.wait(STEP * 20) {

@@ -1,16 +1,18 @@
 use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::RecvTimeoutError;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::collect::Collector;
+use super::folder_check::check_folder;
 use super::handler::Commands;
 use super::hooks::Hooks;
+use super::identity::Identity;
 use super::moves::Mover;
 use super::startup::StartOptions;
 use super::volume::{Volume, VolumeMode, failed};
@@ -42,8 +44,8 @@ impl Ending {
         self.told.trigger();
     }
 
-    fn is_over(&self) -> bool {
-        self.since.lock().is_some_and(|since| since.elapsed() >= STOP_BUSY)
+    fn time_left(&self) -> Duration {
+        self.since.lock().map_or(STOP_BUSY, |since| STOP_BUSY.saturating_sub(since.elapsed()))
     }
 
     fn wait(&self) {
@@ -87,6 +89,9 @@ impl Daemon {
         http: Option<SocketAddr>,
     ) -> Result<Self, Failure> {
         raise_descriptor_limit();
+        if Identity::exists(dir) {
+            check_folder(dir)?;
+        }
         let volume = Arc::new(Volume::start(dir, mode, start)?);
         let safety = super::safety::Assessor::new(&volume).assess();
         for warning in &safety.warnings {
@@ -101,7 +106,13 @@ impl Daemon {
         }
         let ending = Ending::default();
         let commands = Commands::new(&volume, mode.mountpoint.clone(), ending.clone());
-        let http = http::start(&commands, &volume, http).inspect_err(|_| volume.say_ending())?;
+        let http = match http::start(&commands, &volume, http) {
+            Ok(http) => http,
+            Err(failure) => {
+                let daemon = Self { volume, commands, http: None, ending, at: String::new() };
+                return Err(daemon.abandon(failure));
+            }
+        };
         let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
         let at = at.or_else(|| commands.url.lock().clone()).unwrap_or_default();
         Ok(Self { volume, commands, http, ending, at })
@@ -111,18 +122,33 @@ impl Daemon {
     fn start(&self, read_only: bool) -> Result<(), Failure> {
         let volume = &self.volume;
         let handler = Arc::clone(&self.commands) as Arc<dyn api::Handler>;
-        api::serve(&volume.dir, handler).map_err(failed)?;
+        api::serve(&volume.dir, handler).map_err(|error| {
+            let socket = volume.dir.join("control.sock");
+            failed(format!("cannot create the control socket {}: {error}", socket.display()))
+        })?;
         volume.events.emit(EventKind::Mount, &self.at, &volume.policy.read().to_string());
-        Watch::start(volume).map_err(failed)?;
-        Hooks::start(volume).map_err(failed)?;
+        let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
+        Watch::start(volume).map_err(no_thread)?;
+        Hooks::start(volume).map_err(no_thread)?;
         // Also where nothing is written: what is read is kept.
-        evict::Keeper::new(volume).start().map_err(failed)?;
+        evict::Keeper::new(volume).start().map_err(no_thread)?;
         if !read_only {
-            Collector::new(volume, volume.shutdown.clone()).start().map_err(failed)?;
-            Mover::new(volume).start().map_err(failed)?;
-            gc::start(volume).map_err(failed)?;
+            Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
+            Mover::new(volume).start().map_err(no_thread)?;
+            gc::start(volume).map_err(no_thread)?;
         }
         Ok(())
+    }
+
+    /// Closes the volume after `failure` has stopped the start, so that its next owner need not
+    /// wait for this one.
+    fn abandon(self, failure: Failure) -> Failure {
+        self.volume.say_ending();
+        drop(self.commands.volume.lock().take());
+        if let Err(error) = wait_for_last(self.volume).close() {
+            tracing::error!(%error, "cannot close the volume after the failed start");
+        }
+        failure
     }
 
     /// Gives copies a moment, and closes the volume.
@@ -130,6 +156,7 @@ impl Daemon {
         let Self { volume, commands, http, at, .. } = self;
         failpoint::reach("daemon.end.unmounted");
         volume.say_ending();
+        volume.registry.activity().end();
         // Who comes now finds no daemon to ask, and waits for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
         // No command begins after this; one that runs is waited for.
@@ -174,11 +201,10 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
         options.threads = volume.config.mount.threads as usize;
     }
     options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
-    let session = fuse::mount(&volume.vfs, &request.mountpoint, &options).map_err(|error| {
-        // Who answers over HTTP ends with it.
-        drop(daemon.commands.volume.lock().take());
-        failed(error)
-    })?;
+    let session = match fuse::mount(&volume.vfs, &request.mountpoint, &options) {
+        Ok(session) => session,
+        Err(error) => return Err(daemon.abandon(failed(error))),
+    };
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
     let (ending, mountpoint) = (daemon.ending.clone(), request.mountpoint.clone());
     on_signals(volume, move || {
@@ -190,7 +216,14 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
             tracing::error!(%error, "cannot unmount");
         }
     });
-    daemon.start(mode.read_only)?;
+    if let Err(failure) = daemon.start(mode.read_only) {
+        daemon.ending.begin();
+        let detached = fuse::unmount(&request.mountpoint, true).map_err(failed);
+        if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.ending)) {
+            tracing::error!(%error, "cannot unmount after the failed start");
+        }
+        return Err(daemon.abandon(failure));
+    }
     if let Some(ready) = &request.ready {
         // The parent has closed its end when it was killed: the mount stays.
         if let Err(error) = tell(ready, "ok\n") {
@@ -221,7 +254,9 @@ pub fn run_serve(
     let daemon = Daemon::open(volume, &mode, &StartOptions::of(&mode), Some(listen))?;
     let ending = daemon.ending.clone();
     on_signals(&daemon.volume, move || ending.begin());
-    daemon.start(mode.read_only)?;
+    if let Err(failure) = daemon.start(mode.read_only) {
+        return Err(daemon.abandon(failure));
+    }
     ready(&daemon.at);
     daemon.ending.wait();
     daemon.end()
@@ -230,21 +265,16 @@ pub fn run_serve(
 /// Waits until the mount is gone: true; or false when it was told to end and
 /// programs keep it busy for too long.
 fn wait_for_end(session: fuse::Session, ending: &Ending) -> Result<bool, Failure> {
-    let (sender, gone) = std::sync::mpsc::channel::<()>();
-    // Its end is told by the sender's.
+    let gone = Shutdown::default();
+    let (signal, woken) = (gone.clone(), ending.told.clone());
     let wait = move || {
         session.wait();
-        drop(sender);
+        signal.trigger();
+        woken.trigger();
     };
     std::thread::Builder::new().name("cairn-session".into()).spawn(wait).map_err(failed)?;
-    loop {
-        if gone.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Disconnected) {
-            return Ok(true);
-        }
-        if ending.is_over() {
-            return Ok(false);
-        }
-    }
+    ending.wait();
+    Ok(gone.wait(ending.time_left()))
 }
 
 /// Commands hold the volume while they run. One that waits for backends (`sync`)
@@ -268,7 +298,9 @@ fn wait_for_last(mut volume: Arc<Volume>) -> Volume {
 
 /// Writes to the pipe of the process that waits for us.
 pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
-    std::fs::File::options().write(true).open(ready)?.write_all(text.as_bytes())
+    // A blocking open would wait forever if that process was killed.
+    let mut options = std::fs::File::options();
+    options.write(true).custom_flags(libc::O_NONBLOCK).open(ready)?.write_all(text.as_bytes())
 }
 
 /// Has `stop` run when the process is told to end.

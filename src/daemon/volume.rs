@@ -1,6 +1,7 @@
 //! Creates, opens and closes a volume.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::events::Keeper;
+use super::folder_check::{check_folder, unsupported};
 use super::identity::{Identity, Lock};
 use super::policy::{mark, mount_rule};
 use super::startup::{Attached, StartOptions, Started, Startup, unusable};
@@ -224,8 +226,9 @@ impl Volume {
         // The store cuts what the index does not name: that must not come back.
         engine.persist().map_err(failed)?;
         let log = EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?;
-        let log = Arc::new(log);
-        let events = Events::new(Arc::clone(&namespace), Arc::clone(&clock));
+        let (log, activity) = (Arc::new(log), registry.activity().clone());
+        let events =
+            Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity.clone());
         let events = events.map_err(|e| unusable(dir, &e))?;
         let cache = config.store.role == LocalRole::Cache;
         // While records may still say that all is here, nothing goes.
@@ -347,6 +350,7 @@ impl Volume {
             config: config.events.clone(),
             clock: Arc::clone(&clock),
             shutdown: shutdown.clone(),
+            activity,
         };
         keeper.start().map_err(failed)?;
         let collector = Arc::new(BackendCollector::new(
@@ -538,9 +542,29 @@ pub(super) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     // It holds every file's bytes, whatever the modes inside of the mount say.
-    std::fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))
-        .map_err(io)?;
+    let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
+    let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
+    match restricted {
+        _ if mode.trailing_zeros() >= 6 => {}
+        Ok(()) => tracing::warn!(
+            "the filesystem of {} ignores chmod: other users may be able to read every file of the volume",
+            dir.display()
+        ),
+        Err(error) if owns(dir) => return Err(unsupported(dir, "private folders (chmod)", error)),
+        Err(error) => {
+            return Err(failed(format!("cannot make {} private: {error}", dir.display())));
+        }
+    }
+    // Commands that open the volume without a mount may still work there.
+    if let Err(failure) = check_folder(dir) {
+        tracing::warn!("this volume will not mount: {failure}");
+    }
     Ok(())
+}
+
+fn owns(dir: &Path) -> bool {
+    let user = rustix::process::geteuid();
+    user.is_root() || std::fs::metadata(dir).is_ok_and(|found| found.uid() == user.as_raw())
 }
 
 pub(super) fn write_settings(
@@ -642,7 +666,6 @@ fn look_here(namespace: &Namespace, store: &LocalStore, at: Timestamp) -> Result
 
 /// The local store's failure domain: its device.
 fn local_domain(dir: &Path) -> Result<String, Failure> {
-    use std::os::unix::fs::MetadataExt;
     let device = std::fs::metadata(dir).map_err(failed)?.dev();
     Ok(format!("device:{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
 }

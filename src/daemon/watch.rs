@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 
 use super::evict;
 use super::history::Measurer;
+use super::idle::IdleDetector;
 use super::safety::Assessor;
 use super::spending::{self, Spending};
 use super::volume::Volume;
@@ -23,10 +24,14 @@ use crate::types::{BackendId, ByteSize, Cid};
 
 /// Between two looks.
 const LOOK: Duration = Duration::from_millis(500);
+/// While the volume is idle, only the idle detector runs this often; the rest runs every [`SLOW`].
+const IDLE_POLL: Duration = Duration::from_secs(1);
 /// Between two looks at what costs more: the disk's space, contents with an alarm.
 const SLOW: Duration = Duration::from_secs(5);
 /// Between two writes of what the month cost; a killed daemon forgets no more.
 const KEEP: Duration = Duration::from_secs(30);
+/// The same while the volume is idle, so that its disk can sleep.
+const IDLE_KEEP: Duration = Duration::from_hours(24);
 /// A place that was too full is not any more when this many percent less are used.
 const FULL_MARGIN: u64 = 5;
 
@@ -145,9 +150,14 @@ impl Watch {
             assessor: Assessor::new(volume),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
+        let (mut detector, activity) =
+            (IdleDetector::new(volume), volume.registry.activity().clone());
         std::thread::Builder::new().name("cairn-watch".into()).spawn(move || {
-            while !shutdown.wait(LOOK) {
-                watch.look();
+            while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { LOOK }) {
+                detector.poll();
+                if !activity.is_idle() || watch.slow.is_none_or(|at| at.elapsed() >= SLOW) {
+                    watch.look();
+                }
             }
         })?;
         Ok(())
@@ -155,7 +165,8 @@ impl Watch {
 
     fn look(&mut self) {
         self.registry.settle_spending();
-        if self.kept.elapsed() >= KEEP {
+        if self.kept.elapsed() >= if self.registry.activity().is_idle() { IDLE_KEEP } else { KEEP }
+        {
             self.kept = Instant::now();
             spending::keep(&self.namespace, &self.registry, &mut self.spent);
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::runtime::Activity;
 use crate::types::BackendId;
 
 /// Wakes threads that found nothing to do. Who looks first asks [`Bell::heard`],
@@ -12,9 +13,15 @@ use crate::types::BackendId;
 pub(super) struct Bell {
     rung: Mutex<u64>,
     heard: Condvar,
+    activity: Option<Activity>,
 }
 
 impl Bell {
+    /// A bell whose rings count as activity, and whose waiter sleeps while the volume is idle.
+    pub fn of_activity(activity: Activity) -> Self {
+        Self { activity: Some(activity), ..Self::default() }
+    }
+
     /// To be asked before the look.
     pub fn heard(&self) -> u64 {
         *self.rung.lock()
@@ -26,10 +33,14 @@ impl Bell {
         *rung = rung.wrapping_add(1);
         drop(rung);
         self.heard.notify_all();
+        self.activity.iter().for_each(Activity::note);
     }
 
     /// Returns when it rang since `heard`, or late.
     pub fn wait(&self, heard: u64, most: Duration) {
+        if self.activity.as_ref().is_some_and(Activity::sleep) {
+            return;
+        }
         let mut rung = self.rung.lock();
         if *rung == heard {
             self.heard.wait_for(&mut rung, most);

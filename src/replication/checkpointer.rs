@@ -244,6 +244,7 @@ impl Checkpointer {
     fn notify(&self) {
         self.changed.notify_all();
         self.events.send_modify(|events| *events = events.wrapping_add(1));
+        self.registry.activity().nudge();
     }
 
     /// Waits at most `time`, unless `notify` was called since the event counter was `seen`.

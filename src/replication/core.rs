@@ -60,6 +60,7 @@ impl Core {
             Arc::clone(&policies),
         );
         let room = Room::new(options.sending_bytes);
+        let scheduler = Bell::of_activity(registry.activity().clone());
         Self {
             namespace,
             registry,
@@ -68,7 +69,7 @@ impl Core {
             clock,
             options,
             machine,
-            scheduler: Bell::default(),
+            scheduler,
             workers: Bells::default(),
             waiters: Waiters::new(),
             policies,
@@ -83,6 +84,7 @@ impl Core {
     pub fn stop(&self) {
         self.calls.stop.cancel();
         self.machine.stop();
+        self.registry.activity().end();
         self.scheduler.ring();
         self.workers.ring_all();
         self.waiters.notify_all();

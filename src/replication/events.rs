@@ -18,7 +18,7 @@ use super::machine::Outcome;
 use crate::metadata::{
     ContentRecord, CopyState, EventKind, EventRecord, MetadataError, Namespace, Severity,
 };
-use crate::runtime::Clock;
+use crate::runtime::{Activity, Clock};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, Timestamp};
 
@@ -52,6 +52,7 @@ struct Inner {
     fires: Mutex<VecDeque<Fire>>,
     /// The last write failed: that is said once.
     failing: AtomicBool,
+    activity: Activity,
 }
 
 #[derive(Default)]
@@ -113,6 +114,7 @@ impl Waiting {
 
 impl Inner {
     fn emit(&self, event: EventRecord) {
+        self.activity.note();
         let alarm = event.severity == Severity::Alarm;
         let full = {
             let mut waiting = self.waiting.lock();
@@ -233,6 +235,15 @@ impl Events {
     /// # Errors
     /// `Storage`.
     pub fn new(namespace: Arc<Namespace>, clock: Arc<dyn Clock>) -> Result<Self, MetadataError> {
+        Self::with_activity(namespace, clock, Activity::default())
+    }
+
+    /// Like [`Events::new`]; every event counts as `activity`.
+    pub(crate) fn with_activity(
+        namespace: Arc<Namespace>,
+        clock: Arc<dyn Clock>,
+        activity: Activity,
+    ) -> Result<Self, MetadataError> {
         let stored = namespace.stored_alarms()?.unwrap_or_default();
         // What is of a newer version, or damaged, is raised again.
         let stored: Vec<serde_json::Value> = serde_json::from_slice(&stored).unwrap_or_default();
@@ -247,6 +258,7 @@ impl Events {
             alarms: Mutex::new(Alarms::from_active(active)),
             fires: Mutex::default(),
             failing: AtomicBool::new(false),
+            activity,
         }))))
     }
 
@@ -279,6 +291,7 @@ impl Events {
         if cids.peek().is_none() {
             return;
         }
+        inner.activity.note();
         let mut waiting = inner.waiting.lock();
         let many = waiting.many.entry((kind, backend.clone())).or_insert_with(|| Many {
             at: inner.clock.now(),

@@ -33,6 +33,8 @@ use crate::types::{BackendId, Cid};
 
 /// How long a worker waits before it looks whether it is still wanted.
 const LOOK: Duration = Duration::from_millis(250);
+/// The same while the volume is idle. The scheduler wakes a worker that has a task.
+const IDLE_LOOK: Duration = Duration::from_mins(1);
 /// How long the scheduler waits before it looks at pauses and backends.
 const TICK: Duration = Duration::from_millis(50);
 
@@ -180,6 +182,7 @@ fn next(core: &Core, slot: &Slot, bell: &Bell) -> Vec<Task> {
             return tasks;
         }
         Taken::Later(until) => since(core.clock.now(), until).min(LOOK),
+        Taken::Empty if core.registry.activity().is_idle() => IDLE_LOOK,
         Taken::Empty => LOOK,
     };
     if !core.is_stopped() {

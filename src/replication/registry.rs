@@ -18,7 +18,7 @@ use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Micros, PlaceSettings, Usage,
 };
 use crate::metadata::BackendRecord;
-use crate::runtime::{Cancel, Clock};
+use crate::runtime::{Activity, Cancel, Clock};
 use crate::types::{BackendId, Timestamp};
 
 struct Entry {
@@ -148,6 +148,7 @@ pub struct Registry {
     ownership: RwLock<Option<Arc<Ownership>>>,
     gate: Arc<GateState>,
     arranging: Mutex<()>,
+    activity: Activity,
 }
 
 /// Whatever the cause, a backend that cannot be opened cannot be read either.
@@ -190,7 +191,13 @@ impl Registry {
             ownership: RwLock::default(),
             gate: Arc::default(),
             arranging: Mutex::default(),
+            activity: Activity::default(),
         }
+    }
+
+    /// Whether the volume is in use. Reads from backends and changes of their state count as use.
+    pub(crate) fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     pub(super) fn set_ownership(&self, ownership: Arc<Ownership>) {
@@ -218,6 +225,7 @@ impl Registry {
         let first = self.gate.fenced.set(reason).is_ok();
         if first {
             self.fleet.write().set_access(BackendAccess::Fenced);
+            self.activity.note();
         }
         first
     }
@@ -316,6 +324,7 @@ impl Registry {
         };
         entry.take(backend, (&self.fleet, &mut *fleet), now);
         entries.insert(id, entry);
+        self.activity.note();
     }
 
     /// Held by who changes which backends there are, or what they are, here and in the
@@ -334,6 +343,7 @@ impl Registry {
         let mut fleet = self.fleet.write();
         fleet.set_settings(&spec.id, spec.url.clone(), spec.settings());
         entry.spec = spec;
+        self.activity.note();
         entry.take(backend, (&self.fleet, &mut *fleet), now);
     }
 
@@ -401,6 +411,7 @@ impl Registry {
 
     /// A read was answered with so many bytes, which were good, after so long.
     pub(super) fn answered(&self, id: &BackendId, bytes: u64, took: Duration) {
+        self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.fleet.write().health_mut(id) {
             health.answered(bytes, took, now);
@@ -425,6 +436,7 @@ impl Registry {
 
     /// A reader was misled there.
     pub(super) fn misled(&self, id: &BackendId, how: Misled) {
+        self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.fleet.write().health_mut(id) {
             health.doubt.add(how, now);
@@ -435,13 +447,14 @@ impl Registry {
     pub fn remove(&self, id: &BackendId) -> bool {
         let removed = self.entries.write().remove(id);
         self.fleet.write().remove(id);
+        self.activity.note();
         removed.is_some_and(|entry| {
             entry.down.cancel();
             true
         })
     }
 
-    fn state(&self, id: &BackendId) -> Option<BackendState> {
+    pub(super) fn state(&self, id: &BackendId) -> Option<BackendState> {
         self.fleet.read().get(id).map(|member| member.health.state)
     }
 
@@ -542,6 +555,7 @@ impl Registry {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return false };
         let mut fleet = self.fleet.write();
+        let before = fleet.get(id).map(|member| member.health.state);
         let back = if let Some(backend) = opened {
             let facts = entry.facts(backend.as_ref());
             entry.opened(backend, &self.fleet);
@@ -553,8 +567,11 @@ impl Registry {
             }
             fleet.reached(id, now)
         };
-        let down = fleet.get(id).is_some_and(|member| member.health.state == BackendState::Down);
-        if !down && entry.down.is_cancelled() {
+        let after = fleet.get(id).map(|member| member.health.state);
+        if after != before {
+            self.activity.note();
+        }
+        if after != Some(BackendState::Down) && entry.down.is_cancelled() {
             entry.down = Cancel::default();
         }
         if back {
@@ -622,6 +639,7 @@ impl Registry {
             entry.down = Cancel::default();
         }
         if after != before {
+            self.activity.note();
             tracing::warn!(backend = %id, state = ?after, error = %error, "backend changed state");
         }
     }

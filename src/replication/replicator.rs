@@ -169,6 +169,7 @@ impl Replicator {
     /// scheduler's next look, together: who waits for one wakes it.
     pub fn submit(&self, roots: &[Cid]) {
         self.core.machine.ask_for(roots);
+        self.core.registry.activity().note();
     }
 
     /// Begins to send leaves of a file that has `file_bytes` so far to those places that

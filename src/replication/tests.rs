@@ -12,6 +12,7 @@ mod evict;
 mod explain;
 mod faults;
 mod harness;
+mod idle;
 mod pins;
 mod planner;
 mod policy;

@@ -71,6 +71,7 @@ fn run(core: &Core) {
         }
         rest = match looked {
             Ok((0, _)) if rested.puts_off => LONG_PAUSE,
+            Ok((0, _)) if core.registry.activity().sleep() => Duration::ZERO,
             Ok((0, _)) => PAUSE,
             Ok((_, bytes)) => {
                 read = bytes;

@@ -7,6 +7,7 @@
 //! What waits for a place that may never answer holds no thread: it is a
 //! [`Step`] that names a future, and is asked again when that has come.
 
+mod activity;
 mod bridge;
 pub mod buffers;
 mod callers;
@@ -25,6 +26,7 @@ mod step;
 mod user;
 mod writeback;
 
+pub(crate) use self::activity::Activity;
 pub use self::bridge::{Bridge, BridgeError};
 pub use self::callers::{Callers, Watched};
 pub use self::cancel::Cancel;

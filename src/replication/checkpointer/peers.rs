@@ -41,6 +41,8 @@ pub(super) struct Peer {
     pub failed: bool,
     /// Its head is newer than this read-only session's.
     pub ahead: bool,
+    /// A caller wants its claim checked, unless that was done recently. The publisher clears this.
+    pub claim_wanted: bool,
 }
 
 /// The state of the metadata on the backends.
@@ -114,9 +116,25 @@ impl Checkpointer {
         self.await_reconciled(deadline);
     }
 
-    /// Waits at most `deadline` until each reachable backend is reconciled or has failed.
+    /// An idle owner rarely checks its claims. Has them checked now, and returns the backends to
+    /// wait for: not those that still owe the answer to an earlier request.
+    fn request_claim_checks(&self) -> Vec<BackendId> {
+        if !self.registry.activity().is_idle() {
+            return Vec::new();
+        }
+        let mut ids = self.backend_ids();
+        ids.retain(|id| self.registry.get(id).is_some() && !self.peer(id).claim_wanted);
+        for id in &ids {
+            self.update_peer(id, |peer| peer.claim_wanted = true);
+        }
+        ids
+    }
+
+    /// Waits at most `deadline` until each reachable backend is reconciled or has failed, and its
+    /// claim is as recently checked as that of a volume in use.
     pub(crate) fn await_reconciled(&self, deadline: Duration) {
         let start = Instant::now();
+        let asked = self.request_claim_checks();
         if !self.metadata_state().unchecked.is_empty() {
             // Wakes the publishers, which learn of a backend's return only by polling.
             let _state = self.state.lock();
@@ -124,7 +142,9 @@ impl Checkpointer {
         }
         while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
             let seen = *self.events.borrow();
-            if self.metadata_state().unchecked.iter().all(|id| self.peer(id).failed) {
+            let checking = asked.iter().filter(|id| self.peer(id).claim_wanted).cloned();
+            let pending: Vec<_> = checking.chain(self.metadata_state().unchecked).collect();
+            if pending.iter().all(|id| self.peer(id).failed) {
                 return;
             }
             self.wait_for_change(seen, LOOK.min(deadline));

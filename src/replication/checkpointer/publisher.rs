@@ -63,7 +63,11 @@ impl<'c> Publisher<'c> {
             };
             match result {
                 Ok(true) => {}
-                Ok(false) => checkpointer.wait_for_change(seen, IDLE_WAIT),
+                Ok(false) => {
+                    if !registry.activity().sleep_unless(|| *checkpointer.events.borrow() != seen) {
+                        checkpointer.wait_for_change(seen, IDLE_WAIT);
+                    }
+                }
                 Err(error) => {
                     tracing::debug!(%error, backend = %id, "cannot publish the checkpoint; retrying");
                     if let ReplicationError::Backend(error) = &error
@@ -105,7 +109,17 @@ impl<'c> Publisher<'c> {
     ) -> Result<bool, ReplicationError> {
         let (checkpointer, id) = (self.checkpointer, self.id);
         let session = &checkpointer.session;
+        let idle = checkpointer.registry.activity().is_idle();
         let overdue = self.reconciled_at.is_none_or(|at| at.elapsed() >= session.recheck);
+        if overdue && idle && checkpointer.is_reconciled(id) {
+            // One listing shows a rollback or a newer head; a full comparison costs four times that.
+            let volume = &checkpointer.options.volume;
+            let names = source.call(source.backend.names(&manifest_prefix(volume)))?;
+            if manifest_names(volume, &names).last() == self.heads.names.last() {
+                self.reconciled_at = Some(Instant::now());
+                return Ok(true);
+            }
+        }
         if overdue || !checkpointer.is_reconciled(id) {
             let requested = checkpointer.peer(id).requested;
             self.reconcile(source, writable)?;
@@ -115,12 +129,18 @@ impl<'c> Publisher<'c> {
             });
             return Ok(true);
         }
-        if !writable {
-            return Ok(false);
-        }
-        if self.polled_at.elapsed() >= session.ownership.poll() {
+        let wanted = checkpointer.peer(id).claim_wanted;
+        let ownership = &session.ownership;
+        let poll = if idle && !wanted { ownership.idle_poll() } else { ownership.poll() };
+        let due = writable && self.polled_at.elapsed() >= poll;
+        if due {
             self.check(source)?;
-            return Ok(true);
+        }
+        if wanted {
+            checkpointer.update_peer(id, |peer| peer.claim_wanted = false);
+        }
+        if due || !writable {
+            return Ok(due);
         }
         if self.preserve_conflicts(source)? {
             return Ok(true);

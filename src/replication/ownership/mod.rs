@@ -29,9 +29,11 @@ use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Shutdown;
 use crate::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
 
-/// The longest interval at which an owner checks its claims and answers pings.
-pub(crate) const MAX_POLL: Duration = Duration::from_secs(20);
-/// Added to two poll intervals when waiting for the answer to a ping.
+/// The longest interval at which an idle owner checks its claims and answers pings.
+const MAX_POLL: Duration = Duration::from_mins(3);
+/// The same for an owner that is in use.
+const ACTIVE_POLL: Duration = Duration::from_secs(20);
+/// Added to the poll intervals when waiting for the answer to a ping.
 const PING_SLACK: Duration = Duration::from_secs(3);
 const PING_POLL: Duration = Duration::from_millis(500);
 
@@ -110,8 +112,13 @@ impl Ownership {
         &self.session
     }
 
-    /// How often the session must check its claims.
+    /// How often the session must check its claims while the volume is in use.
     pub fn poll(&self) -> Duration {
+        self.poll.min(ACTIVE_POLL)
+    }
+
+    /// How often it must check them at least. Its record promises this interval to others.
+    pub fn idle_poll(&self) -> Duration {
         self.poll
     }
 
@@ -295,7 +302,9 @@ impl Ownership {
         if same_folder && own_sessions.contains(&claim.session) {
             return Ok(None);
         }
-        let patience = Duration::from_millis(record.poll_ms).min(MAX_POLL) * 2 + PING_SLACK;
+        // A poll that fails is repeated soon, so a second long interval need not be waited for.
+        let poll = Duration::from_millis(record.poll_ms).min(MAX_POLL);
+        let patience = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
         waiting(&record, patience);
         let ping = ping_name(&self.volume, &self.session);
         source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
