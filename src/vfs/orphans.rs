@@ -59,6 +59,18 @@ impl Vfs {
         self.references.clear().into_iter().for_each(|ino| self.release_forgotten(ino));
     }
 
+    /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep
+    /// its references until it needs the memory, so they do not keep the inode alive.
+    pub(crate) fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+        let entry = self.namespace.lookup(parent, name)?;
+        match entry.kind {
+            FileKind::Directory => self.remove_directory(parent, name)?,
+            _ => self.unlink(parent, name)?,
+        }
+        self.forget(entry.ino, u64::MAX);
+        Ok(())
+    }
+
     /// FORGET has no reply that could carry an error.
     fn release_forgotten(&self, ino: Ino) {
         if let Err(error) = self.release_orphan(ino) {

@@ -12,6 +12,7 @@ mod last_read;
 mod log_engine;
 mod making;
 mod model;
+mod orphans;
 mod outgoing;
 mod policies;
 mod quotas;

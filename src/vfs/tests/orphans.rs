@@ -1,0 +1,22 @@
+//! Kernel references to inodes that lose their name.
+
+use super::world::{Ground, World};
+use crate::types::{FileKind, Ino, Name};
+
+#[test]
+fn a_reference_outlives_unlink_but_not_an_unannounced_removal_or_an_unmount() {
+    let world = World::new(Ground::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
+    let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
+    let referenced = || {
+        vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
+        vfs.lookup_referenced(Ino::ROOT, &name).unwrap().0
+    };
+    let unlinked = referenced();
+    vfs.unlink(Ino::ROOT, &name).unwrap();
+    referenced();
+    vfs.remove_unannounced(Ino::ROOT, &name).unwrap();
+    assert_eq!(world.namespace().orphans().unwrap(), [unlinked]);
+    assert_eq!(vfs.attributes(unlinked).unwrap().nlink, 0);
+    vfs.forget_all();
+    assert_eq!(world.namespace().orphans().unwrap(), []);
+}
