@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -55,7 +56,12 @@ pub(super) fn write(
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".partial");
     let temporary = PathBuf::from(temporary);
-    let out = File::create(&temporary).map_err(|e| failure(&temporary, e))?;
+    // An archive has the content of private files too. A leftover would keep its old mode.
+    let out = match std::fs::remove_file(&temporary) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
+    };
+    let out = out.map_err(|e| failure(&temporary, e))?;
     match target.send(&command(out.as_raw_fd()), output) {
         Ok(value) => {
             std::fs::rename(&temporary, file).map_err(|e| failure(file, e))?;

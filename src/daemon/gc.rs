@@ -283,7 +283,8 @@ pub(super) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
     let now = volume.clock.now();
     let node = NewNode {
         kind: FileKind::File,
-        mode: 0o644,
+        // The trash does not record who could read the file.
+        mode: 0o600,
         umask: None,
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),

@@ -663,7 +663,11 @@ impl Filesystem for CairnFs {
             return send_xattr(reply, size, value);
         }
         // A CID that is asked for may have to be made first.
-        let steps = self.vfs.get_xattr_steps(ino, key);
+        let (gid, pid) = (request.gid(), request.pid());
+        let groups = move || gid.into_iter().chain(supplementary_groups(pid)).collect();
+        // Only an idmapped mount, which is not negotiated, hides the uid.
+        let uid = request.uid().unwrap_or(u32::MAX);
+        let steps = self.vfs.get_xattr_steps_as(ino, key, (uid, groups));
         let send = move |value| send_xattr(reply, size, value);
         self.requests.begin(Job::new("getxattr", request, steps, send));
     }

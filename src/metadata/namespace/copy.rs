@@ -82,6 +82,9 @@ impl<'c, 'p> Copier<'c, 'p> {
     /// Copies `top` with all below it to a place; the number that it has there.
     pub fn copy(mut self, top: Ino, place: Place) -> Result<(Ino, TreeCounts), MetadataError> {
         let copied = self.add(top, place)?;
+        if let (Numbers::Snapshot(_), Some(entry)) = (&self.numbers, self.entries.first_mut()) {
+            self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+        }
         while let Some((from, to)) = self.stack.pop() {
             let mut after = 0;
             loop {
