@@ -74,6 +74,7 @@ pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
 /// EPERM for other users than root, EINVAL when nothing is mounted there, EBUSY
 /// for read-only while files are open for writing.
 pub fn remount(mountpoint: &Path, options: &MountOptions) -> io::Result<()> {
-    rustix::mount::mount_remount(mountpoint, flags(options), "")?;
+    // Without any atime flag, a remount would keep the previous ones.
+    rustix::mount::mount_remount(mountpoint, flags(options) | MountFlags::RELATIME, "")?;
     Ok(())
 }

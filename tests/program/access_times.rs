@@ -226,6 +226,8 @@ fn a_remount_says_anew_whether_reading_moves_the_time_of_access() {
     assert_eq!(read(), (false, false, false));
     remount(&world, &mount, "rw").ok();
     assert_eq!(read(), (true, true, true));
+    let flags = rustix::fs::statvfs(&mount.at).unwrap().f_flag;
+    assert!(!flags.contains(rustix::fs::StatVfsMountFlags::NOATIME), "{flags:?}");
     mount.umount().ok();
     // The daemon of a read-only mount writes nothing, whatever the kernel lets through.
     let mount = volume.mount_with(&["-o", "ro"]);
