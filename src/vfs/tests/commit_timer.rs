@@ -85,7 +85,7 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
         let vfs = world.vfs();
         let made = vfs.make(Ino::ROOT, &name("part"), FileKind::Directory, (0o755, 0), (0, 0), b"");
         let (ino, id) = create(vfs, made.unwrap().ino, "file");
-        vfs.write(id, 0, &[1; 20_000]).unwrap();
+        vfs.write(id, 0, &vec![1; 20_000]).unwrap();
         tick_when_due(vfs);
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
         vfs.set_attributes(ino, &SetAttr { mtime: Some(Some(mtime)), ..SetAttr::default() })
@@ -104,7 +104,7 @@ fn young_and_unchanged_files_are_not_flushed() {
     let world = local_world();
     let vfs = world.vfs();
     let (_, id) = create(vfs, Ino::ROOT, "file");
-    vfs.write(id, 0, &[1; 20_000]).unwrap();
+    vfs.write(id, 0, &vec![1; 20_000]).unwrap();
     tick_after(vfs, Duration::ZERO);
     assert!(world.namespace().staged().unwrap().is_empty());
     tick_when_due(vfs);
