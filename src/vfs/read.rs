@@ -206,10 +206,13 @@ impl Vfs {
             if let Run::Leaf(span) = run {
                 list.push(span);
             }
-            Ok(ControlFlow::Continue(()))
+            // An imported file may have far smaller leaves than the profile's.
+            let is_full = list.len() as u64 > LISTED_LEAVES + 1;
+            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
         match walked {
             Err(_) if absent => Ok(None),
+            Ok(()) if list.len() as u64 > LISTED_LEAVES + 1 => Ok(None),
             walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
         }
     }

@@ -1,6 +1,7 @@
 //! Small archives that stand for enormous trees, and imports that are interrupted.
 
 mod dag;
+mod gateway;
 
 use std::fs;
 use std::io::Write;
@@ -66,7 +67,7 @@ fn archives_past_a_limit_are_refused() {
         dag.file(&[(nothing, 0), (x, 1)])
     };
     let large_files = |dag: &mut Dag, _| {
-        let file = tower(dag, &[1; 1 << 16], 1024, 2);
+        let file = tower(dag, &vec![1; 1 << 16], 1024, 2);
         nest(dag, file, 1000, 2)
     };
     for (name, limit, car) in [

@@ -8,7 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::{Scope, Source, block, node};
+use super::{Scope, Source, block, check_pending, node};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::car::{encode_header, put_section};
 use crate::content::{Node, inline_block};
@@ -72,13 +72,19 @@ async fn write(
         }
     }
     // The deepest last: depth first, in the order of the links; with where each begins in
-    // the file.
-    let mut next = vec![(end, Some(data), 0)];
+    // the file, if only a part of it is wanted.
+    let mut next = vec![(end, Some(data), bytes.as_ref().map(|_| 0u64))];
+    // Nodes that were sent without all of their children.
+    let mut partial = HashSet::new();
     while let Some((id, data, at)) = next.pop() {
+        if send.is_closed() {
+            return Err(gone());
+        }
+        check_pending(next.len())?;
         let is_inline = inline_block(&id).is_some();
         let was_sent = is_inline || (!dups && seen.contains(&id));
         // At another place in the file it may be wanted for others of what is below it.
-        let leads_on = id.codec() == cid::DAG_PB && (is_inline || bytes.is_some());
+        let leads_on = id.codec() == cid::DAG_PB && (is_inline || partial.remove(&id));
         if was_sent && !leads_on {
             continue;
         }
@@ -96,13 +102,15 @@ async fn write(
             continue;
         }
         let below = match node(&id, &data)? {
-            Node::File { data, links, .. } if let Some(bytes) = &bytes => {
-                let mut at = at + data.len() as u64;
+            Node::File { data, links, .. } if let (Some(bytes), Some(at)) = (&bytes, at) => {
+                partial.insert(id);
+                let mut at = at.saturating_add(data.len() as u64);
                 let mut wanted = Vec::new();
                 for link in links {
                     let end = at.saturating_add(link.size);
                     if at < bytes.end && end > bytes.start {
-                        wanted.push((link.cid, None, at));
+                        let is_whole = bytes.start <= at && end <= bytes.end;
+                        wanted.push((link.cid, None, (!is_whole).then_some(at)));
                     }
                     at = end;
                 }
@@ -116,7 +124,7 @@ async fn write(
             }
             other => other.children(),
         };
-        next.extend(below.into_iter().rev().map(|id| (id, None, 0)));
+        next.extend(below.into_iter().rev().map(|id| (id, None, None)));
     }
     Ok(())
 }

@@ -188,6 +188,16 @@ fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
     })
 }
 
+/// Bounds the links that a walk has seen and not yet followed.
+fn check_pending(links: usize) -> Result<(), BackendError> {
+    const MOST: usize = 1 << 20;
+    if links <= MOST {
+        return Ok(());
+    }
+    let message = format!("the nodes on one path have more than {MOST} links (path limit)");
+    Err(BackendError::new(ErrorKind::Unsupported, message))
+}
+
 /// The blocks from the root of a path to its end, the end last.
 async fn resolve(
     source: &dyn Source,

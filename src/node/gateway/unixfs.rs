@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::page::{self, Line, Page};
 use super::range::is_known;
-use super::{FOR_EVER, Source, block, describe, node, of_length, see};
+use super::{FOR_EVER, Source, block, check_pending, describe, node, of_length, see};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{DirectoryEntry, Node, unescape_name};
 use crate::node::{Answer, Refusal};
@@ -110,16 +110,27 @@ async fn read(
             top
         } else {
             let Some((id, size)) = next.pop() else { break };
-            if at + size <= range.start {
+            // Empty parts are never entered: a few blocks can stand for any number of them.
+            if size == 0 || at + size <= range.start {
                 at += size;
                 continue;
             }
-            node(&id, &block(source, &id).await?)?
+            let part = node(&id, &block(source, &id).await?)?;
+            match &part {
+                Node::Raw(data) if data.len() as u64 == size => part,
+                Node::File { size: found, .. } if *found == size => part,
+                _ => {
+                    let message =
+                        format!("block {id} is not the {size} bytes that its parent says");
+                    return Err(BackendError::new(ErrorKind::Corrupt, message));
+                }
+            }
         };
         let data = match here {
             Node::Raw(data) | Node::Symlink { target: data, .. } => data,
             Node::File { data, links, .. } => {
                 next.extend(links.into_iter().rev().map(|link| (link.cid, link.size)));
+                check_pending(next.len())?;
                 data
             }
             Node::Directory { .. } | Node::Shard { .. } => return Err(nothing()),
@@ -164,6 +175,7 @@ async fn entries_of(
             Node::Shard { entries, shards, .. } => {
                 all.extend(entries);
                 next.extend(shards.into_iter().map(|shard| shard.cid));
+                check_pending(next.len())?;
             }
             _ => return Err(nothing()),
         }
