@@ -13,6 +13,8 @@ use crate::types::{Cid, Ino, cid};
 /// Files up to this many leaves keep their list while they are open (80 bytes
 /// a leaf: 5 MiB for 64 GiB).
 const LISTED_LEAVES: u64 = 65_536;
+/// Holes that are visited to make that list. In a foreign layout each leaf of zeros is one.
+const LISTED_HOLES: u64 = 4 * LISTED_LEAVES;
 
 /// Reads committed content below a staging.
 pub(super) struct Base<'v> {
@@ -202,17 +204,19 @@ impl Vfs {
             absent |= here.is_none();
             here.ok_or(ContentError::Missing(*id))
         };
+        let (mut holes, mut too_many) = (0, false);
         let walked = runs(&link, from_ref(&all), zeros, load, &mut |run| {
-            if let Run::Leaf(span) = run {
-                list.push(span);
+            match run {
+                Run::Leaf(span) => list.push(span),
+                Run::Hole(_) => holes += 1,
             }
             // An imported file may have far smaller leaves than the profile's.
-            let is_full = list.len() as u64 > LISTED_LEAVES + 1;
-            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            too_many = list.len() as u64 > LISTED_LEAVES + 1 || holes > LISTED_HOLES;
+            Ok(if too_many { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
         match walked {
             Err(_) if absent => Ok(None),
-            Ok(()) if list.len() as u64 > LISTED_LEAVES + 1 => Ok(None),
+            Ok(()) if too_many => Ok(None),
             walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
         }
     }
