@@ -18,9 +18,9 @@ use std::time::{Duration, SystemTime};
 
 use fuser::{
     BackingId, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
-    ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
 use parking_lot::Mutex;
 
@@ -146,6 +146,7 @@ impl Filesystem for Bare {
         _: Option<SystemTime>,
         _: Option<SystemTime>,
         _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         self.getattr(request, ino, None, reply);
@@ -158,6 +159,7 @@ impl Filesystem for Bare {
         name: &OsStr,
         _: u32,
         _: u32,
+        _: Owner,
         reply: ReplyEntry,
     ) {
         or_reply!(reply, fs::create_dir(self.path(parent).join(name)));
@@ -182,6 +184,7 @@ impl Filesystem for Bare {
         to: INodeNo,
         new: &OsStr,
         _: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let new = self.path(to).join(new);
@@ -197,6 +200,8 @@ impl Filesystem for Bare {
         _: u32,
         _: u32,
         _: i32,
+        _: bool,
+        _: Owner,
         reply: ReplyCreate,
     ) {
         let path = self.path(parent).join(name);
@@ -217,7 +222,7 @@ impl Filesystem for Bare {
         }
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         let (handle, open) =
             or_reply!(reply, self.open_at(&self.path(ino), |file| reply.open_backing(file)));
         match &open.backing {
