@@ -211,6 +211,9 @@ fn unlink_frees_the_quota_before_it_returns() {
         result.is_err_and(|error| error.raw_os_error() == Some(Errno::DQUOT.raw_os_error()))
     };
     fs::write(mount.path("d/old"), [1; 900]).unwrap();
+    // An open file stays charged, and the kernel's RELEASE is asynchronous.
+    let is_closed = || volume.cairn(&["stats"]).ok().stdout.contains("cairn_vfs_open_files 0\n");
+    wait_until("the file is closed", is_closed);
     let held = open_path(&mount.path("d/old")).unwrap();
     fs::remove_file(mount.path("d/old")).unwrap();
     fs::write(mount.path("d/new"), [2; 900]).unwrap();

@@ -70,15 +70,17 @@ fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
     let Some(world) = World::mountable("sparse::holes") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
-    let file = File::create_new(mount.path("sparse")).unwrap();
-    file.set_len(6 * MIB + 100).unwrap();
-    file.write_all_at(b"x", 2 * MIB + 5).unwrap();
-    file.write_all_at(&vec![7; 64 * 1024], 4 * MIB - 1000).unwrap();
-    // Told while it is open, and corrected by the commit: that comes early when another test
-    // starts a program just now, as the child's copy of the descriptor is closed (a flush).
-    let told = blocks(&mount.path("sparse"));
-    assert!(told < MIB || told == 3 * MIB, "{told} bytes are told of 66 KiB");
-    drop(file);
+    // In another process: each program that this one starts would close a copy of the descriptor,
+    // and so commit the file between two writes.
+    let script = "import os\n\
+        f = os.open('sparse', os.O_WRONLY | os.O_CREAT | os.O_EXCL)\n\
+        os.ftruncate(f, (6 << 20) + 100)\n\
+        os.pwrite(f, b'x', (2 << 20) + 5)\n\
+        os.pwrite(f, bytes([7]) * 65536, (4 << 20) - 1000)\n\
+        print(os.fstat(f).st_blocks * 512)\n\
+        os.close(f)\n";
+    let while_open: u64 = program(&mount, "python3", &["-c", script]).trim().parse().unwrap();
+    assert!(while_open < MIB, "{while_open} bytes are allocated for 66 KiB");
     // Zeros that were written are a hole, too; a short file of them is all hole.
     fs::write(mount.path("zeros"), vec![0; 3 * MIB as usize]).unwrap();
     fs::write(mount.path("short"), [0; 10]).unwrap();
