@@ -37,7 +37,7 @@ const BUDGET_PER_BLOCK: u64 = 128;
 /// Blocks of an archive that is read without a memory budget.
 const MAX_BLOCKS: u64 = 1 << 26;
 
-/// What the caller allows one reading of an archive.
+/// The block limit and the cancellation check for one reading of an archive.
 #[derive(Clone)]
 pub(crate) struct Allowance {
     pub(super) blocks: u64,
@@ -91,7 +91,7 @@ pub(super) enum Edge {
     Part,
 }
 
-/// What a block expands to, with repeated blocks counted each time. All sums saturate.
+/// The expanded size of a block, with repeated blocks counted each time. All sums saturate.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
     bytes: u64,

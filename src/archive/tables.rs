@@ -53,7 +53,7 @@ fn ino_of(key: i64) -> Ino {
     Ino(key.cast_unsigned())
 }
 
-/// What an import takes from an inode's row.
+/// The fields of an inode's row that an import uses.
 #[derive(Serialize, Deserialize)]
 struct Attributes {
     kind: FileKind,
@@ -161,7 +161,7 @@ fn fill(
 /// The node that was made for an inode.
 pub(super) struct Made {
     pub node: u64,
-    /// What it was made from; `None` for a directory or a special file.
+    /// Its source; `None` for a directory or a special file.
     pub cid: Option<Cid>,
 }
 

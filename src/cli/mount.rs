@@ -55,7 +55,7 @@ pub(super) fn mount(
         // The process that waits prints it; ours goes to the log.
         let text = format!("{} {}\n", super::exit_code(failure.code), one_line(&failure.message));
         if let Err(error) = crate::daemon::tell(ready, &text) {
-            say(format_args!("cairn: nobody waits for this mount: {error}"));
+            say(format_args!("cairn: cannot notify the process that started the mount: {error}"));
         }
     }
     result
@@ -185,7 +185,7 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
         tracing::warn!("{notice}");
         if let Err(error) = crate::daemon::tell(ready, &format!("{NOTICE} {}\n", one_line(notice)))
         {
-            tracing::warn!(%error, "nobody waits for this mount");
+            tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     })
 }

@@ -68,7 +68,7 @@ fn clear(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
     namespace.engine().persist().map_err(failed)
 }
 
-/// What became of a URL that the user wanted to add.
+/// The result of adding a backend URL.
 enum Addition {
     /// The response to the user.
     Done(Value),

@@ -227,7 +227,7 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
     if let Some(ready) = &request.ready {
         // The parent has closed its end when it was killed: the mount stays.
         if let Err(error) = tell(ready, "ok\n") {
-            tracing::warn!(%error, "nobody waits for this mount");
+            tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
     if wait_for_end(session, &daemon.ending)? {

@@ -151,7 +151,7 @@ impl ConditionKind {
     }
 }
 
-/// What one backend could restore by itself.
+/// The part of the volume that one backend could restore by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct BackendCoverage {
