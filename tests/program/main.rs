@@ -66,6 +66,7 @@ mod programs;
 mod quota;
 mod recovery;
 mod refusals;
+mod release;
 mod requests;
 mod s3;
 mod safety;
