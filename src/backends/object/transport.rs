@@ -225,7 +225,9 @@ mod tests {
         let nobody = free.local_addr().unwrap();
         drop(free);
         assert_eq!(fails(&format!("http://{nobody}/b")).await, What::NoAnswer(Cut::Refused));
-        assert_eq!(fails("http://no-such-host.invalid/b").await, What::NoAnswer(Cut::Name));
+        // A label of over 63 bytes cannot be put into a query, so the resolver sends none.
+        let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
+        assert_eq!(fails(&unresolvable).await, What::NoAnswer(Cut::Name));
         let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
         assert_eq!(fails(&plain.replace("http:", "https:")).await, What::NoAnswer(Cut::Plain));
     }
