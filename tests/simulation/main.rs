@@ -18,17 +18,14 @@ mod world;
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
 
 use world::World;
 
-/// Seeds in CI, and how long a slow machine tries to get through them; `scripts/soak
-/// simulate N` runs N, however long they take.
-const SEEDS: (u64, Duration) = (2000, Duration::from_mins(8));
-
+/// Seeds in the gate; `scripts/soak simulate N` runs N.
+const SEEDS: u64 = 150;
 /// The same with an administrator, and where the local store is a cache.
-const HANDS: (u64, Duration) = (150, Duration::from_secs(90));
-const CACHES: (u64, Duration) = (100, Duration::from_mins(1));
+const HANDS: u64 = 40;
+const CACHES: u64 = 30;
 
 /// Ends all threads when one of them found something.
 struct Last<'n>(&'n AtomicU64);
@@ -50,26 +47,16 @@ fn no_acknowledged_content_is_lost_and_all_converges_when_faults_stop() {
     each_seed(SEEDS, &World::new);
 }
 
-/// How long it may take: what is left until `CAIRN_SIMULATION_UNTIL` (seconds since 1970), where
-/// that is set, but a minute at least.
-fn allowed(time: Duration) -> Duration {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-    let left = number("CAIRN_SIMULATION_UNTIL", u64::MAX).saturating_sub(now);
-    time.min(Duration::from_secs(left.max(60)))
-}
-
-/// Runs the worlds of the first seeds, as many as the time allows, on all processors; those
-/// that the environment asks for, all of them.
-fn each_seed((count, time): (u64, Duration), world: &(dyn Fn(u64) -> World + Sync)) {
+/// Runs `count` seeds, or those that the environment asks for, on all processors.
+fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
     let (first, seeds) = (number("CAIRN_SEED", 1), number("CAIRN_SEEDS", count));
-    let until = std::env::var_os("CAIRN_SEEDS").is_none().then(|| Instant::now() + allowed(time));
     let (next, ended, hours) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 let _last = Last(&next);
-                while until.is_none_or(|until| Instant::now() < until) {
+                loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= first + seeds {
                         return;
@@ -86,6 +73,7 @@ fn each_seed((count, time): (u64, Duration), world: &(dyn Fn(u64) -> World + Syn
     let (ended, hours) = (ended.into_inner(), hours.into_inner());
     let said = format!("{ended} of {seeds} seeds from {first}: {hours} simulated hours\n");
     std::io::stderr().write_all(said.as_bytes()).unwrap();
+    assert!(seeds > 0 && ended == seeds, "{said}");
 }
 
 #[test]

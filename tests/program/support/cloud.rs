@@ -53,7 +53,7 @@ impl<'w> Cloud<'w> {
     pub fn start(world: &'w World, kind: Kind, test: &str) -> Option<Self> {
         let program = Self::program(kind);
         if let Err(error) = Command::new(program).arg("--help").output() {
-            skip(test, &format!("{program} cannot be run: {error} (.ci/run installs it)"));
+            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
             return None;
         }
         let port = free_port();

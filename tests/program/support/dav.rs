@@ -49,7 +49,7 @@ impl<'w> DavServer<'w> {
         let found = Command::new(program).arg("-h").output().map_err(|error| error.to_string());
         let found = found.and_then(|_| fs::metadata(package).map_err(|_| format!("no {package}")));
         if let Err(error) = found {
-            skip(test, &format!("{program} cannot be run: {error} (.ci/run installs it)"));
+            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
             return None;
         }
         let port = free_port();

@@ -30,7 +30,7 @@ impl<'w> Sshd<'w> {
     pub fn start_with(world: &'w World, test: &str, subsystem: &str) -> Option<Self> {
         for program in [SSHD, SERVER] {
             if !PathBuf::from(program).exists() {
-                skip(test, &format!("there is no {program} (.ci/run installs it)"));
+                skip(test, &format!("there is no {program} (scripts/test installs it)"));
                 return None;
             }
         }

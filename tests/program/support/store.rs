@@ -67,7 +67,7 @@ impl Store {
         let program = software.program();
         let found = Command::new(program).arg("--help").output();
         if let Err(error) = found {
-            skip(test, &format!("{program} cannot be run: {error} (.ci/run installs it)"));
+            skip(test, &format!("{program} cannot be run: {error} (scripts/test installs it)"));
             return None;
         }
         let dir = world.make_dir(program);
