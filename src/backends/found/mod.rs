@@ -76,6 +76,8 @@ pub(super) trait Files: Send + Sync + 'static {
 enum Phase {
     Idle,
     UnderWay,
+    /// Under way, and a listing has since asked for a survey that starts after it.
+    Outdated,
 }
 
 struct Place {
@@ -270,7 +272,7 @@ impl Backend for FoundBackend {
     /// until that ended.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         if from.is_none() {
-            Survey::start(&self.place);
+            Survey::refresh(&self.place);
         }
         let from = from.filter(|from| *from != LOOKING);
         if from.is_none() && !self.ended().await? {

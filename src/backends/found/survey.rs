@@ -118,16 +118,33 @@ impl Place {
 pub(super) struct Survey;
 
 impl Survey {
-    /// Begins one, unless it is under way. It ends with the backend.
+    /// Starts a survey unless one is running. It is cancelled when the backend is dropped.
     pub fn start(place: &Arc<Place>) {
+        Self::request(place, Phase::UnderWay);
+    }
+
+    /// Ensures that a survey starts after this call. A running one may have listed the files
+    /// already, so it is followed by another.
+    pub fn refresh(place: &Arc<Place>) {
+        Self::request(place, Phase::Outdated);
+    }
+
+    fn request(place: &Arc<Place>, if_running: Phase) {
         let begins = |phase: &mut Phase| {
             let idle = *phase == Phase::Idle;
-            *phase = Phase::UnderWay;
+            *phase = match *phase {
+                Phase::Idle => Phase::UnderWay,
+                Phase::UnderWay => if_running,
+                Phase::Outdated => Phase::Outdated,
+            };
             idle
         };
-        if !place.phase.send_if_modified(begins) {
-            return;
+        if place.phase.send_if_modified(begins) {
+            Self::spawn(place);
         }
+    }
+
+    fn spawn(place: &Arc<Place>) {
         let weak = Arc::downgrade(place);
         tokio::spawn(async move {
             let Some(place) = weak.upgrade() else { return };
@@ -146,7 +163,14 @@ impl Survey {
                 tracing::warn!(place = at, %error, "what others put there is not known");
                 *place.failed.lock() = Some((Instant::now(), error.kind, error.message));
             }
-            place.phase.send_replace(Phase::Idle);
+            let mut again = false;
+            place.phase.send_modify(|phase| {
+                again = *phase == Phase::Outdated;
+                *phase = if again { Phase::UnderWay } else { Phase::Idle };
+            });
+            if again {
+                Self::spawn(&place);
+            }
         });
     }
 }

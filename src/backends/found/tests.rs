@@ -148,3 +148,61 @@ async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
         assert!(error.reason.contains(hint), "{error}");
     }
 }
+
+/// Files whose listing is taken at once, and returned only when the test adds a permit.
+struct HeldListing {
+    files: watch::Sender<Vec<String>>,
+    listings: watch::Sender<u32>,
+    release: tokio::sync::Semaphore,
+}
+
+#[async_trait]
+impl Files for HeldListing {
+    fn kind(&self) -> &'static str {
+        "held"
+    }
+
+    fn location(&self) -> String {
+        "held".to_owned()
+    }
+
+    fn domain(&self) -> String {
+        "held".to_owned()
+    }
+
+    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+        let files = self.files.borrow().clone();
+        self.listings.send_modify(|count| *count += 1);
+        self.release.acquire().await.unwrap().forget();
+        files.into_iter().try_for_each(|path| each(path, 10))
+    }
+
+    async fn length(&self, _: &str) -> Result<Option<u64>, BackendError> {
+        Ok(None)
+    }
+
+    async fn read(&self, _: &str, _: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        Ok(None)
+    }
+
+    async fn check(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn listing_ignores_a_survey_that_started_earlier() {
+    let path = |block: &Block| block_paths_of(block)[0].to_str().unwrap().to_owned();
+    let (old, new) = (block(1, 10), block(2, 10));
+    let files = Arc::new(HeldListing {
+        files: watch::Sender::new(vec![path(&old)]),
+        listings: watch::Sender::new(0),
+        release: tokio::sync::Semaphore::new(0),
+    });
+    let backend = FoundBackend::new(files.clone(), PlaceOptions::default(), None).unwrap();
+    assert_eq!(backend.presence(&[old.cid]).await.unwrap(), [Presence::Unknown]);
+    files.listings.subscribe().wait_for(|count| *count == 1).await.unwrap();
+    files.files.send_replace(vec![path(&new)]);
+    files.release.add_permits(2);
+    assert_eq!(listed(&backend).await, [(new.cid, 10)]);
+}
