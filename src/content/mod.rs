@@ -55,5 +55,3 @@ pub type Load<'a> = dyn FnMut(&Cid) -> Result<Bytes, ContentError> + 'a;
 mod dag_tests;
 #[cfg(test)]
 mod node_tests;
-#[cfg(test)]
-mod vectors_tests;

@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod car;
+mod cid_vectors;
 mod harness;
 mod lose;
 mod posix;

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
+use cairnfs::content::{DirectoryEntry, Link, Profile, build_directory, import_file, symlink};
+use cairnfs::types::cid::sha256;
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
 use serde_json::Value;
-
-use super::*;
-use crate::types::cid::sha256;
 
 fn key_stream(seed: &str) -> ChaCha20 {
     ChaCha20::new(&sha256(seed.as_bytes()).into(), &[0u8; 12].into())
@@ -29,10 +28,11 @@ struct Mod251(u64);
 
 impl Read for Mod251 {
     fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
-        for byte in &mut *buf {
-            *byte = (self.0 % 251) as u8;
-            self.0 += 1;
+        let period: Vec<u8> = (self.0..self.0 + 251).map(|n| (n % 251) as u8).collect();
+        for chunk in buf.chunks_mut(251) {
+            chunk.copy_from_slice(&period[..chunk.len()]);
         }
+        self.0 += buf.len() as u64;
         Ok(buf.len())
     }
 }
@@ -128,7 +128,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
 
 #[test]
 fn cids_equal_those_of_other_implementations() {
-    let text = include_str!("../../tests/fixtures/cids.json");
+    let text = include_str!("../fixtures/cids.json");
     let vectors: Vec<Value> = serde_json::from_str(text).unwrap();
     // The two of 1 GiB are streamed: a few seconds, no memory.
     for vector in &vectors {
