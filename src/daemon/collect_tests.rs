@@ -167,7 +167,7 @@ fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs(
 
 #[test]
 fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
     // No other copy could hide a loss.
     let world = World::new(&[], "min=1,target=1,max=1");

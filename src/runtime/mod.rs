@@ -43,3 +43,9 @@ pub use self::spool::{Held, Spool};
 pub use self::step::Step;
 pub use self::user::User;
 pub use self::writeback::{Streamed, Writeback};
+
+/// The seed of a randomised unit test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
+#[cfg(test)]
+pub(crate) fn test_seed() -> u64 {
+    std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().expect("CAIRN_SEED is a number"))
+}

@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn logging_starts_once_and_says_what_a_level_is() {
-        init_logging("warn", LogFormat::Text).unwrap();
+        // The subscriber is global: any other level would print the logs of later tests.
+        init_logging("off", LogFormat::Text).unwrap();
         init_logging("debug,cairnfs::backends=trace", LogFormat::Json).unwrap();
         let error = init_logging("cairnfs=loud", LogFormat::Text).unwrap_err();
         assert!(error.contains("use error, warn"), "{error}");

@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn random_bytes_are_no_page() {
-        let seed = fastrand::u64(..);
+        let seed = crate::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
         for _ in 0..20_000 {

@@ -10,7 +10,7 @@ use super::*;
 use crate::backends::{MemoryBackend, conformance};
 
 /// Objects by name.
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq)]
 struct Objects {
     all: BTreeMap<String, Bytes>,
     head: Option<(Bytes, u64)>,
@@ -350,16 +350,19 @@ async fn is_cut(form: Form) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
     let gone: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
     for step in ["put", "delete", "compact"] {
+        let prepared = Place::of(form);
+        let (_, first) = prepared.open();
+        for part in blocks[..130].chunks(2) {
+            first.put_many(part).await.unwrap();
+        }
+        if step == "compact" {
+            first.delete_many(&gone).await.unwrap();
+        }
+        assert!(prepared.inner.is_empty(), "every block is in a pack");
         for done in [false, true] {
             for at in 1.. {
                 let place = Place::of(form);
-                let (_, first) = place.open();
-                for part in blocks[..130].chunks(2) {
-                    first.put_many(part).await.unwrap();
-                }
-                if step == "compact" {
-                    first.delete_many(&gone).await.unwrap();
-                }
+                place.objects.lock().clone_from(&prepared.objects.lock());
                 let (shelf, backend) = place.open();
                 *shelf.cut.lock() = Some((at, done));
                 let ended = match step {
@@ -367,6 +370,10 @@ async fn is_cut(form: Form) {
                     "delete" => backend.delete_many(&gone).await,
                     _ => backend.compact().await.map(drop),
                 };
+                // Most cuts hit a read. They leave the same objects, which need only one check.
+                if at > 1 && ended.is_err() && *place.objects.lock() == *prepared.objects.lock() {
+                    continue;
+                }
                 let there = told(&place, &blocks).await;
                 for (n, there) in there.into_iter().enumerate() {
                     let sure = match (step, n) {
@@ -403,7 +410,7 @@ async fn two_that_delete_repack_and_put_at_once_agree_with_a_model() {
 }
 
 async fn agrees(form: Form) {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let place = Place::of(form);

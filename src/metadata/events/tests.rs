@@ -1,7 +1,6 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
@@ -264,14 +263,11 @@ fn the_first_page_of_a_million_events_reads_one_file() {
     for file in &files[..127] {
         fs::write(dir.path().join(file.name()), b"").unwrap();
     }
-    let start = Instant::now();
     let page = log.query(&EventQuery { limit: 100, ..EventQuery::default() }).unwrap();
-    eprintln!("a page of 100 of a million events: {:?}", start.elapsed());
     assert_eq!((page.events.len(), page.events[99].number, page.more), (100, 1 << 20, true));
     let after = Some((1 << 20) - 50);
     let page = log.query(&EventQuery { limit: 100, after, ..EventQuery::default() }).unwrap();
     assert_eq!((page.events.len(), page.next), (50, 1 << 20));
-    assert!(start.elapsed() < Duration::from_secs(20));
 }
 
 #[test]

@@ -69,7 +69,7 @@ fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
     copy_folder(&live, &still);
     let length = written(&log(&still));
     let first = persisted[1].0;
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     for round in 0..40 {
@@ -202,7 +202,7 @@ fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usiz
 
 #[test]
 fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let dir = tempfile::tempdir().unwrap();
@@ -243,7 +243,7 @@ fn after_a_clean_end_damage_of_the_last_commit_is_told_too() {
 
 #[test]
 fn whatever_reaches_the_disk_of_what_was_not_persisted_the_engine_opens_with_all_that_was() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let dir = tempfile::tempdir().unwrap();

@@ -291,7 +291,7 @@ fn what_waits_is_listed_by_verified_copies_that_count_then_by_age() {
 #[test]
 fn copies_are_counted_as_a_look_at_all_contents_counts_them() {
     on_both(|tree| {
-        let seed = fastrand::u64(..);
+        let seed = crate::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
         let (mut files, mut now) = (Vec::new(), 10);

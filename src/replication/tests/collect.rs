@@ -541,7 +541,7 @@ fn old_checkpoints_are_collected_and_recovery_goes_on() {
 /// without any grace period: every copy that is recorded as good is whole.
 #[test]
 fn no_copy_that_counts_is_touched_whatever_is_written_beside_a_collection() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
     let mut world = World::new();
     let places = ["a", "b"].map(|name| world.add_memory(name));

@@ -105,7 +105,7 @@ fn a_round_that_fails_is_repeated_after_its_pause_and_not_before() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
-    world.options.machine.backoff = (Duration::from_secs(10), Duration::from_hours(1));
+    world.options.machine.backoff = (Duration::from_mins(10), Duration::from_hours(1));
     let place = world.add_memory("a");
     world.start();
     place.fail(Operation::PutMany, ErrorKind::Denied);
@@ -115,13 +115,20 @@ fn a_round_that_fails_is_repeated_after_its_pause_and_not_before() {
     let row = world.row(&root).unwrap();
     assert!(row.last_error.starts_with("a: "), "{}", row.last_error);
     let pause = row.not_before.as_nanos() - clock.now().as_nanos();
-    assert!((5_000_000_000..=10_000_000_000).contains(&pause), "{pause} ns");
+    assert!((300_000_000_000..=600_000_000_000).contains(&pause), "{pause} ns");
     let calls = place.calls(Operation::PutMany);
-    clock.advance(Duration::from_secs(4));
+    // The scheduler rests between scans for a time that depends on the length of the last one.
+    // The clock therefore moves in small steps, and until no scan is pending.
+    let scan = || {
+        clock.advance(Duration::from_millis(1));
+        world.replicator().is_idle()
+    };
+    eventually("earlier scans are over", scan);
     world.replicator().core_for_tests().request_scan(false);
-    eventually("the scan is over", || world.replicator().core_for_tests().is_idle());
+    eventually("the scan is over", scan);
+    assert!(clock.now() < row.not_before);
     assert_eq!(place.calls(Operation::PutMany), calls);
-    clock.advance(Duration::from_secs(7));
+    clock.advance(Duration::from_mins(10));
     world.until_drained();
 }
 

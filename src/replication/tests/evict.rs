@@ -266,7 +266,7 @@ fn may_go(
 
 #[test]
 fn a_cache_never_lets_go_of_what_is_not_proven_elsewhere() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     for round in 0..12 {
         one_round(seed.wrapping_add(round));

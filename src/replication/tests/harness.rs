@@ -11,7 +11,9 @@ use crate::metadata::{
     Namespace, NewNode, PinState, QueueRecord, VerifyMethod,
 };
 use crate::replication::machine::MachineOptions;
-use crate::replication::{Policy, Registry, Replicator, ReplicatorOptions};
+use crate::replication::{
+    Policy, Registry, ReplicationError, Replicator, ReplicatorOptions, WriteResult,
+};
 use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::{BlockIndex, LocalStore, MemoryIndex, StoreOptions};
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp};
@@ -22,6 +24,9 @@ pub const TINY: Profile = Profile { chunk_size: 32, max_links: 4, ..Profile::UNI
 /// How long a condition may take on a busy machine. Where one call in four fails, a content of
 /// a hundred blocks took 156 attempts and 12 s, with eight such tests on two cores.
 const PATIENCE: Duration = Duration::from_mins(1);
+
+/// Longer than any test runs.
+pub const NEVER: Duration = Duration::from_hours(24);
 
 /// A volume without its upper layers.
 pub struct World {
@@ -97,6 +102,38 @@ impl World {
         let places: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
         world.start();
         (world, places)
+    }
+
+    /// Like [`Self::with`], but no product deadline expires during the test. An operation that
+    /// passes [`Self::complete`] therefore did not wait for one.
+    pub fn without_deadlines(names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
+        let mut world = Self::new();
+        world.disable_deadlines();
+        let backends: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
+        world.start();
+        (world, backends)
+    }
+
+    /// Takes effect at the next start.
+    pub fn disable_deadlines(&mut self) {
+        self.options.call_deadline = NEVER;
+        self.options.level_deadline = NEVER;
+    }
+
+    /// Runs an operation, and fails the test if it hangs.
+    #[track_caller]
+    pub fn complete<T>(&self, operation: impl Future<Output = T>) -> T {
+        self.bridge.wait(PATIENCE, operation).expect("the operation hangs")
+    }
+
+    /// Waits for the policy's level, as a close does.
+    #[track_caller]
+    pub fn acknowledge(
+        &self,
+        root: &Cid,
+        policy: &Policy,
+    ) -> Result<WriteResult, ReplicationError> {
+        self.complete(self.replicator().level(root, policy))
     }
 
     pub fn add_memory(&self, name: &str) -> Arc<MemoryBackend> {

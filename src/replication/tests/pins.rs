@@ -41,14 +41,12 @@ fn pause(world: &World, name: Option<&str>, paused: bool) {
 #[test]
 fn a_place_that_is_paused_gets_nothing_and_holds_up_nobody() {
     use CopyStatus::{Blocked, Verified};
-    let (mut world, places) = World::with(&["a", "b"]);
+    let (mut world, places) = World::without_deadlines(&["a", "b"]);
     pause(&world, Some("a"), true);
     let policy = policy("level=ALL");
     let root = world.commit(&bytes(1, 200), &policy);
-    // As if it were away: at once, not after the deadline.
-    let start = Instant::now();
-    assert_eq!(world.replicator().wait(&root, &policy).unwrap(), WriteResult::BelowQuorum);
-    assert!(start.elapsed() < world.options.level_deadline / 2);
+    // A paused backend is treated as unreachable: the wait does not last until the deadline.
+    assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::BelowQuorum);
     world.until_verified(&root, "b");
     assert!(places[0].is_empty());
     let pin = show(&world, &root);
@@ -56,7 +54,7 @@ fn a_place_that_is_paused_gets_nothing_and_holds_up_nobody() {
     assert!(pin.copies[2].reason.contains("a: paused"), "{pin:?}");
     // Whoever wants an error gets it, with what to do.
     let fails = "level=ALL,on_degraded=fail".parse().unwrap();
-    let error = world.replicator().wait(&root, &fails).unwrap_err().to_string();
+    let error = world.acknowledge(&root, &fails).unwrap_err().to_string();
     assert!(error.contains("a: paused (`cairn queue resume`)"), "{error}");
     pause(&world, Some("a"), false);
     world.until_verified(&root, "a");
@@ -94,6 +92,8 @@ fn what_is_cancelled_is_left_alone_whatever_comes_until_it_is_retried() {
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("a round failed", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
+    // An upload that is already running is not cancelled, and would succeed after the repair.
+    eventually("no upload is running", || world.replicator().is_idle());
     places[0].heal();
     let untouched = |world: &World| {
         let replicator = world.replicator();
@@ -129,6 +129,8 @@ fn a_file_that_is_written_asks_anew_for_what_was_cancelled() {
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("a round failed", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
+    // An upload that is already running is not cancelled, and would succeed after the repair.
+    eventually("no upload is running", || world.replicator().is_idle());
     places[0].heal();
     assert_eq!(world.commit(&bytes(1, 300), &policy), root);
     world.until_verified(&root, "a");

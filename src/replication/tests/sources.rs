@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::harness::bytes as random_bytes;
-use super::harness::{World, blocks, eventually, policy};
+use super::harness::{NEVER, World, blocks, eventually, policy};
 use crate::backends::watched::{Watch, Watched};
 use crate::backends::wrap::{Around, Attempt, Fault, FaultPlan, Operation, Wrapped, standard};
 use crate::backends::{
@@ -87,7 +87,7 @@ fn wanted(world: &World, root: &Cid, id: &Cid) -> Wanted {
 fn read_all(world: &World, root: &Cid, all: &[Cid]) {
     let replicator = world.replicator();
     for id in all {
-        let data = replicator.block_on(replicator.bring(wanted(world, root, id))).unwrap();
+        let data = world.complete(replicator.bring(wanted(world, root, id))).unwrap();
         assert!(crate::types::Block { cid: *id, data }.is_intact());
     }
 }
@@ -156,14 +156,15 @@ fn a_place_that_gave_wrong_bytes_or_lacked_a_block_is_asked_last_for_a_while() {
 #[test]
 fn a_place_that_hangs_is_asked_once_or_twice_and_not_for_each_block() {
     let (a, b) = (memory("a"), memory("b"));
-    let (world, root, all) = elsewhere(&[&a, &b], &[]);
+    let (mut world, root, all) = elsewhere(&[&a, &b], &[]);
+    world.stop();
+    world.disable_deadlines();
+    world.start();
     a.set_delay(Some(Duration::from_hours(1)));
     let before = gets(&a);
-    let start = Instant::now();
     read_all(&world, &root, &all);
     let asked = gets(&a) - before;
     assert!(asked <= 3, "asked {asked} times");
-    assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
 }
 
 #[test]
@@ -186,14 +187,14 @@ fn one_read_call_survives_every_fault_of_the_place_that_it_asks_first() {
         let place = places.iter().find(|(id, _)| first.as_str() == *id).unwrap().1;
         fail(place, &all[0]);
         let replicator = world.replicator();
-        let read = replicator.block_on(replicator.bring(wanted(&world, &root, &all[0])));
+        let read = world.complete(replicator.bring(wanted(&world, &root, &all[0])));
         assert!(read.is_ok(), "{name}: {read:?}");
     }
 }
 
 #[test]
 fn blocks_are_read_right_from_places_that_fail_at_random() {
-    let seed = fastrand::u64(..);
+    let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let plan = FaultPlan { refused: 0, short: 20, wrong: 20, slow: 2, ..FaultPlan::default() };
     let begun = Arc::new(AtomicBool::new(false));
@@ -238,8 +239,11 @@ fn what_nobody_waits_for_leaves_calls_for_who_does_and_never_waits() {
     let (a, watch) = (memory("a"), Arc::new(Watch::default()));
     let plain = Arc::clone(&a) as Arc<dyn Backend>;
     let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch)))) as Arc<dyn Backend>;
-    let (world, root, all) =
-        elsewhere(&[&a], &[standard(watched, Duration::from_mins(1), &PlaceSettings::default())]);
+    let (mut world, root, all) =
+        elsewhere(&[&a], &[standard(watched, NEVER, &PlaceSettings::default())]);
+    world.stop();
+    world.disable_deadlines();
+    world.start();
     *watch.delay.lock() = Duration::from_hours(1);
     let replicator = world.replicator();
     let ahead = |id: &Cid| replicator.ahead(&wanted(&world, &root, id), false);
@@ -250,11 +254,9 @@ fn what_nobody_waits_for_leaves_calls_for_who_does_and_never_waits() {
     // Sent for only now: which eight go first is open.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;
-    let start = Instant::now();
-    replicator.block_on(replicator.bring(wanted(&world, &root, &all[0]))).unwrap();
+    world.complete(replicator.bring(wanted(&world, &root, &all[0]))).unwrap();
     // And so has one who wants what waits for its turn.
-    replicator.block_on(replicator.bring(wanted(&world, &root, last))).unwrap();
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
+    world.complete(replicator.bring(wanted(&world, &root, last))).unwrap();
 }
 
 #[test]

@@ -60,7 +60,7 @@ impl Cold {
             record.good_copies().any(|copy| !copy.backend.is_local() && verified(copy))
         };
         while !(copied() && world.vfs().replicator.is_idle()) {
-            assert!(start.elapsed() < Duration::from_secs(20), "it is not copied");
+            assert!(start.elapsed() < super::world::PATIENCE, "it is not copied");
             assert!(!pace.wait(Duration::from_millis(2)));
         }
         let blocks = lose(&world, &root);
@@ -68,7 +68,7 @@ impl Cold {
         // What was cached of it is forgotten, too.
         cold.world.reopen();
         // Opening reads the backend's manifest.
-        cold.world.vfs().checkpointer.await_reconciled(Duration::from_secs(20));
+        cold.world.vfs().checkpointer.await_reconciled(super::world::PATIENCE);
         cold.watch.all.store(0, Ordering::SeqCst);
         cold.watch.most.store(0, Ordering::SeqCst);
         *cold.watch.delay.lock() = delay;

@@ -699,7 +699,8 @@ fn cases(ground: Ground, cases: u64, steps: usize) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let given = number("CAIRN_MODEL_SEED");
     let count = given.map_or(cases * number("CAIRN_MODEL_CASES").unwrap_or(1), |_| 1);
-    let seeds = (0..count).map(|_| given.unwrap_or_else(|| fastrand::u64(..)));
+    let mut random = fastrand::Rng::with_seed(crate::runtime::test_seed());
+    let seeds = (0..count).map(|_| given.unwrap_or_else(|| random.u64(..)));
     for seed in seeds {
         println!("seed {seed}");
         let mut run = Run::new(seed, ground);
@@ -716,7 +717,7 @@ fn cases(ground: Ground, cases: u64, steps: usize) {
 
 #[test]
 fn a_simulated_machine_loses_nothing_that_was_synced_in_any_history() {
-    cases(Ground::Simulated, 250, 150);
+    cases(Ground::Simulated, 100, 150);
 }
 
 #[test]

@@ -204,7 +204,7 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
     place.around().0.store(false, Ordering::SeqCst);
     let (start, pace) = (Instant::now(), Shutdown::default());
     while let Err(error) = world.vfs().fsync(id) {
-        assert!(start.elapsed() < Duration::from_secs(20), "{error}");
+        assert!(start.elapsed() < super::world::PATIENCE, "{error}");
         // The pause of the row that failed is the clock's.
         world.clock.advance(Duration::from_secs(1));
         assert!(!pace.wait(Duration::from_millis(1)));

@@ -49,7 +49,7 @@ pub fn directory(now: Timestamp) -> NewNode {
 pub const SMALL: Profile = Profile { chunk_size: 16_384, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 
 /// How long threads may take to end on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub const PATIENCE: Duration = Duration::from_mins(2);
 /// The same at every opening, or the backend would seem to have lost its checkpoints.
 const VOLUME: &str = "00000000-0000-4000-8000-000000000001";
 
