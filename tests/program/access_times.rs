@@ -254,6 +254,6 @@ fn a_file_that_is_still_in_the_kernels_pages_is_read_when_it_is_opened() {
     let mut command = std::process::Command::new("python3");
     command.args(["-c", "import mmap; f = open('file'); mmap.mmap(f.fileno(), 0, prot=1)[5]"]);
     command.current_dir(&mount.at);
-    assert!(moves(&path, || drop(crate::support::run(command, Duration::from_secs(30)).ok())));
+    assert!(moves(&path, || drop(crate::support::run(command, crate::support::PATIENCE).ok())));
     mount.umount().ok();
 }

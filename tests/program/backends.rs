@@ -248,8 +248,8 @@ fn a_replacement_goes_on_after_the_daemon_was_killed_and_ends_with_the_old_one_g
     write_large(&mount, "large", 10);
     wait_until("all are proven", || settled(&volume));
     let new = world.backend_url("new");
-    // Slow enough to be met half-way.
-    let slow = format!("{new}&bandwidth=300kB");
+    // Slow enough that it cannot finish until the limit is lifted below.
+    let slow = format!("{new}&bandwidth=20kB");
     let begun = volume.cairn(&["--json", "backend", "replace", "b", &slow]).ok().json();
     assert_eq!((&begun["kind"], &begun["to"]), (&"replace".into(), &"new".into()), "{begun}");
     volume.cairn(&["backend", "remove", "b"]).fails(5, &["being moved"]);
@@ -259,7 +259,19 @@ fn a_replacement_goes_on_after_the_daemon_was_killed_and_ends_with_the_old_one_g
     let mount = volume.mount();
     let status = volume.status();
     assert_eq!(status["moves"][0]["what"], "replace b new", "{status}");
-    let done = volume.cairn(&["--json", "backend", "replace", "b", "--wait"]).ok().json();
+    let mut waiter = world.command(env!("CARGO_BIN_EXE_cairn"));
+    waiter.args(["--json", "backend", "replace", "b", "--wait", "--volume", &volume.text()]);
+    let waiter = waiter.stdout(std::process::Stdio::piped()).spawn().unwrap();
+    wait_until("the command has reached the daemon", || {
+        let mut open = fs::read_dir(format!("/proc/{}/fd", waiter.id())).unwrap().flatten();
+        open.any(|fd| {
+            fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains("socket:"))
+        })
+    });
+    volume.cairn(&["backend", "set", "new", "bandwidth="]).ok();
+    let output = waiter.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let done: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(done["done"], true, "{done}");
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(!list.contains("file://") || !list.contains("/b?"), "{list}");

@@ -65,7 +65,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
 
 #[test]
 fn a_store_of_s3_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
-    for software in Software::ALL {
+    for software in Software::under_test() {
         let Some(world) = World::mountable("bits::s3") else { return };
         let Some(store) = Store::start(&world, software, "bits::s3") else { continue };
         let proxy = Proxy::counting(store.port());

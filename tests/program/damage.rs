@@ -379,7 +379,7 @@ fn a_backend_that_turns_read_only_is_shown_and_catches_up() {
     let mount_program = |words: &[&str]| {
         let mut command = std::process::Command::new("mount");
         command.args(words);
-        run(command, std::time::Duration::from_secs(30)).ok();
+        run(command, crate::support::PATIENCE).ok();
     };
     let text = place.to_str().unwrap();
     mount_program(&["--bind", text, text]);

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::time::{Duration, Instant};
 
 use crate::support::{World, run, wait_until};
 
@@ -41,29 +40,15 @@ fn a_daemon_that_is_told_to_stop_ends_although_a_file_is_open() {
     let mount = volume.mount();
     let mut file = File::create(mount.path("open")).unwrap();
     file.write_all(b"so far").unwrap();
-    let (pid, start) = (mount.pid(), Instant::now());
+    let pid = mount.pid();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     mount.forget();
-    let ended = || rustix::process::test_kill_process(pid).is_err();
-    for _ in 0..3 {
-        if !ended() {
-            wait_a_third_of_a_minute(&ended);
-        }
-    }
-    assert!(ended(), "it lingers for {:?}", start.elapsed());
+    wait_until("the daemon ends", || rustix::process::test_kill_process(pid).is_err());
     assert!(file.write_all(b"more").and_then(|()| file.sync_all()).is_err(), "it is cut off");
     drop(file);
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("open")).unwrap(), b"so far");
     mount.umount().ok();
-}
-
-fn wait_a_third_of_a_minute(so: &dyn Fn() -> bool) {
-    let (_keep, never) = std::sync::mpsc::channel::<()>();
-    let start = Instant::now();
-    while !so() && start.elapsed() < Duration::from_secs(20) {
-        never.recv_timeout(Duration::from_millis(50)).unwrap_or(());
-    }
 }
 
 #[test]
@@ -88,9 +73,8 @@ fn a_checkpoint_without_now_is_the_next_of_the_interval() {
     set(3600);
     let mount = volume.mount();
     fs::write(mount.path("b"), b"b").unwrap();
-    let start = Instant::now();
+    // The command would time out if it waited for the interval.
     volume.cairn(&["checkpoint", "--now"]).ok();
-    assert!(start.elapsed() < Duration::from_mins(1));
     mount.umount().ok();
 }
 
@@ -111,7 +95,7 @@ fn a_mount_or_a_verb_right_after_umount_waits_for_the_last_daemon_to_end() {
         let flags: &[&str] = if program == "umount" { &[] } else { &["-u"] };
         let mut command = world.command(program);
         command.args(flags).arg(&mount.at);
-        run(command, Duration::from_secs(30)).ok();
+        run(command, crate::support::PATIENCE).ok();
         mount.forget();
         if round % 2 == 1 {
             let problems = volume.cairn(&["--json", "fsck"]).ok().json();

@@ -287,7 +287,7 @@ impl<'w> Case<'w> {
             files.retain(|(path, bytes)| !(path.contains("/packs/") && *bytes < 2 << 20));
             files
         };
-        let until = Instant::now() + Duration::from_secs(30);
+        let until = Instant::now() + PATIENCE;
         while !left().is_empty() {
             assert!(Instant::now() < until, "it leaks: {:?}", left());
             std::thread::yield_now();

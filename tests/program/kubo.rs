@@ -167,9 +167,9 @@ fn plant_random(at: &Path, number: usize, random: &mut Random) {
 fn kubo_gives_200_random_trees_the_cids_that_the_mount_shows_and_takes_them_as_they_are() {
     let Some(world) = World::mountable("kubo::random_trees") else { return };
     let Some(kubo) = Kubo::new(&world, "kubo::random_trees") else { return };
-    let seed = std::time::UNIX_EPOCH.elapsed().unwrap().subsec_nanos();
+    let seed = crate::support::seed();
     println!("seed {seed}");
-    let mut random = Random::new(seed.into());
+    let mut random = Random::new(seed);
     let top = world.make_dir("trees");
     for number in 0..TREES {
         plant_random(&top.join(format!("t{number:03}")), number, &mut random);

@@ -46,6 +46,7 @@ fn installs(test: &str, probe: (&str, &[&str]), text: &str, again: &str) {
 }
 
 #[test]
+#[ignore = "downloads packages; run by `scripts/soak packages`"]
 fn pip_installs_into_an_environment_that_works_after_a_remount() {
     let again = "venv/bin/python -c 'import numpy; assert numpy.arange(10).sum() == 45'
 venv/bin/python -m pip check";
@@ -68,6 +69,7 @@ second/bin/python -m pip -q uninstall -y numpy
 }
 
 #[test]
+#[ignore = "downloads packages; run by `scripts/soak packages`"]
 fn npm_installs_a_tree_that_works_after_a_remount() {
     let again = "cd project && npm ls --all >/dev/null && node_modules/.bin/ipfs-car --version";
     let text = "mkdir project && cd project && npm init -y >/dev/null

@@ -151,6 +151,7 @@ fn database<'w>(world: &'w World, mount: &Path) -> Option<Database<'w>> {
 }
 
 #[test]
+#[ignore = "long; run by `scripts/soak long`"]
 fn postgresql_loses_no_acknowledged_transaction_when_the_daemon_is_killed() {
     let Some(world) = World::mountable("postgres") else { return };
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
@@ -160,7 +161,7 @@ fn postgresql_loses_no_acknowledged_transaction_when_the_daemon_is_killed() {
     let mut server = database.serve();
     database.run("pgbench", &["-i", "-q", "-s", "1"]);
 
-    let seed = fastrand::u64(..);
+    let seed = crate::support::seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let mut acknowledged = 0;

@@ -37,7 +37,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 
 /// Each store that is installed.
 fn with_each(test: &str, run: impl Fn(&World, Store)) {
-    for software in Software::ALL {
+    for software in Software::under_test() {
         let world = World::new();
         if let Some(store) = Store::start(&world, software, test) {
             eprintln!("{software:?}");
@@ -309,7 +309,7 @@ fn has_secret(dir: &Path) -> Option<PathBuf> {
 
 #[test]
 fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store_alone() {
-    for software in Software::ALL {
+    for software in Software::under_test() {
         let Some(world) = World::mountable("s3::volume") else { return };
         let Some(mut store) = Store::start(&world, software, "s3::volume") else { continue };
         let url = store.url("volumes", "&id=s3");
@@ -355,7 +355,7 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
 
 #[test]
 fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_copy() {
-    for software in Software::ALL {
+    for software in Software::under_test() {
         let Some(world) = World::mountable("s3::old_listings") else { return };
         let Some(store) = Store::start(&world, software, "s3::old_listings") else { continue };
         let proxy = Proxy::counting(store.port());
@@ -479,7 +479,7 @@ fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
 
 #[test]
 fn a_bucket_of_others_is_adopted_where_it_lies() {
-    for software in Software::ALL {
+    for software in Software::under_test() {
         let Some(world) = World::mountable("s3::as_is") else { return };
         let Some(store) = Store::start(&world, software, "s3::as_is") else { continue };
         let volume = world.volume(&["b"], "min=1,target=2,max=3");

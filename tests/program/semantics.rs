@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
@@ -20,7 +19,7 @@ fn as_user(mount: &Mount<'_>, script: &str) -> String {
     let mut command = Command::new("setpriv");
     command.args(["--reuid=12345", "--regid=12345", "--clear-groups", "sh", "-c", script]);
     command.current_dir(&mount.at).env("LC_ALL", "C");
-    let run = run(command, Duration::from_secs(30));
+    let run = run(command, crate::support::PATIENCE);
     format!("{}{}", run.stdout, run.stderr)
 }
 
@@ -237,7 +236,7 @@ fn locks_hold_between_processes_and_end_with_them() {
     let python = |script: &str| {
         let mut command = Command::new("python3");
         command.args(["-c", script]).current_dir(&mount.at);
-        run(command, Duration::from_secs(30))
+        run(command, crate::support::PATIENCE)
     };
     let held = File::open(mount.path("file")).unwrap();
     rustix::fs::flock(&held, rustix::fs::FlockOperation::LockExclusive).unwrap();
@@ -279,7 +278,7 @@ assert os.fstat(f).st_mtime_ns > before, 'msync moves mtime'
 ";
     let mut command = Command::new("python3");
     command.args(["-c", script]).current_dir(&mount.at);
-    run(command, Duration::from_secs(30)).ok();
+    run(command, crate::support::PATIENCE).ok();
     mount.umount().ok();
     let mount = volume.mount();
     let bytes = fs::read(mount.path("file")).unwrap();
@@ -304,7 +303,7 @@ assert os.fstat(f).st_size == 10003
 ";
     let mut command = Command::new("python3");
     command.args(["-c", script]).current_dir(&mount.at);
-    run(command, Duration::from_secs(30)).ok();
+    run(command, crate::support::PATIENCE).ok();
     mount.umount().ok();
     let mount = volume.mount();
     let bytes = fs::read(mount.path("file")).unwrap();

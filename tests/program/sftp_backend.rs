@@ -45,6 +45,10 @@ enum Harm {
     Silent,
 }
 
+/// Bytes that each connection carries, in turn. The first allows little more than the login; 3 MB
+/// allow the largest block, so that every call can succeed.
+const BYTES_BEFORE_HARM: [usize; 4] = [7_000, 3_000_000, 300_000, 3_000_000];
+
 /// A way to a server on which no connection lasts.
 struct Way {
     port: u16,
@@ -53,25 +57,22 @@ struct Way {
 }
 
 impl Way {
-    fn to(server: u16, seed: u64) -> Self {
-        eprintln!("seed {seed}");
+    fn to(server: u16) -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         let (harmed, ended) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
         let (count, end) = (Arc::clone(&harmed), Arc::clone(&ended));
         thread::spawn(move || {
-            let mut random = fastrand::Rng::with_seed(seed);
-            for client in socket.incoming().map_while(Result::ok) {
+            for (number, client) in socket.incoming().map_while(Result::ok).enumerate() {
                 if end.load(Ordering::Acquire) {
                     return;
                 }
                 let Ok(upstream) = TcpStream::connect(("127.0.0.1", server)) else { continue };
-                // What it takes to be let in, and up to some blocks more.
-                let most = random.usize(6_000..3_000_000);
-                // A bit of a packet's length is silence, too.
-                let harm = match random.u8(..24) {
-                    0 => Harm::Silent,
-                    1..=3 => Harm::Flipped,
+                let most = BYTES_BEFORE_HARM[number % BYTES_BEFORE_HARM.len()];
+                // Both rarer kinds can cost a deadline: a bit of a packet's length is silence too.
+                let harm = match number {
+                    6 => Harm::Silent,
+                    2 | 9 | 12 => Harm::Flipped,
                     _ => Harm::Ended,
                 };
                 let left = Arc::new(AtomicUsize::new(most));
@@ -146,7 +147,7 @@ fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
     let world = World::new();
     let Some(server) = Sshd::start(&world, "sftp_backend::network") else { return };
     let bridge = Bridge::start(2).unwrap();
-    let way = Way::to(server.port(), fastrand::u64(..));
+    let way = Way::to(server.port());
     let number = AtomicUsize::new(0);
     let empty = || {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
@@ -155,15 +156,9 @@ fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
         let spec = BackendSpec::parse(&server.url_by(way.port, &folder), &[]).unwrap();
         async move { patient(&spec) }
     };
-    // How many connections last for long is chance: some runs harm too few to say anything.
-    let harmed = || way.harmed.load(Ordering::Relaxed);
-    for _ in 0..4 {
-        wait(&bridge, conformance::run(&empty)).unwrap();
-        if harmed() > 10 {
-            break;
-        }
-    }
-    assert!(harmed() > 10, "{} were harmed", harmed());
+    wait(&bridge, conformance::run(empty)).unwrap();
+    let harmed = way.harmed.load(Ordering::Relaxed);
+    assert!(harmed > 10, "{harmed} were harmed");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
@@ -15,6 +15,8 @@ const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;
 /// What the daemon may take for files of any size, beside what it takes empty.
 const MEMORY: u64 = 256 << 20;
+/// CPU time that the daemon may use on files of any size. Other load does not add to it.
+const CPU_SECONDS: u64 = 60;
 
 /// Runs of data, as `SEEK_DATA` and `SEEK_HOLE` give them.
 fn data_runs(path: &Path) -> Vec<(u64, u64)> {
@@ -57,6 +59,19 @@ fn memory(mount: &Mount<'_>, figure: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with(figure)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
+}
+
+/// Bytes that the daemon wrote to files and, in replies, to the kernel.
+fn bytes_written(mount: &Mount<'_>) -> u64 {
+    let io = fs::read_to_string(format!("/proc/{}/io", mount.pid().as_raw_nonzero())).unwrap();
+    io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
+}
+
+/// The daemon's user and system time. `/proc` counts in hundredths of a second.
+fn cpu_seconds(mount: &Mount<'_>) -> u64 {
+    let stat = fs::read_to_string(format!("/proc/{}/stat", mount.pid().as_raw_nonzero())).unwrap();
+    let fields = stat.rsplit_once(") ").unwrap().1.split(' ');
+    fields.skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap()).sum::<u64>() / 100
 }
 
 fn program(mount: &Mount<'_>, name: &str, words: &[&str]) -> String {
@@ -141,7 +156,6 @@ fn programs_that_know_holes_copy_a_sparse_file_by_its_data() {
     file.write_all_at(b"middle", (5 << 30) + 4090).unwrap();
     file.sync_all().unwrap();
     drop(file);
-    let begun = Instant::now();
     program(&mount, "cp", &["--sparse=auto", "ten", "copy"]);
     program(&mount, "tar", &["-cSf", "ten.tar", "ten"]);
     fs::create_dir(mount.path("out")).unwrap();
@@ -158,7 +172,7 @@ fn programs_that_know_holes_copy_a_sparse_file_by_its_data() {
     assert!(fs::metadata(mount.path("ten.tar")).unwrap().len() < 4 * MIB);
     let used = program(&mount, "du", &["-k", "ten"]);
     assert_eq!(used.split_whitespace().next(), Some("2048"), "{used}");
-    assert!(begun.elapsed() < Duration::from_mins(1), "{:?}", begun.elapsed());
+    assert!(bytes_written(&mount) < 1 << 30, "the holes were read or stored");
     let same = |name: &str| world.cairn(&["cid", &mount.text(name)]).ok().stdout;
     assert_eq!(same("ten").split(' ').next(), same("copy").split(' ').next());
     mount.umount().ok();
@@ -169,7 +183,6 @@ fn a_file_of_terabytes_is_made_changed_cut_and_removed_in_bounded_time_and_memor
     let Some(world) = World::mountable("sparse::large") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3,level=ALL");
     let mount = volume.mount();
-    let begun = Instant::now();
     let before = memory(&mount, "VmRSS");
     let open = || File::options().read(true).write(true).open(mount.path("large")).unwrap();
     let file = File::create_new(mount.path("large")).unwrap();
@@ -207,15 +220,15 @@ fn a_file_of_terabytes_is_made_changed_cut_and_removed_in_bounded_time_and_memor
     assert_eq!(end, [0; 8]);
     world.cairn(&["sync", mount.at.to_str().unwrap()]).ok();
     let cid = world.cairn(&["cid", &mount.text("large")]).ok().stdout;
+    assert!(cpu_seconds(&mount) < CPU_SECONDS, "the work grows with the size of the holes");
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(world.cairn(&["cid", &mount.text("large")]).ok().stdout, cid);
     assert_eq!(data_runs(&mount.path("large")), []);
     fs::remove_file(mount.path("large")).unwrap();
     let grown = memory(&mount, "VmHWM").saturating_sub(before);
-    println!("{size} bytes: {:?}, {} MiB more at most", begun.elapsed(), grown / MIB);
     assert!(grown < MEMORY, "{} MiB more", grown / MIB);
-    assert!(begun.elapsed() < Duration::from_mins(1), "{:?}", begun.elapsed());
+    assert!(cpu_seconds(&mount) < CPU_SECONDS, "the work grows with the size of the holes");
     let stored: u64 = fs::read_dir(world.path("b/blocks"))
         .unwrap()
         .flat_map(|shard| fs::read_dir(shard.unwrap().path()).unwrap())

@@ -3,12 +3,12 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{Volume, World, detach, skip, wait_until};
+use crate::support::{PATIENCE, Volume, World, detach, skip, wait_until};
 
 /// A directory that can be made to hang.
 struct Hanging {
@@ -57,8 +57,8 @@ impl Drop for Hanging {
     }
 }
 
-/// A volume with the backend `b` in a directory that can hang, that waits for it
-/// for five minutes, and is probed every `probe` seconds.
+/// A volume whose backend `b` can hang, and is probed every `probe` seconds. Its deadlines are
+/// longer than [`PATIENCE`], so a program that ends in time did not wait for one.
 fn volume<'w>(world: &'w World, policy: &str, probe: u32) -> Volume<'w> {
     let volume = world.volume(&["hanging/b"], policy);
     let path = volume.dir.join("cairn.toml");
@@ -95,12 +95,12 @@ fn start(world: &World, words: &[&str]) -> Child {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-fn ends_within(child: &mut Child, most: Duration) -> Option<(Duration, std::process::ExitStatus)> {
+fn ends_within(child: &mut Child, most: Duration) -> Option<ExitStatus> {
     let (_keep, never) = std::sync::mpsc::channel::<()>();
     let start = Instant::now();
     while start.elapsed() < most {
         if let Some(status) = child.try_wait().unwrap() {
-            return Some((start.elapsed(), status));
+            return Some(status);
         }
         never.recv_timeout(Duration::from_millis(10)).unwrap_or(());
     }
@@ -154,11 +154,8 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
             wait_until("it has written", || has_len(&to, 200_000) && sleeps(&child));
             assert!(ends_within(&mut child, Duration::from_millis(300)).is_none(), "it waits");
             kill_process(Pid::from_child(&child), signal).unwrap();
-            let ended = ends_within(&mut child, Duration::from_secs(20));
-            let (took, status) =
-                ended.unwrap_or_else(|| panic!("{words:?} goes on after {signal:?}"));
-            eprintln!("{program} ended {took:?} after {signal:?}");
-            assert!(took < Duration::from_secs(5), "{words:?} ended {took:?} after {signal:?}");
+            let status = ends_within(&mut child, PATIENCE)
+                .unwrap_or_else(|| panic!("{words:?} goes on after {signal:?}"));
             assert_eq!(status.signal(), Some(signal.as_raw()), "{words:?}: {status:?}");
             made.push((to, fs::read(&source).unwrap()));
         }
@@ -176,8 +173,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
         let copying = only_child(shell).unwrap();
         assert!(ends_within(&mut child, Duration::from_millis(300)).is_none(), "it waits");
         kill_process(copying, Signal::INT).unwrap();
-        let (took, _) = ends_within(&mut child, Duration::from_secs(20)).unwrap();
-        assert!(took < Duration::from_secs(5), "{took:?}");
+        assert!(ends_within(&mut child, PATIENCE).is_some(), "it goes on after SIGINT");
         made.push((to, fs::read(&source).unwrap()));
     } else {
         skip(test, "a pid namespace needs root");
@@ -196,7 +192,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
     wait_until("it has written", || has_len(&to, 200_000) && sleeps(&child));
     assert!(ends_within(&mut child, Duration::from_millis(300)).is_none());
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    let (_, status) = ends_within(&mut child, Duration::from_secs(30)).unwrap();
+    let status = ends_within(&mut child, PATIENCE).unwrap();
     assert_eq!(status.code(), Some(7), "fsync is EINTR, and no success");
     // What is written is there, and gets its copies when the disk answers again.
     for (path, bytes) in &made {
@@ -234,7 +230,6 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
     let words = ["python3", "-c", script, mount.at.to_str().unwrap(), &count];
     let mut closer = start(&world, &words);
     wait_until("all are committed", || volume.status()["queue"]["pending"] == CLOSES);
-    let begun = Instant::now();
     for n in 0..CLOSES {
         assert!(fs::metadata(mount.path(&format!("{n}"))).unwrap().len() > 9);
     }
@@ -243,14 +238,12 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
     let output = format!("of={}", mount.text("another"));
     let writer = start(&world, &["dd", "if=/dev/zero", &output, "bs=1000000", "count=1"]);
     wait_until("another is written", || has_len(&mount.path("another"), 1_000_000));
-    let took = begun.elapsed();
-    assert!(took < Duration::from_secs(20), "{took:?}");
     assert!(closer.try_wait().unwrap().is_none(), "they still wait");
     let threads = fs::read_dir(format!("/proc/{}/task", mount.pid().as_raw_nonzero())).unwrap();
     assert!(threads.count() < 150, "a wait holds no thread");
     hanging.go_on();
     for mut child in [closer, writer] {
-        assert!(ends_within(&mut child, Duration::from_mins(1)).unwrap().1.success());
+        assert!(ends_within(&mut child, PATIENCE).unwrap().success());
     }
     wait_until("all is copied", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
@@ -281,7 +274,6 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
     assert!(
         readers.iter_mut().all(|child| ends_within(child, Duration::from_millis(20)).is_none())
     );
-    let start_of_others = Instant::now();
     // A change in the middle needs bytes of the base, and only its own file waits.
     let changed = mount.text("changed");
     let output = format!("of={changed}");
@@ -292,16 +284,15 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
         assert_eq!(fs::metadata(mount.path(name)).unwrap().len(), 3_000_000 + name.len() as u64);
     }
     assert_eq!(fs::read(mount.path("new")).unwrap(), b"new");
-    let took = start_of_others.elapsed();
-    assert!(took < Duration::from_secs(20), "{took:?}");
+    assert!(readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()), "they still wait");
     for child in readers.iter_mut().skip(2).chain([&mut writer]) {
         kill_process(Pid::from_child(child), Signal::INT).unwrap();
-        let ended = ends_within(child, Duration::from_secs(20));
+        let ended = ends_within(child, PATIENCE);
         assert!(ended.is_some(), "a read or a change goes on after SIGINT");
     }
     hanging.go_on();
     for child in readers.iter_mut().take(2) {
-        assert!(ends_within(child, Duration::from_mins(1)).unwrap().1.success());
+        assert!(ends_within(child, PATIENCE).unwrap().success());
     }
     for name in ["one", "two"] {
         assert!(fs::read(mount.path(name)).unwrap() == [name.as_bytes(), &bytes].concat());
@@ -352,7 +343,7 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
     let change = "import os, sys\n\
         os.pwrite(os.open(sys.argv[1], os.O_WRONLY), b'x' * 4096, 1052672)\n";
     let mut changer = start(&world, &["python3", "-c", change, &mount.text("a/b/base")]);
-    assert!(ends_within(&mut changer, Duration::from_secs(20)).unwrap().1.success());
+    assert!(ends_within(&mut changer, PATIENCE).unwrap().success());
     let (mut last, mut same) = (0, 0);
     wait_until("all wait", || {
         same = if answers() == last { same + 1 } else { 0 };
@@ -362,11 +353,11 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
     let output = format!("of={}", mount.text("synced"));
     let words = ["dd", "if=/dev/zero", &output, "bs=100000", "count=1", "conv=fsync"];
     let mut syncer = start(&world, &words);
-    let ended = ends_within(&mut syncer, Duration::from_secs(20));
-    assert!(ended.is_some_and(|(_, status)| status.success()), "a sync waits for CIDs");
+    let ended = ends_within(&mut syncer, PATIENCE);
+    assert!(ended.is_some_and(|status| status.success()), "a sync waits for CIDs");
     for child in &mut busy.0 {
         kill_process(Pid::from_child(child), Signal::TERM).unwrap();
-        assert!(ends_within(child, Duration::from_secs(20)).is_some(), "it goes on after SIGTERM");
+        assert!(ends_within(child, PATIENCE).is_some(), "it goes on after SIGTERM");
     }
     hanging.go_on();
     let cid = world
@@ -440,8 +431,8 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
     assert!(memory["most_resident_bytes"].as_u64().unwrap() <= BUDGET, "{memory}");
     assert!(has_len(&told, WRITES as u64), "none is over");
     hanging.go_on();
-    let ended = ends_within(&mut busy.0[0], Duration::from_mins(1));
-    assert!(ended.is_some_and(|(_, status)| status.success()));
+    let ended = ends_within(&mut busy.0[0], PATIENCE);
+    assert!(ended.is_some_and(|status| status.success()));
     assert!(has_len(&told, 2 * WRITES as u64));
     for n in 0..WRITES {
         let byte = u8::try_from(n % 251 + 1).unwrap();
@@ -463,9 +454,7 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
     fs::write(mount.path("first"), b"first").unwrap();
     mount.umount().ok();
     hanging.hang();
-    let start = Instant::now();
     let mount = volume.mount();
-    assert!(start.elapsed() < Duration::from_secs(40), "{:?}", start.elapsed());
     let state = || {
         let status = volume.status();
         let backends = status["backends"].as_array().unwrap().clone();
@@ -476,29 +465,20 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
     // The other backend takes the copies.
     fs::write(mount.path("second"), b"second").unwrap();
     wait_until("it has its copies", || volume.status()["queue"]["pending"] == 0);
-    let start = Instant::now();
     mount.umount().ok();
-    assert!(start.elapsed() < Duration::from_mins(1), "{:?}", start.elapsed());
     // A disk that begins to hang under a mount, and a daemon that is told to stop.
     hanging.go_on();
     let mount = volume.mount();
     wait_until("it is up", || state().0.contains("up"));
     hanging.hang();
     fs::write(mount.path("third"), b"third").unwrap();
-    let (pid, start) = (mount.pid(), Instant::now());
-    kill_process(pid, Signal::TERM).unwrap();
+    kill_process(mount.pid(), Signal::TERM).unwrap();
     mount.forget();
     // A call that the other filesystem has taken keeps its thread, and the process as
     // a zombie, until it answers (the kernel waits it out); what matters is the volume.
     let lock = fs::File::open(volume.dir.join("lock")).unwrap();
     let how = rustix::fs::FlockOperation::NonBlockingLockShared;
-    let gone = || rustix::fs::flock(&lock, how).is_ok();
-    for _ in 0..3 {
-        if !gone() {
-            let _waited = std::panic::catch_unwind(|| wait_until("it ends", gone));
-        }
-    }
-    assert!(gone(), "the daemon lingers for {:?}", start.elapsed());
+    wait_until("the daemon releases the volume", || rustix::fs::flock(&lock, how).is_ok());
     drop(lock);
     hanging.go_on();
     let mount = volume.mount();

@@ -167,7 +167,7 @@ fn mode_and_time_of_files_directories_shards_and_links_come_in_and_live_on() {
     // With the volume's own metadata it is the row that counts, not the block.
     let mut chmod = world.command("chmod");
     chmod.arg("640").arg(mount.path("in/inline"));
-    run(chmod, std::time::Duration::from_secs(10)).ok();
+    run(chmod, crate::support::PATIENCE).ok();
     world.cairn(&["export", &mount.text("in"), "-o", out, "--metadata"]).ok();
     world.cairn(&["import", out, &mount.text("rows")]).ok();
     assert_eq!(fs::metadata(mount.path("rows/inline")).unwrap().mode() & 0o7777, 0o640);

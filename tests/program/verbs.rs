@@ -202,7 +202,7 @@ fn settings_show_where_each_comes_from_and_unknown_keys_get_a_hint() {
     );
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["config", "show", "--volume", &volume.text()]).env("CAIRN_LOG_LEVEL", "debug");
-    let shown = crate::support::run(command, std::time::Duration::from_secs(20)).ok().stdout;
+    let shown = crate::support::run(command, crate::support::PATIENCE).ok().stdout;
     assert!(
         shown.lines().any(|line| line.contains("log.level") && line.contains("environment")),
         "{shown}"
@@ -287,7 +287,7 @@ fn the_default_volume_is_in_the_data_folder_or_where_the_variable_says() {
     assert!(world.path(".local/share/cairn/default/volume.json").exists());
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["init"]).env("CAIRN_VOLUME", world.path("elsewhere"));
-    crate::support::run(command, std::time::Duration::from_secs(20)).ok();
+    crate::support::run(command, crate::support::PATIENCE).ok();
     assert!(world.path("elsewhere/volume.json").exists());
 }
 

@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
 /// Seeds in the gate; `scripts/soak simulate N` runs N.
-const SEEDS: u64 = 150;
+const SEEDS: u64 = 60;
 /// The same with an administrator, and where the local store is a cache.
-const HANDS: u64 = 40;
-const CACHES: u64 = 30;
+const HANDS: u64 = 20;
+const CACHES: u64 = 15;
 
 /// Ends all threads when one of them found something.
 struct Last<'n>(&'n AtomicU64);

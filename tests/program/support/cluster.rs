@@ -68,6 +68,11 @@ impl<'w> ClusterPeer<'w> {
             skip(test, "ipfs-cluster-service is not in the PATH");
             return None;
         }
+        // It always searches for a UPnP router, and no setting turns that off.
+        if fs::read_to_string("/proc/net/route").unwrap().lines().count() > 1 {
+            skip(test, "IPFS Cluster runs only in the network namespace of scripts/test");
+            return None;
+        }
         let kubo = KuboDaemon::start_as(world, test, &format!("{name}-kubo"), true)?;
         let (port, proxy, service, swarm) = (free_port(), free_port(), free_port(), free_port());
         let name = name.to_owned();

@@ -21,8 +21,7 @@ mod tree;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Once;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub use self::chromium::{Chromium, LOOKS};
 pub use self::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
@@ -57,8 +56,6 @@ pub fn http_client() -> reqwest::Client {
 impl World {
     /// For tests without a mount.
     pub fn new() -> Self {
-        static HOOK: Once = Once::new();
-        HOOK.call_once(tell_failures_at_once);
         let dir = tempfile::Builder::new().prefix("cairn-test-").tempdir().unwrap();
         Self { dir }
     }
@@ -146,19 +143,6 @@ impl World {
     pub fn archives_url(&self, form: &str, name: &str) -> String {
         format!("{form}://{}?domain={name}", self.path(name).display())
     }
-}
-
-/// What fails is said when it fails, too, in the words that come again at the end: a log
-/// of half an hour that is cut short has it.
-fn tell_failures_at_once() {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        let thread = std::thread::current();
-        let line = format!("FAILS {}: {panic}\n", thread.name().unwrap_or("a thread"));
-        // Past the capture of what a test prints; nothing is lost if it cannot be written.
-        drop(std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()));
-        usual(panic);
-    }));
 }
 
 /// Says, where `scripts/test` counts it, that a test was not run.
@@ -303,14 +287,21 @@ pub fn detach(at: &Path) {
     drop(Command::new(program).args(flags).arg(at).output());
 }
 
-/// Looks again until it is so, for at most 30 s.
-pub fn wait_until(what: &str, mut so: impl FnMut() -> bool) {
+/// How long a test waits for a condition before it reports a hang. This is no bound on speed.
+pub const PATIENCE: Duration = Duration::from_mins(2);
+
+/// Polls until the condition holds.
+#[track_caller]
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let (_keep, never) = std::sync::mpsc::channel::<()>();
-    for _ in 0..1500 {
-        if so() {
-            return;
-        }
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         never.recv_timeout(Duration::from_millis(20)).unwrap_or(());
     }
-    panic!("30 s have passed and not: {what}");
+}
+
+/// The seed of a randomised test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
+pub fn seed() -> u64 {
+    std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap())
 }

@@ -1,6 +1,8 @@
 //! Ports for servers that cannot choose one by themselves.
 
 use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Below what the kernel gives to connections and to who asks for any port (32768 and above;
@@ -10,14 +12,19 @@ const COUNT: u32 = 22_000;
 
 static ASKED: AtomicU32 = AtomicU32::new(0);
 
-/// A port that nobody listens on, and that nobody else of this process is given soon.
+/// An unused port that no other test is given while this process runs.
 pub fn free_port() -> u16 {
     for _ in 0..COUNT {
         // Processes begin far from each other.
         let begin = std::process::id().wrapping_mul(7919);
         let number = begin.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed)) % COUNT;
         let port = u16::try_from(FIRST + number).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // An abstract socket is a lock that the kernel releases when the process ends.
+        let name = SocketAddr::from_abstract_name(format!("cairn-test-port-{port}")).unwrap();
+        if let Ok(lock) = UnixDatagram::bind_addr(&name)
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+        {
+            std::mem::forget(lock);
             return port;
         }
     }

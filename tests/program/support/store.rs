@@ -23,7 +23,11 @@ pub enum Software {
 }
 
 impl Software {
-    pub const ALL: [Self; 2] = [Self::S3sFs, Self::VersityGw];
+    /// The gate uses one server. `scripts/soak long` sets `CAIRN_LONG` and uses both.
+    pub fn under_test() -> Vec<Self> {
+        let second = std::env::var_os("CAIRN_LONG").map(|_| Self::S3sFs);
+        [Self::VersityGw].into_iter().chain(second).collect()
+    }
 
     /// The longest name of a place that it keeps: s3s-fs makes one file name of a key, in
     /// base64, and has none for 160 bytes and more. Names of volumes have some 90.
