@@ -130,6 +130,8 @@ fn times_of_access_are_kept_to_the_nanosecond_over_a_remount_and_cause_no_checkp
         fs::write(mount.path(name), name).unwrap();
     }
     symlink("read", mount.path("link")).unwrap();
+    // The planner updates the rows of new files in the background, which is a change too.
+    volume.cairn(&["sync"]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
     let sequence = |volume: &Volume<'_>| {
         let status = volume.status();

@@ -52,7 +52,13 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     }
     volume.cairn(&["sync"]).ok();
     wait_until("all are there", || copies_at(&volume, "s3") == u64::from(FILES));
-    wait_until("all are proven", || settled(&volume));
+    // In steps, so that only a stall times out.
+    for left in (0..FILES).step_by(1000).rev().map(u64::from) {
+        wait_until("more copies are verified", || {
+            volume.status()["pins"]["unverified"].as_u64().unwrap() <= left
+        });
+    }
+    wait_until("all copies are verified", || settled(&volume));
     let methods = proxy.methods();
     eprintln!("{FILES} files of 4 KiB: {methods:?}");
     assert!(methods["PUT"] <= 100, "{methods:?}");
