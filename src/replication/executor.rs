@@ -224,9 +224,25 @@ fn work(core: &Core, slot: &Slot) {
         }
         failpoint::reach("replication.send.recorded");
         drop(taken);
+        resubmit_failed(core, &outcomes);
         if !id.is_local() && core.registry.get(id).is_none() {
             // It is down: other places may take them at once.
             core.submit(&roots);
+        }
+    }
+}
+
+/// Schedules the retries of contents that a worker has just released. Recording the results
+/// scheduled them too, but a scan in between skips busy contents and consumes their wake-up.
+fn resubmit_failed(core: &Core, outcomes: &[(Cid, Outcome)]) {
+    for (root, _) in outcomes {
+        match core.namespace.queue_row(root) {
+            Ok(Some(row)) if !row.tries.is_empty() => core.submit(&[*root]),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, cid = %root, "cannot read a queue row; rescanning the queue");
+                core.request_scan(false);
+            }
         }
     }
 }

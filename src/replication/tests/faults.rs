@@ -157,3 +157,28 @@ fn a_leaf_that_cannot_be_read_while_it_is_sent_is_no_fault_of_the_place() {
     });
     assert!(world.registry.get(&"ab".parse().unwrap()).is_some(), "it is not blamed");
 }
+
+/// A scan could consume the wake-up of a retry while the worker still held the content. The
+/// window is short, so this repeats a small case on several threads.
+#[test]
+fn failed_uploads_are_always_retried() {
+    let run = |seed: u64| {
+        let mut world = World::new();
+        let plan = FaultPlan { applied_then_failed: 8, ..FaultPlan::default() };
+        for (name, seed) in [("a", 2 * seed), ("b", 2 * seed + 1)] {
+            let backend = Arc::new(MemoryBackend::new(name));
+            backend.set_durable(true);
+            world.add(name, Arc::new(Wrapped::new(backend, Fault::new(plan, seed))));
+        }
+        world.start();
+        for (content, len) in [(3, 1303), (2, 995), (3, 2508), (1, 239)] {
+            world.commit(&bytes(content, len), &policy(""));
+        }
+        world.until_drained();
+    };
+    std::thread::scope(|scope| {
+        for thread in 0..6 {
+            scope.spawn(move || (0..10).for_each(|round| run(thread * 10 + round)));
+        }
+    });
+}
