@@ -13,6 +13,10 @@ use tokio::runtime::Runtime;
 
 use super::{World, http_client, skip, wait_until};
 
+/// Ends a command that hangs. It replaces the driver's 30 seconds for a script, which an
+/// accessibility audit exceeds on a loaded machine.
+const HANG: Duration = Duration::from_mins(5);
+
 /// How a page is looked at.
 #[derive(Debug, Clone, Copy)]
 pub struct Look {
@@ -72,7 +76,10 @@ impl Chromium {
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"],
         });
         // Pages follow events: their connections never end.
-        let wanted = json!({ "goog:chromeOptions": options, "pageLoadStrategy": "eager" });
+        let wanted = json!({
+            "goog:chromeOptions": options, "pageLoadStrategy": "eager",
+            "timeouts": { "script": HANG.as_secs() * 1000 },
+        });
         let made =
             browser.call(Method::POST, "", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         let id = made["sessionId"].as_str().unwrap();
@@ -82,7 +89,7 @@ impl Chromium {
 
     fn call(&self, method: Method, path: &str, body: &Value) -> Value {
         let request = self.client.request(method, format!("{}{path}", self.session));
-        let request = request.timeout(Duration::from_mins(1)).body(body.to_string());
+        let request = request.timeout(HANG).body(body.to_string());
         let answer = self.runtime.block_on(async { request.send().await.unwrap().text().await });
         let answer: Value = serde_json::from_str(&answer.unwrap()).unwrap();
         let value = answer["value"].clone();
