@@ -5,41 +5,46 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::runtime::TokenBucket;
+
 /// Seconds for which a caller that was quiet may ask at once.
-const BURST_S: f64 = 10.0;
+const BURST_S: u64 = 10;
 /// Callers that are remembered; with more, those that were quiet are forgotten.
 const CALLERS: usize = 1024;
 
 /// What each caller has left (a token bucket).
 pub(super) struct Rates {
     /// Requests a second of one caller in the long run; 0 is no limit.
-    each: f64,
-    left: Mutex<HashMap<String, (f64, Instant)>>,
+    each: u64,
+    left: Mutex<HashMap<String, (TokenBucket, Instant)>>,
 }
 
 impl Rates {
     pub fn new(each: u32) -> Self {
-        Self { each: f64::from(each), left: Mutex::default() }
+        Self { each: u64::from(each), left: Mutex::default() }
     }
 
     /// Counts a request; how long to wait when it is too many.
     pub fn ask(&self, who: &str, now: Instant) -> Result<(), Duration> {
-        if self.each == 0.0 {
+        if self.each == 0 {
             return Ok(());
         }
-        let most = self.each * BURST_S;
-        let filled = |(left, since): (f64, Instant)| {
-            most.min(left + now.saturating_duration_since(since).as_secs_f64() * self.each)
+        let filled = |(mut bucket, since): (TokenBucket, Instant)| {
+            bucket.refill(now.saturating_duration_since(since));
+            bucket
         };
         let mut all = self.left.lock();
         if all.len() >= CALLERS && !all.contains_key(who) {
-            all.retain(|_, one| filled(*one) < most);
+            all.retain(|_, one| !filled(*one).is_full());
         }
-        let left = all.get(who).map_or(most, |one| filled(*one));
-        if left < 1.0 {
-            return Err(Duration::from_secs_f64((1.0 - left) / self.each));
+        let full = || TokenBucket::new(self.each, self.each * BURST_S);
+        let mut bucket = all.get(who).map_or_else(full, |one| filled(*one));
+        let wait = bucket.time_until(1);
+        if !wait.is_zero() {
+            return Err(wait);
         }
-        all.insert(who.to_owned(), (left - 1.0, now));
+        bucket.take(1);
+        all.insert(who.to_owned(), (bucket, now));
         Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use super::volume::Volume;
 use crate::replication::BackendState;
+use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
 
 /// The metrics' text, with gauges as of now. Asks no backend.
@@ -13,6 +14,10 @@ pub(super) fn stats(volume: &Volume) -> String {
     metrics.vfs_memory_bytes.set(number(memory));
     for (part, bound, used) in super::memory::parts(volume) {
         metrics.memory_part(part, number(bound), used.map(number));
+    }
+    for (name, status) in Worker::statuses() {
+        metrics.workers(name, "running", status.running);
+        metrics.workers(name, "panicked", status.panicked);
     }
     let (resident, most) = resident_bytes();
     metrics.daemon_resident_bytes.set(number(resident));

@@ -23,7 +23,9 @@ mod secret;
 mod shutdown;
 mod spool;
 mod step;
+mod token_bucket;
 mod user;
+mod worker;
 mod writeback;
 
 pub(crate) use self::activity::Activity;
@@ -41,7 +43,9 @@ pub use self::secret::{SecretSource, is_secret_name};
 pub use self::shutdown::Shutdown;
 pub use self::spool::{Held, Spool};
 pub use self::step::Step;
+pub(crate) use self::token_bucket::TokenBucket;
 pub use self::user::User;
+pub(crate) use self::worker::{Next, Schedule, Worker};
 pub use self::writeback::{Streamed, Writeback};
 
 /// The seed of a randomised unit test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.

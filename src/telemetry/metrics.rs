@@ -61,6 +61,12 @@ struct MemoryPart {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct WorkerState {
+    worker: &'static str,
+    state: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CacheWait {
     waits_for: &'static str,
 }
@@ -110,6 +116,8 @@ metrics! {
         "cairn_daemon_memory_bytes", "Bytes that a part of the memory's budget holds";
     daemon_memory_most_bytes: Family<MemoryPart, Gauge> = Family::default(),
         "cairn_daemon_memory_most_bytes", "Bytes that a part of the memory's budget may hold";
+    daemon_workers: Family<WorkerState, Gauge> = Family::default(),
+        "cairn_daemon_workers", "Background threads that are running or have panicked, by name";
     pub daemon_resident_bytes: Gauge = Gauge::default(),
         "cairn_daemon_resident_bytes", "Resident memory of the daemon";
     pub daemon_most_resident_bytes: Gauge = Gauge::default(),
@@ -262,6 +270,11 @@ impl Metrics {
         if let Some(used) = used {
             self.daemon_memory_bytes.get_or_create(&MemoryPart { part }).set(used);
         }
+    }
+
+    /// Sets the number of background threads with this name and state.
+    pub(crate) fn workers(&self, worker: &'static str, state: &'static str, count: u32) {
+        self.daemon_workers.get_or_create(&WorkerState { worker, state }).set(count.into());
     }
 
     /// Sets the bytes that the cache must keep, as they wait for `copies` or `proof`.

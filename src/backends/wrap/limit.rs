@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -8,6 +6,7 @@ use tokio::time::Instant;
 
 use super::{Around, Attempt, Operation};
 use crate::backends::{BackendError, ErrorKind};
+use crate::runtime::TokenBucket;
 
 /// At most so many calls at a time, requests a second and bytes a second; the
 /// others wait their turn, in order.
@@ -42,49 +41,45 @@ impl Limit {
 /// Something that may be used up at one speed. A use larger than what a second
 /// allows goes at once, and what comes after it waits for longer.
 pub(crate) struct Rate {
-    per_second: u64,
-    next: Mutex<Option<Instant>>,
+    /// A bucket without capacity, so that nothing is saved up, and the time of its last refill.
+    state: Mutex<(TokenBucket, Instant)>,
 }
 
 /// A reservation that is given back unless its time came.
 struct Reserved<'r> {
     rate: &'r Rate,
-    takes: Duration,
+    amount: u64,
     came: bool,
 }
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         if !self.came {
-            let mut next = self.rate.next.lock();
-            *next = next.and_then(|next| next.checked_sub(self.takes));
+            self.rate.state.lock().0.refund(self.amount);
         }
     }
 }
 
 impl Rate {
     pub(crate) fn new(per_second: u64) -> Self {
-        Self { per_second: per_second.max(1), next: Mutex::new(None) }
+        Self { state: Mutex::new((TokenBucket::new(per_second, 0), Instant::now())) }
     }
 
     /// Waits until `amount` may be used. Who is cut off before that has used nothing.
     pub(crate) async fn turn(&self, amount: u64) {
-        let mut reserved = Reserved { rate: self, takes: self.takes(amount), came: false };
+        let mut reserved = Reserved { rate: self, amount, came: false };
         tokio::time::sleep_until(self.reserve(amount)).await;
         reserved.came = true;
     }
 
-    fn takes(&self, amount: u64) -> Duration {
-        let nanos = u128::from(amount) * 1_000_000_000 / u128::from(self.per_second);
-        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
-    }
-
     /// Reserves `amount`; the reservation may be used at the given time.
     fn reserve(&self, amount: u64) -> Instant {
-        let (now, takes) = (Instant::now(), self.takes(amount));
-        let mut next = self.next.lock();
-        let start = next.map_or(now, |next| next.max(now));
-        *next = Some(start.checked_add(takes).unwrap_or(start));
+        let (bucket, refilled) = &mut *self.state.lock();
+        let now = Instant::now();
+        bucket.refill(now.saturating_duration_since(*refilled));
+        *refilled = now;
+        let start = now.checked_add(bucket.time_until(0)).unwrap_or(now);
+        bucket.take(amount);
         start
     }
 }

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use super::time::{plus, since};
+use crate::runtime::TokenBucket;
 use crate::types::Timestamp;
 
 /// A token bucket that holds one second's worth. What is taken may overdraw it,
 /// so that a content larger than a second's worth gets through at the rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Bucket {
-    rate: u64,
-    /// Millionths of a token; below zero: overdrawn.
-    level: i128,
+    tokens: TokenBucket,
     filled: Timestamp,
 }
 
@@ -20,30 +19,29 @@ impl Bucket {
     #[must_use]
     pub fn new(rate: u64, now: Timestamp) -> Self {
         let rate = rate.max(1);
-        Self { rate, level: i128::from(rate) * 1_000_000, filled: now }
+        Self { tokens: TokenBucket::new(rate, rate), filled: now }
     }
 
     fn fill(&mut self, now: Timestamp) {
         let passed = since(self.filled, now).min(Duration::from_secs(1 << 20));
-        let full = i128::from(self.rate) * 1_000_000;
-        let micros = i128::try_from(passed.as_micros()).unwrap_or(0);
-        self.level = (self.level + micros * i128::from(self.rate)).min(full);
+        // The core keeps time in whole microseconds.
+        self.tokens.refill(Duration::from_micros(passed.as_micros() as u64));
         self.filled = now;
     }
 
     /// When something may be taken; `None` is now.
     pub fn wait(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.fill(now);
-        if self.level > 0 {
+        if !self.tokens.is_empty() {
             return None;
         }
-        let micros = (-self.level / i128::from(self.rate)).saturating_add(1);
+        let micros = self.tokens.time_until(0).as_micros() + 1;
         Some(plus(now, Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))))
     }
 
     /// Takes so many.
     pub fn take(&mut self, tokens: u64) {
-        self.level -= i128::from(tokens) * 1_000_000;
+        self.tokens.take(tokens);
     }
 }
 
