@@ -9,8 +9,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use super::Command;
 use super::auth::{Caller, Role};
+use super::control::Command;
 use super::error::{Problem, ProblemCode};
 use super::jobs::Changed;
 use super::provider::Provider;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Command, Handler};
+use super::control::{Command, Handler};
 use crate::metadata::EventQuery;
 
 /// The number of the newest event, while somebody wants to know it.
@@ -71,7 +71,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::api::{Failure, ProgressReport};
+    use crate::api::control::{Failure, ProgressReport};
 
     /// Has one event after another, for whoever follows.
     #[derive(Default)]

@@ -10,8 +10,9 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
 use tokio::sync::mpsc;
 
+use super::control::Command;
+use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use super::{Command, Problem, ProblemCode};
 
 /// Bytes of a piece, and pieces that wait for a slow reader.
 const PIECE: usize = 128 << 10;

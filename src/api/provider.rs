@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::auth::{Access, Auth, Caller};
+use super::control::{Command, ErrorCode, Failure, Handler};
 use super::error::{Problem, ProblemCode};
 use super::jobs::{Changed, Job, Jobs};
 use super::news::News;
@@ -18,7 +19,6 @@ use super::rate::Rates;
 use super::shared::SharedAnswer;
 use super::uploads::Uploads;
 use super::user_tokens::{AsUser, check_change};
-use super::{Command, ErrorCode, Failure, Handler};
 
 /// Commands that run at a time; more wait.
 const COMMANDS: usize = 16;

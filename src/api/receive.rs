@@ -10,8 +10,10 @@ use multer::{Field, Multipart};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
+use super::auth::Access;
+use super::control::{ErrorCode, Expected, Failure, Upload, Written};
+use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use super::{Access, ErrorCode, Expected, Failure, Problem, ProblemCode, Upload, Written};
 use crate::types::Name;
 
 /// Pieces of a body that wait to be written.

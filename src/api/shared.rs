@@ -7,7 +7,8 @@ use axum::body::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::{Problem, Seen};
+use super::control::Seen;
+use super::error::Problem;
 
 /// An answer is given again for so long while nobody changed anything: what changes by itself,
 /// as a backend that goes away, is not seen earlier by those who look for it either.
@@ -69,7 +70,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::api::ProblemCode;
+    use crate::api::error::ProblemCode;
 
     #[tokio::test]
     async fn those_who_ask_meanwhile_share_the_next_answer_and_none_is_old() {

@@ -14,7 +14,8 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Access, ErrorCode, Expected, Failure, Handler, Written};
+use super::auth::Access;
+use super::control::{ErrorCode, Expected, Failure, Handler, Written};
 use crate::runtime::{Room, replace_file};
 
 /// The newest format of `about.json`.

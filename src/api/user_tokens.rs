@@ -4,7 +4,10 @@
 use axum::http::Method;
 use serde::{Deserialize, Serialize};
 
-use super::{Caller, Command, Problem, ProblemCode, QueueCommand};
+use super::auth::Caller;
+use super::control::Command;
+use super::error::{Problem, ProblemCode};
+use super::pins::QueueCommand;
 
 /// Routes that apply the caller's permissions, or say nothing about single files.
 const READS: [&str; 17] = [

@@ -1,4 +1,4 @@
-use super::Report;
+use super::report::Report;
 use crate::content::ContentError;
 use crate::content::car::CarError;
 use crate::metadata::MetadataError;

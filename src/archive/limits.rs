@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::ArchiveError;
+use super::error::ArchiveError;
 use crate::types::{ByteSize, grouped};
 
 /// Levels of directories below the root (4095 bytes of path, 2 per level).

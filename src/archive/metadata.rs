@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::error::ArchiveError;
+use super::import::Archive;
 use super::pages::too_large;
 use super::tables::{TABLES, Tables, file_name};
-use super::{Archive, ArchiveError};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
     measure_file, parse_node, read_directory,

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use parquet::file::metadata::ParquetMetaDataReader;
 
-use super::ArchiveError;
+use super::error::ArchiveError;
 use crate::metadata::MetadataError;
 use crate::types::{ByteSize, grouped};
 

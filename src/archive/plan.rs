@@ -1,7 +1,8 @@
 //! What an import makes: nodes and names, to be grafted into a volume.
 
+use super::error::ArchiveError;
+use super::import::Archive;
 use super::tree::{Step, Tree};
-use super::{Archive, ArchiveError};
 use crate::content::{Link, Profile};
 use crate::types::{FileKind, Name, Timestamp};
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::ArchiveError;
+use super::error::ArchiveError;
 use crate::types::Cid;
 
 /// One thing found.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::ArchiveError;
+use super::error::ArchiveError;
 use super::places::Key;
 use crate::content::car::{CarReader, ReadSection, varint_len};
 use crate::types::{Cid, cid};

@@ -5,9 +5,10 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
+use super::error::ArchiveError;
 use super::limits::{Census, Edge, MAX_PENDING, Totals, too_many_pending};
 use super::places::{Place, Places};
-use super::{ArchiveError, Report};
+use super::report::Report;
 use crate::content::{Node, inline_block, parse_node};
 use crate::types::{Cid, cid};
 

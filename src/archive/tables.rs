@@ -6,9 +6,10 @@ use std::path::Path;
 use rusqlite::{Connection, OptionalExtension, Statement, params};
 use serde::{Deserialize, Serialize};
 
+use super::error::ArchiveError;
 use super::limits::{Allowance, Census};
 use super::pages::{rows_per_batch, too_large};
-use super::{ArchiveError, ImportNode};
+use super::plan::ImportNode;
 use crate::metadata::Change;
 use crate::metadata::checkpoint::{Table, read_table_in_batches};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};

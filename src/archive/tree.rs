@@ -3,10 +3,12 @@
 
 use std::collections::{HashMap, HashSet};
 
+use super::error::ArchiveError;
+use super::import::Archive;
 use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
+use super::plan::{ImportContent, ImportNode};
 use super::tables::{Lookup, Made, Tables};
-use super::{Archive, ArchiveError, ImportContent, ImportNode};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
     unescape_name,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid};
 
 /// The longest name, in bytes.

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::check::NAME_MAX;
-use super::{Backend, BackendError, ErrorKind, Leaves, Presence, Source};
+use super::error::{BackendError, ErrorKind};
+use super::leaves::{Leaves, Source};
+use super::{Backend, Presence};
 use crate::types::{Block, Cid, cid};
 
 /// A rule that does not hold.

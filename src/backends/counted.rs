@@ -11,7 +11,8 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{BackendError, ErrorKind, ListPage};
+use super::ListPage;
+use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
 /// Blocks a page of the count.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use super::open::{Kind, parse};
-use super::{BackendSpec, has_flag};
+use super::spec::{BackendSpec, has_flag};
 
 /// The URL setting by which the user accepts that a backend is public.
 pub(super) const PUBLIC: &str = "public";

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::{Backend, BackendError, ErrorKind};
+use super::Backend;
+use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
 /// Leaves that are in memory at a time where a place takes them only so.

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind};
 use crate::types::Timestamp;
 
 /// Its file, or object.

@@ -6,10 +6,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, Operation, Presence, Usage,
-    check,
-};
+use super::error::{BackendError, ErrorKind};
+use super::operation::Operation;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check};
 use crate::types::{Block, Cid};
 
 /// Blocks in memory, for tests: its place can be made slow, full, read-only,

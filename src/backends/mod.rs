@@ -20,7 +20,7 @@ mod leaves;
 mod marker;
 mod memory;
 mod object;
-mod open;
+pub(crate) mod open;
 mod operation;
 mod overlap;
 mod pack;

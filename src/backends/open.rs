@@ -6,7 +6,8 @@ use std::sync::Arc;
 use url::Url;
 
 use super::cluster::{ClusterBackend, ClusterSettings};
-use super::dir::{DirSettings, Folder};
+use super::dir::{DirBackend, DirSettings, Folder};
+use super::error::{BackendError, ErrorKind};
 use super::exposure::PUBLIC;
 use super::found::{Files, FoundBackend};
 use super::kubo::{self, Address, KUBO, KuboBackend, Publisher, Retriever};
@@ -19,7 +20,8 @@ use super::pinata::{self, PinataSettings};
 use super::pinning::{PinningBackend, PinningSettings};
 use super::settings::{PlaceOptions, PlaceSettings, flag, is_name};
 use super::sftp::{self, SftpBackend, SftpSettings};
-use super::{Backend, BackendError, BackendSpec, DirBackend, ErrorKind, web};
+use super::spec::BackendSpec;
+use super::{Backend, web};
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
 

@@ -5,7 +5,7 @@ use std::io::{Error, ErrorKind as IoKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind};
 
 /// Whether one of two directories is, or lies inside, the other. Either may
 /// not exist yet. Symlinks are resolved, and bind mounts in two ways: ancestors

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
 
 /// Bytes at a backend that make an alarm unless `alarm=` says otherwise.

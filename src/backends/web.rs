@@ -13,7 +13,7 @@ use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Certificate, Client};
 use url::Host;
 
-use super::{BackendError, ErrorKind};
+use super::error::{BackendError, ErrorKind};
 use crate::runtime::{Bridge, SecretSource, within};
 use crate::types::{Secret, printable};
 

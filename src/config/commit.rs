@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Config, ConfigError};
+use super::load::{Config, ConfigError};
 
 pub(super) const SECTION: &str = "commit";
 const LONGEST_S: u64 = 24 * 60 * 60;
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn intervals_are_set_and_checked() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(Config::path(dir.path()), crate::config::TEMPLATE).unwrap();
+        std::fs::write(Config::path(dir.path()), crate::config::load::TEMPLATE).unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap().0, Settings::default());
         set(dir.path(), "commit.interval_s", "30").unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap().0.commit.interval().as_secs(), 30);

@@ -6,9 +6,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::commit::{self, CommitConfig, Settings};
-use super::{
-    CapacityConfig, HookConfig, HttpConfig, LEAST_CACHE, LocalRole, MemoryPlan, ReplicationConfig,
-};
+use super::hooks::HookConfig;
+use super::http::HttpConfig;
+use super::memory::MemoryPlan;
+use super::role::{LEAST_CACHE, LocalRole};
+use super::upkeep::{CapacityConfig, ReplicationConfig};
 use crate::backends::BackendSpec;
 use crate::replication::{InvalidPolicy, Policy, check_definition};
 use crate::telemetry::LogFormat;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Config, ConfigError};
+use super::load::{Config, ConfigError};
 use crate::types::ByteSize;
 
 /// A smaller cache would be busy with itself: packs, and what is being written.
@@ -97,7 +97,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TEMPLATE;
+    use crate::config::load::TEMPLATE;
 
     #[test]
     fn the_role_is_written_into_the_file_and_a_size_needs_a_cache() {

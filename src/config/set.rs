@@ -3,8 +3,9 @@ use std::path::Path;
 
 use toml_edit::Value;
 
-use super::load::{hint, typed, variable};
-use super::{Config, ConfigError, Settings, Upkeep};
+use super::commit::Settings;
+use super::load::{Config, ConfigError, hint, typed, variable};
+use super::upkeep::Upkeep;
 
 /// A text as the file has it: what is a number or a truth value there is no text.
 fn value(text: &str, default: &toml::Value) -> Value {
@@ -96,7 +97,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TEMPLATE;
+    use crate::config::load::TEMPLATE;
 
     fn set(volume: &Path, values: &[(&str, &str)]) -> Result<Config, String> {
         let values = values.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned()));

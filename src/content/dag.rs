@@ -5,8 +5,12 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::dag_pb::{PbLink, TYPE_FILE, UnixFs, encode};
+use super::error::ContentError;
 use super::hamt::node_cid;
-use super::{ContentError, Link, Load, Node, Profile, Sink, Zeros, parse_node};
+use super::node::{Node, parse_node};
+use super::profile::Profile;
+use super::zeros::Zeros;
+use super::{Link, Load, Sink};
 use crate::types::{Cid, cid};
 
 /// Encodes one leaf of `data` (at most `chunk_size` bytes). The block is `data`

@@ -3,9 +3,11 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use super::dag_pb::{PbLink, TYPE_DIRECTORY, TYPE_SYMLINK, UnixFs, encode, link_field_len};
+use super::error::ContentError;
 use super::hamt::{self, node_cid};
-use super::node::inline_block;
-use super::{ContentError, DirectoryEstimate, Link, Load, Node, Profile, Sink, parse_node};
+use super::node::{Node, inline_block, parse_node};
+use super::profile::{DirectoryEstimate, Profile};
+use super::{Link, Load, Sink};
 use crate::types::Cid;
 
 /// One entry of a `UnixFS` directory.

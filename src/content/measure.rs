@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 
+use super::error::ContentError;
 use super::node::{Node, inline_block, parse_node};
-use super::{ContentError, Link, Load, Profile};
+use super::profile::Profile;
+use super::{Link, Load};
 use crate::types::{Cid, cid};
 
 /// No builder makes a deeper file.

@@ -1,7 +1,9 @@
 use bytes::Bytes;
 
+use super::Link;
 use super::dag_pb::{self, PbNode, UnixFs};
-use super::{ContentError, DirectoryEntry, Link};
+use super::directory::DirectoryEntry;
+use super::error::ContentError;
 use crate::types::{Cid, Timestamp, cid};
 
 /// Longest digest of an identity CID that readers accept (ipfs/specs,

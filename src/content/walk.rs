@@ -3,8 +3,10 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
-use super::node::inline_block;
-use super::{ContentError, Link, Load, Node, Zeros, parse_node};
+use super::error::ContentError;
+use super::node::{Node, inline_block, parse_node};
+use super::zeros::Zeros;
+use super::{Link, Load};
 use crate::types::{Cid, cid};
 
 /// No builder makes deeper trees: 64 levels of files, shards and directories.

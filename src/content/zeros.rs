@@ -10,8 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::dag::{encode_inner, leaf};
+use super::error::ContentError;
+use super::profile::Profile;
 use super::walk::{MAX_FILE_DEPTH, Run, file_node, runs};
-use super::{ContentError, Link, Load, Profile};
+use super::{Link, Load};
 use crate::types::{Cid, cid};
 
 /// Levels above the leaves that are known: more than 64-bit sizes have.

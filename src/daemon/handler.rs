@@ -242,7 +242,7 @@ impl Commands {
             Command::BackendSet { id, values } => {
                 backends::set(&volume, &id, &values, self.mountpoint.as_deref())
             }
-            Command::BackendTest { url, make } => super::test_backend(&url, make),
+            Command::BackendTest { url, make } => super::backend_test::test_backend(&url, make),
             Command::BackendList => Ok(status_json(&volume)["backends"].take()),
             Command::BackendRemove { id, force } => backends::remove(&volume, &id, force),
             Command::BackendDrain { id, stop, wait } => {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::hook_name;
+use super::hooks::hook_name;
 use crate::config::{Config, ConfigError, LocalRole, Origin, Settings};
 use crate::replication::{OwnerRecord, Registry};
 use crate::types::{BackendId, printable};

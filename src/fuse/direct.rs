@@ -10,7 +10,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::MountFlags;
 
-use super::MountOptions;
+use super::session::MountOptions;
 
 /// Name of the type in /proc/mounts.
 const TYPE: &str = "fuse.cairn";

@@ -26,7 +26,8 @@ use self::expired::Expired;
 pub use self::log::fuzz::fuzz_log;
 use self::rows::{NOW, Rows, Visit, scan_over};
 use self::tree::{Tree, View};
-use super::{Commit, Engine, MetadataError, Reader, Transaction};
+use super::engine::{Commit, Engine, Reader, Transaction};
+use super::error::MetadataError;
 
 /// Bytes of a memtable before it is written out, unless said.
 const MEMTABLE_BYTES: u64 = 16 << 20;

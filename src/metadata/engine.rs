@@ -1,6 +1,6 @@
 use std::ops::ControlFlow;
 
-use super::MetadataError;
+use super::error::MetadataError;
 
 /// An ordered key-value store. Keys are compared as bytes.
 pub trait Engine: Send + Sync + 'static {

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::{Commit, Engine, MetadataError, Reader, Transaction};
+use super::engine::{Commit, Engine, Reader, Transaction};
+use super::error::MetadataError;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 

@@ -4,7 +4,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::MetadataError;
+use super::error::MetadataError;
 use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp};
 
 /// An inode.

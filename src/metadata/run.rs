@@ -3,7 +3,8 @@
 use std::ops::ControlFlow;
 use std::sync::mpsc::sync_channel;
 
-use super::{Engine, MetadataError};
+use super::engine::Engine;
+use super::error::MetadataError;
 
 /// Bytes of rows that one snapshot gives to [`scan_ahead`].
 const AHEAD_BYTES: usize = if cfg!(test) { 400 } else { 1 << 20 };

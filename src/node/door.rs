@@ -13,8 +13,9 @@ use uuid::Uuid;
 
 use super::gateway::{FOR_EVER, FOR_EVER_PRIVATE};
 use super::peer::is_from_owner;
+use super::source::CidPolicy;
 use super::tokens::Tokens;
-use super::{CidPolicy, Refusal, requests};
+use super::{Refusal, requests};
 use crate::backends::ErrorKind;
 use crate::backends::peer::wire::{Role, STORE};
 

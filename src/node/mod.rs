@@ -9,7 +9,7 @@ mod door;
 mod gateway;
 mod peer;
 mod requests;
-mod serve;
+pub(crate) mod serve;
 mod source;
 #[cfg(test)]
 mod tests;

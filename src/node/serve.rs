@@ -16,10 +16,11 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::door::Door;
-use super::gateway::workers;
+use super::gateway::{Gateway, workers};
 use super::peer::PeerAcceptor;
+use super::source::CidPolicy;
 use super::tokens::Tokens;
-use super::{CidPolicy, Gateway, Node, gateway, router};
+use super::{Node, gateway, router};
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 

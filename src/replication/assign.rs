@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{PolicyBook, ReplicationError, Replicator};
+use super::error::ReplicationError;
+use super::policy_book::PolicyBook;
+use super::replicator::Replicator;
 use crate::metadata::merge_policies;
 use crate::types::Cid;
 

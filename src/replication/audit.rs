@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
-use super::ReplicationError;
 use super::calls::Calls;
+use super::error::ReplicationError;
 use super::send::{Found, Met, children, stopped};
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, parse_node, walk_post_order};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use super::survey::{Survey, Surveyed};
 use crate::backends::Presence;
 use crate::content::inline_block;

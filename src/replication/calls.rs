@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::{Bridge, Cancel};
 

@@ -24,13 +24,16 @@ use tokio::sync::watch;
 
 use self::peers::{Opening, Peer};
 use self::publisher::Publisher;
+use super::error::ReplicationError;
+use super::events::Events;
 use super::files::Source;
 use super::history::{BackendNote, Conflict, Conflicts, LocalHistory, Version};
 use super::local_manifests::{entry, highest_local, newest_local, remove_before};
 use super::looks::Looks;
 use super::machine::BackendAccess;
 use super::ownership::Ownership;
-use super::{Events, Policy, Registry, ReplicationError};
+use super::policy::Policy;
+use super::registry::Registry;
 use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
 use crate::metadata::{MarkToken, Namespace, Note};
 use crate::runtime::{Bridge, Clock, Shutdown, failpoint};

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use crate::content::inline_block;
 use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, MetadataError, Namespace};
 use crate::types::{Cid, Ino, Name, cid};

@@ -11,7 +11,8 @@ use tokio::sync::Semaphore;
 
 use super::core::Core;
 use super::machine::certain;
-use super::{Policy, Registry};
+use super::policy::Policy;
+use super::registry::Registry;
 use crate::backends::{BackendError, Layout, Leaves, Presence};
 use crate::types::{BackendId, Cid};
 

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::error::ReplicationError;
 use super::files::{Source, upload};
-use super::{Registry, ReplicationError};
+use super::registry::Registry;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{Manifest, load_events};
 use crate::metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};

@@ -21,8 +21,9 @@ use serde::Serialize;
 
 use super::collect::Mark;
 use super::core::Core;
+use super::error::ReplicationError;
 use super::machine::{Content, Dirty};
-use super::{ReplicationError, Replicator};
+use super::replicator::Replicator;
 use crate::backends::Presence;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::{ContentRecord, Namespace};

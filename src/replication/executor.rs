@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::ReplicationError;
 use super::audit::audit;
 use super::bell::Bell;
 use super::calls::Calls;
 use super::core::Core;
+use super::error::ReplicationError;
 use super::machine::{Content, Job, Outcome, Taken, Task, since};
 use super::send::{BATCH_BYTES, Sender, read_back};
 use super::upcoming::Upcoming;

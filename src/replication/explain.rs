@@ -4,8 +4,12 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
+use super::error::ReplicationError;
+use super::health::BackendState;
 use super::machine::{Content, Forecast, Job, LevelProgress, Places, forecast};
-use super::{BackendState, Policy, ReplicationError, ReplicationStatus, Replicator};
+use super::policy::Policy;
+use super::replicator::Replicator;
+use super::status::ReplicationStatus;
 use crate::backends::Micros;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp};
@@ -244,7 +248,7 @@ fn wait(
     let of = tier.as_ref().map(|tier| format!(" in tier {tier}")).unwrap_or_default();
     let copies = if *want == 1 { "copy" } else { "copies" };
     let wait = match policy.level {
-        super::Level::LocalDurability => "the local disk".to_owned(),
+        super::policy::Level::LocalDurability => "the local disk".to_owned(),
         _ if cache => format!("{want} distinct {copies}{of} at backends"),
         _ => format!("{want} distinct {copies}{of}, the local one counted"),
     };

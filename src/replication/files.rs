@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
 use crate::metadata::MetadataError;

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use crate::runtime::Bridge;
 use crate::store::{Kept, LocalStore, PackTicket};
 use crate::telemetry;

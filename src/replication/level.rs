@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::core::Core;
+use super::error::ReplicationError;
 use super::machine::{LevelProgress, Places, is_aged};
-use super::{OnDegraded, Policy, ReplicationError, WriteResult};
+use super::policy::{OnDegraded, Policy, WriteResult};
 use crate::types::{BackendId, Cid};
 
 /// How often places are looked at: one that goes down wakes nobody.

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use crate::content::{Profile, import_file};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::error::ReplicationError;
 use super::files::Source;
 use super::machine::{apart, plus};
-use super::{Registry, ReplicationError};
+use super::registry::Registry;
 use crate::backends::{ErrorKind, Presence};
 use crate::content::parse_node;
 use crate::metadata::checkpoint::Manifest;

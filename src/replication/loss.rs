@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::health::BackendState;
 use super::machine::{Candidate, Content, Job, Moment, Places, Standing, forecast};
-use super::{BackendState, Policy};
+use super::policy::Policy;
 use crate::backends::Price;
 use crate::metadata::{ContentRecord, CopyState};
 use crate::types::{BackendId, Cid, Timestamp};

@@ -1,7 +1,8 @@
 //! Wishes that copies move, for verbs and the daemon.
 
+use super::error::ReplicationError;
 use super::machine::MoveReport;
-use super::{ReplicationError, Replicator};
+use super::replicator::Replicator;
 use crate::metadata::{MoveKind, MoveRecord};
 use crate::types::BackendId;
 

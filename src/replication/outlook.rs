@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::BackendState;
-use super::machine::{CANCELLED, Candidate, Content, Job, Moment, Pace, Plan, Standing};
-use super::machine::{Verdict, Work, since};
+use super::health::BackendState;
+use super::machine::{
+    CANCELLED, Candidate, Content, Job, Moment, Pace, Plan, Standing, Verdict, Work, since,
+};
 use crate::metadata::{QueueRecord, TryRecord};
 use crate::types::{BackendId, Timestamp};
 

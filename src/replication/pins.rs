@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::error::ReplicationError;
 use super::explain::missing;
 use super::machine::{
     CANCELLED, Candidate, Content, Job, Moment, Plan, Standing, Verdict, Work, plan,
 };
 use super::outlook::Seen;
-use super::{PinSort, ReplicationError, ReplicationStatus, Replicator};
+use super::replicator::Replicator;
+use super::sorted::PinSort;
+use super::status::ReplicationStatus;
 use crate::metadata::{
     ContentRecord, CopyRecord, CopyState, PinOrder, PinRow, PinState, QueueRecord, VerifyMethod,
 };

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
+use super::policy::{InvalidPolicy, Policy, TierClock};
 use super::policy_text::LONGEST_TEXT;
-use super::{InvalidPolicy, Policy, TierClock};
 use crate::types::printable;
 
 /// Expressions at most: each is in memory.

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::core::Core;
+use super::error::ReplicationError;
+use super::health::BackendState;
 use super::machine::apart;
-use super::{BackendState, ReplicationError};
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::runtime::Shutdown;
 use crate::types::BackendId;

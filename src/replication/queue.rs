@@ -2,9 +2,10 @@
 
 use serde::Serialize;
 
+use super::error::ReplicationError;
 use super::machine::Work;
-use super::pins::whole_seconds;
-use super::{ReplicationError, Replicator, ShownPin};
+use super::pins::{ShownPin, whole_seconds};
+use super::replicator::Replicator;
 use crate::metadata::{ContentRecord, PinOrder};
 use crate::types::{BackendId, Cid};
 

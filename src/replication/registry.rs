@@ -9,10 +9,12 @@ use uuid::Uuid;
 
 use super::collect::Tracker;
 use super::gate::{Gate, GateState};
+use super::health::{BackendState, BackendStatus};
 use super::machine::{BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, order};
 use super::ownership::Ownership;
 use super::pace::Pace;
-use super::{BackendState, BackendStatus, Policy, Whereabouts};
+use super::policy::Policy;
+use super::whereabouts::Whereabouts;
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Micros, PlaceSettings, Usage,

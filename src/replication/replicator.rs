@@ -7,11 +7,14 @@ use bytes::Bytes;
 
 use super::calls::Calls;
 use super::core::Core;
-use super::fetch::Fetcher;
+use super::error::ReplicationError;
+use super::events::Events;
+use super::fetch::{Fetcher, Wanted};
 use super::machine::{Machine, MachineOptions, Outcome};
-use super::{
-    Events, Policy, PolicyBook, Registry, ReplicationError, Wanted, Whereabouts, WriteResult,
-};
+use super::policy::{Policy, WriteResult};
+use super::policy_book::PolicyBook;
+use super::registry::Registry;
+use super::whereabouts::Whereabouts;
 use super::{early, executor, level, probe, verify};
 use crate::backends::Leaves;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};

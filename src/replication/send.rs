@@ -13,8 +13,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 
-use super::ReplicationError;
 use super::calls::Calls;
+use super::error::ReplicationError;
 use super::fetch::Fetcher;
 use super::whole::Below;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};

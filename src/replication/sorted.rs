@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use super::error::ReplicationError;
 use super::machine::Moment;
 use super::pins::{PinQuery, ShownPins};
-use super::{ReplicationError, Replicator};
+use super::replicator::Replicator;
 use crate::metadata::{ContentRecord, PinOrder, PinRow};
 
 /// Pins that are sorted here at most, where another index finds them all.

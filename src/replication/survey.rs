@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ReplicationError;
+use super::error::ReplicationError;
 use super::files::Source;
 use super::history::{Head, Heads, Version};
 use super::ownership::{Claim, Claims, OwnerRecord, Ownership};

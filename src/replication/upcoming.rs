@@ -2,9 +2,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
+use super::error::ReplicationError;
 use super::fetch::{Fetcher, Wanted};
 use super::send::children;
-use super::{ReplicationError, Whereabouts};
+use super::whereabouts::Whereabouts;
 use crate::content::Node;
 use crate::types::Cid;
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::error::ReplicationError;
+use super::health::BackendState;
 use super::machine::{Ailing, MOST_ANSWERS, Proven};
-use super::{BackendState, ReplicationError, Replicator};
+use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::metadata::BackendRecord;
 use crate::types::{BackendId, Cid};

@@ -10,9 +10,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::ReplicationError;
 use super::audit::audit;
 use super::core::Core;
+use super::error::ReplicationError;
 use super::machine::Outcome;
 use super::scrubbed::Scrubbed;
 use super::send::{Found, read_back};

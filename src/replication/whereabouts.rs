@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
-use super::Strategy;
 use super::machine::Holds;
+use super::policy::Strategy;
 use crate::types::{BackendId, Cid};
 
 /// What is known of where a content lies, for who reads its blocks. By default nothing:

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::Shutdown;
+use super::shutdown::Shutdown;
 
 /// The longest sleep of a background thread.
 const HEARTBEAT: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::Cancel;
+use super::cancel::Cancel;
 
 /// A wait that is younger is not looked at.
 const YOUNG: Duration = Duration::from_millis(50);
@@ -347,7 +347,7 @@ mod tests {
         let (mine, nobody) = (callers.watch(child.id()).unwrap(), callers.watch(0).unwrap());
         assert_eq!(callers.waiting(), 2);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        let bridge = crate::runtime::Bridge::start(1).unwrap();
+        let bridge = crate::runtime::bridge::Bridge::start(1).unwrap();
         bridge.wait(Duration::from_mins(1), mine.cancel().cancelled()).unwrap();
         assert!(!nobody.cancel().is_cancelled());
         drop((mine, nobody));

@@ -16,7 +16,7 @@ mod clock;
 mod descriptors;
 pub mod failpoint;
 mod late;
-mod pipeline;
+pub(crate) mod pipeline;
 mod replace;
 mod room;
 mod secret;

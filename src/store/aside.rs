@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::disk::{DiskFile, OpenHow};
+use super::error::StoreError;
+use super::local::LocalStore;
 use super::staging_file::parse_header;
-use super::{LocalStore, StoreError};
 use crate::types::{Ino, SegmentId};
 
 /// Most files that are kept in mind.

@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::{LocalStore, PackTicket, StoreError};
+use super::error::StoreError;
+use super::local::{LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
 
@@ -280,8 +281,9 @@ mod tests {
 
     use bytes::Bytes;
 
-    use super::super::{MemoryIndex, StoreOptions};
     use super::*;
+    use crate::store::index::MemoryIndex;
+    use crate::store::local::StoreOptions;
 
     fn block(n: u32, len: usize) -> Block {
         Block::raw(Bytes::from(n.to_le_bytes().repeat(len / 4)))

@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::{Location, StoreOptions};
+use super::index::Location;
+use super::local::StoreOptions;
 use crate::types::{Cid, SegmentId};
 
 /// Larger blocks are left to the kernel's page cache: most are file leaves

@@ -17,9 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::MutexGuard;
 
 use super::disk::DiskFile;
+use super::error::StoreError;
+use super::index::{IndexChange, Location};
 use super::layout::{self, SegmentKind};
+use super::local::LocalStore;
+use super::mark_set::MarkSet;
 use super::pages::PAGE;
-use super::{IndexChange, LocalStore, Location, MarkSet, StoreError};
 use crate::runtime::failpoint;
 use crate::types::{Cid, SegmentId};
 

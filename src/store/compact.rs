@@ -7,9 +7,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::collect::{PAGE_ROWS, Tally, punch_pages};
+use super::collect::{CollectReport, PAGE_ROWS, Tally, punch_pages};
+use super::error::StoreError;
+use super::index::Location;
 use super::layout::{self, SegmentKind};
-use super::{CollectReport, LocalStore, Location, StoreError};
+use super::local::LocalStore;
 use crate::runtime::failpoint;
 use crate::types::{Block, Cid, SegmentId};
 

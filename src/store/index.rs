@@ -4,7 +4,7 @@ use std::ops::Bound;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
-use super::StoreError;
+use super::error::StoreError;
 use crate::types::{Cid, SegmentId};
 
 /// Where a block's bytes lie.

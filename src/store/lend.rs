@@ -10,7 +10,10 @@ use std::io;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 use rustix::io::Errno;
 
-use super::{LocalStore, Location, SealedLeaf, StoreError};
+use super::error::StoreError;
+use super::index::Location;
+use super::local::LocalStore;
+use super::staging::SealedLeaf;
 use crate::types::SegmentId;
 
 /// The extended attribute, with its version.

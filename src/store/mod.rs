@@ -28,7 +28,7 @@ mod mark_set;
 mod pack;
 mod pages;
 mod recover;
-mod reindex;
+pub(crate) mod reindex;
 mod seal;
 mod segment;
 #[cfg(test)]

@@ -18,8 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Condvar, Mutex};
 
 use super::disk::{Disk, DiskFile, OpenHow};
+use super::error::StoreError;
+use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::{self, Layout, SegmentKind};
-use super::{BlockIndex, IndexChange, Location, StoreError};
 use crate::runtime::failpoint;
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId, cid};

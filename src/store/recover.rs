@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 
 use super::disk::{Disk, OpenHow};
+use super::error::StoreError;
+use super::index::BlockIndex;
 use super::layout::{self, Layout, SegmentKind};
 use super::pack::{PREFIX_LEN, PackWriter};
-use super::{BlockIndex, StoreError};
 use crate::runtime::failpoint;
 use crate::types::SegmentId;
 

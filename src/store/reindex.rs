@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
+use super::error::StoreError;
+use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::{self, Layout};
-use super::{BlockIndex, IndexChange, Location, StoreError};
 use crate::content::car::CarReader;
 use crate::types::{SegmentId, cid};
 

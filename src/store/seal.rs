@@ -8,8 +8,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::staging::Body;
-use super::{IndexChange, LocalStore, Location, SealedLeaf, Staging, StoreError};
+use super::error::StoreError;
+use super::index::{IndexChange, Location};
+use super::local::LocalStore;
+use super::staging::{Body, SealedLeaf, Staging};
 use crate::runtime::failpoint;
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId};

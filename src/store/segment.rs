@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use quick_cache::sync::Cache;
 
 use super::disk::{Disk, DiskFile, OpenHow};
+use super::error::StoreError;
+use super::index::Location;
 use super::layout::Layout;
-use super::{Location, StoreError};
 use crate::types::{Cid, SegmentId};
 
 struct OpenSegment {

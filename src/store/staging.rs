@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::StoreError;
 use super::aside::Asides;
 use super::disk::{Disk, DiskFile, OpenHow};
+use super::error::StoreError;
 use super::file_pool::machine;
 use super::layout::{self, SegmentKind};
 use super::pages::{Generations, PAGE, PageMap};

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::StoreError;
 use super::disk::{Disk, DiskFile, OpenHow};
+use super::error::StoreError;
 use super::file_pool::machine;
 use super::layout::{self, Layout, SegmentKind};
 use super::pages::PAGE;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::StoreError;
+use super::error::StoreError;
 use super::staging::{Body, Staging};
 
 /// Up to so many bytes lie in a record at a time: they are written twice, which costs less than

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::disk::OpenHow;
+use super::error::StoreError;
 use super::layout;
-use super::{LocalStore, StoreError, StoreUsage, VerifyProblem};
+use super::local::{LocalStore, StoreUsage, VerifyProblem};
 use crate::types::{Cid, SegmentId};
 
 /// Index entries checked between two reports of progress.

@@ -2,7 +2,7 @@
 //! `cairn_<layer>_<noun>_<unit>`, and have no paths or CIDs as labels.
 
 mod logging;
-mod metrics;
+pub(crate) mod metrics;
 mod resident;
 
 pub use self::logging::{LogFormat, LogTarget, init_logging, init_logging_to};

@@ -1,6 +1,7 @@
 use bytes::Bytes;
 
-use super::{Cid, cid};
+use super::cid;
+use super::cid::Cid;
 
 /// Bytes with the CID that names them.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,7 +15,8 @@ use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::metadata::InodeRecord;
 use crate::types::{AccessTimes, FileKind, Ino, Timestamp};
 

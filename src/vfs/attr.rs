@@ -1,7 +1,9 @@
 use std::sync::atomic::Ordering;
 
+use super::Vfs;
 use super::accessed::lay_over;
-use super::{HandleId, Vfs, VfsError};
+use super::error::VfsError;
+use super::file::HandleId;
 use crate::metadata::{InodeRecord, MetadataError};
 use crate::types::{FileKind, Ino, Timestamp};
 

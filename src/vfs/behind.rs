@@ -14,9 +14,10 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::{Node, NodeState};
 use super::outgoing::{Outgoing, Staged};
-use super::{Vfs, VfsError};
 use crate::content::{Link, Profile, leaf};
 use crate::replication::{Level, Policy, WaitOn};
 use crate::store::{LeafReader, Staging, Unlinked};

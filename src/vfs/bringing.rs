@@ -8,8 +8,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::Vfs;
 use super::commit::{Done, Request, tell};
-use super::{Vfs, VfsError};
+use super::error::VfsError;
 use crate::types::Ino;
 
 /// Files whose blocks are on their way at a time; the others wait for their turn.

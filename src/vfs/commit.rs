@@ -18,10 +18,11 @@ use parking_lot::{Condvar, Mutex, RwLockWriteGuard};
 use tokio::sync::oneshot;
 
 use super::behind::Hashes;
+use super::error::VfsError;
 use super::linger::Linger;
 use super::near::Brought;
 use super::node::{Node, NodeState};
-use super::{GraftContent, Vfs, VfsError};
+use super::{GraftContent, Vfs};
 use crate::content::{Changed, ContentError, Link, holes, rebuild};
 use crate::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, VerifyMethod,
@@ -44,7 +45,7 @@ const CROWDED: usize = WAITING - 4 * BATCH_FILES;
 const FULL_WAIT: Duration = Duration::from_secs(2);
 
 /// How a commit ended, for who waits for it.
-pub(super) type Outcome = Result<(), (super::Errno, String)>;
+pub(super) type Outcome = Result<(), (super::error::Errno, String)>;
 pub(super) type Done = oneshot::Sender<Outcome>;
 
 pub(super) struct Request {

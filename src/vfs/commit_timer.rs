@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::Node;
 use super::pending::Changes;
-use super::{Vfs, VfsError};
 
 /// Ticks per local interval. A flush starts between the third and the fourth tick after a change,
 /// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.

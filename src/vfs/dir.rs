@@ -1,6 +1,7 @@
 use std::sync::atomic::Ordering;
 
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, RenameMode};
 use crate::types::{FileKind, Ino, Name};
 

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::content::{DirectoryEntry, Link, build_directory, escape_name, leaf, symlink};
 use crate::metadata::{DentryRecord, MetadataError};
 use crate::runtime::Step;

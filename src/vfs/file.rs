@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::io::Errno;
 
+use super::Vfs;
 use super::ahead::{Ahead, Reading};
+use super::error::VfsError;
 use super::last_read::Said;
 use super::node::{Node, NodeState};
-use super::{Vfs, VfsError};
 use crate::content::Link;
 use crate::metadata::{ContentCommit, ContentRecord};
 use crate::replication::{Policy, WaitOn};

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::NodeState;
-use super::{Vfs, VfsError};
 use crate::types::{Cid, Timestamp};
 
 /// Contents that wait, at most; what is read beyond them waits for the next reading.

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 
 use super::absent::Absences;
-use super::{GraftContent, Vfs, VfsError};
+use super::error::VfsError;
+use super::{GraftContent, Vfs};
 use crate::metadata::{Created, InodeRecord, NewNode, SNAPSHOTS_FOLDER, SetAttributes};
 use crate::types::{FileKind, Ino, Name};
 

@@ -17,8 +17,9 @@ use parking_lot::{Mutex, RwLockReadGuard, RwLockWriteGuard};
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::{Node, NodeState};
-use super::{Vfs, VfsError};
 use crate::content::ContentError;
 use crate::replication::{Wanted, Whereabouts};
 use crate::runtime::{Held, Step};

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::behind::Hashes;
+use super::error::{Errno, VfsError};
 use super::pending::Pending;
-use super::{Errno, VfsError};
 use crate::content::LeafSpan;
 use crate::metadata::InodeRecord;
 use crate::store::Staging;

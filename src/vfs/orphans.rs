@@ -5,7 +5,9 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{HandleId, OpenOptions, Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
+use super::file::{HandleId, OpenOptions};
 use crate::metadata::{InodeRecord, MetadataError, NewNode, Removed};
 use crate::runtime::failpoint;
 use crate::types::{FileKind, Ino, Name};

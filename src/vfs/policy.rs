@@ -14,7 +14,8 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::io::Errno;
 
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::metadata::{EventKind, InodeRecord, MetadataError, merge_policies};
 use crate::replication::{Assignment, Policy, ReplicationError, expression, split_rule};
 use crate::types::{Cid, FileKind, Ino, printable_path};

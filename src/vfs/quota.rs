@@ -1,4 +1,5 @@
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::metadata::{MetadataError, QuotaLimits, QuotaUsage};
 use crate::types::Ino;
 

@@ -3,8 +3,9 @@ use std::ops::ControlFlow;
 use std::slice::from_ref;
 use std::sync::Arc;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::NodeState;
-use super::{Vfs, VfsError};
 use crate::content::{ContentError, LeafSpan, Link, Node as DagNode, Run, parse_node, runs, seek};
 use crate::metadata::InodeRecord;
 use crate::store::{BaseReader, SealedLeaf, StoreError};

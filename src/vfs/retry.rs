@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::node::Node;
-use super::{Vfs, VfsError};
 use crate::types::Ino;
 
 /// The first pause; it doubles up to the longest.

@@ -1,6 +1,8 @@
 use rustix::io::Errno;
 
-use super::{Making, Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
+use super::making::Making;
 use crate::metadata::{MetadataError, SnapshotNote, TreeCounts};
 use crate::types::{Ino, Name, printable_path};
 

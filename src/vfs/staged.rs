@@ -6,9 +6,10 @@
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::file::Handle;
 use super::node::{Node, NodeState};
-use super::{Vfs, VfsError};
 use crate::metadata::{EventKind, InodeRecord, MetadataError, StagedRecord};
 use crate::runtime::failpoint;
 use crate::store::{StagedPages, Staging, StoreError};

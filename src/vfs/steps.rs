@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::file::HandleId;
 use super::near::Brought;
-use super::{Vfs, VfsError};
 use crate::replication::Policy;
 use crate::runtime::{Bridge, Step};
 use crate::types::Ino;

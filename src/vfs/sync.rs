@@ -9,8 +9,9 @@ use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
 
+use super::Vfs;
+use super::error::VfsError;
 use super::file::{Handle, HandleId};
-use super::{Vfs, VfsError};
 use crate::replication::{Level, OnDegraded, Policy, ReplicationError, WaitOn};
 use crate::runtime::{Step, failpoint};
 use crate::types::Cid;

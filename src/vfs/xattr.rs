@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
-use super::{Vfs, VfsError};
+use super::Vfs;
+use super::error::VfsError;
 use crate::metadata::{PinState, Principal, TreeCheck};
 use crate::runtime::{Step, User};
 use crate::types::{Acl, FileKind, Ino, acl};

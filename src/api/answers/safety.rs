@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Status, VolumeState};
+use super::status::{Status, VolumeState};
 
 /// The full response of `cairn status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]

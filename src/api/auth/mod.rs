@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 use self::pass::Passes;
 pub use self::tokens::Token;
 use self::tokens::TokenFile;
-use super::{ErrorCode, Failure};
+use super::control::{ErrorCode, Failure};
 use crate::runtime::Clock;
 use crate::types::cid::sha256;
 use crate::types::{Secret, Timestamp, hex};

@@ -13,8 +13,12 @@ use super::parts::{
 use super::view::View;
 use super::{Page, Posted};
 use crate::api::answers::{Backend, Event, EventsPage, QueuePage, QueuedPin};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::{Job, JobState};
-use crate::api::{Command, Problem, ProblemCode, QueueCommand, Role, time_of};
+use crate::api::pins::QueueCommand;
+use crate::api::query::time_of;
 use crate::metadata::{EventQuery, Severity};
 use crate::types::path_in_url;
 

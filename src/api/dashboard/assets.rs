@@ -7,8 +7,8 @@ use std::sync::LazyLock;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::query::Named;
-use crate::api::{Problem, ProblemCode};
 use crate::types::cid::sha256;
 use crate::types::hex;
 

@@ -10,8 +10,11 @@ use super::parts::{
 use super::view::View;
 use super::{Page, Posted, outcome, place};
 use crate::api::answers::Backend;
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::pins::QueueCommand;
 use crate::api::query::Named;
-use crate::api::{Command, Problem, ProblemCode, QueueCommand, Role};
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {

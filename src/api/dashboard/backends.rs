@@ -10,7 +10,9 @@ use super::parts::{
 use super::view::View;
 use super::{Page, Posted};
 use crate::api::answers::{Backend, StatusReport};
-use crate::api::{Command, Problem, ProblemCode, Role};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::types::grouped;
 
 /// `GET /backends`.

@@ -5,7 +5,7 @@ use axum::extract::{FromRequest, Request};
 use percent_encoding::percent_decode_str;
 
 use super::Trouble;
-use crate::api::{Problem, ProblemCode};
+use crate::api::error::{Problem, ProblemCode};
 
 /// Names and values, in the form's order; a name may come more than once.
 pub(super) struct Fields(Vec<(String, String)>);

@@ -8,8 +8,11 @@ use super::parts::{button, bytes, cell, copy_state, counted, fact, have, head, m
 use super::view::View;
 use super::{Page, Posted};
 use crate::api::answers::{Backend, Explanation, Info, Pin, PinsOf};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::Problem;
+use crate::api::pins::{PinCommand, What};
 use crate::api::query::PathAsked;
-use crate::api::{Command, PinCommand, Problem, Role, What};
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 

@@ -12,9 +12,10 @@ use super::parts::{ago, bytes, cell, cid, copies, have, head, number, pager};
 use super::view::View;
 use super::{Page, Posted, Trouble};
 use crate::api::answers::{Entry, Tree};
+use crate::api::auth::Role;
+use crate::api::control::{Command, Expected};
 use crate::api::query::PathAsked;
 use crate::api::receive::form;
-use crate::api::{Command, Expected, Role};
 use crate::types::path_in_url;
 
 /// Entries of a page.

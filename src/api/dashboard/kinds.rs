@@ -10,8 +10,10 @@ use super::fields::Fields;
 use super::parts::button;
 use super::view::View;
 use super::{Page, Posted, outcome};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::JobState;
-use crate::api::{Command, Problem, ProblemCode, Role};
 use crate::types::path_in_url;
 
 /// A setting: name in the URL, label, example.

@@ -8,10 +8,10 @@ use super::parts::{
 };
 use super::view::View;
 use super::{Page, outcome};
-use crate::api::Command;
 use crate::api::answers::{
     Alarm, Backend, Event, EventsPage, Move, Safety, Status, StatusReport, VolumeState,
 };
+use crate::api::control::Command;
 use crate::metadata::{EventQuery, Severity};
 use crate::types::grouped;
 

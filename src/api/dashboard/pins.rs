@@ -10,8 +10,11 @@ use super::parts::{button, bytes, cell, cid, copies, counted, fact, have, head, 
 use super::view::View;
 use super::{Page, Posted, file};
 use crate::api::answers::{Backend, EventsPage, Pin, PinsOf, PinsPage};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::pins::{PinCommand, QueueCommand, What};
 use crate::api::query::Named;
-use crate::api::{Command, PinCommand, Problem, ProblemCode, QueueCommand, Role, What};
 use crate::metadata::EventQuery;
 use crate::types::{Timestamp, grouped, path_in_url};
 

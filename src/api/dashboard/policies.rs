@@ -10,7 +10,9 @@ use super::parts::{button, cell, head};
 use super::view::View;
 use super::{Page, Posted, upkeep};
 use crate::api::answers::{Backend, Policies};
-use crate::api::{Command, Problem, Role};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::error::Problem;
 
 /// A value and what it means.
 type Choice = (&'static str, &'static str);

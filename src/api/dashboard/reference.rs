@@ -4,8 +4,8 @@ use axum::Extension;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use super::layout;
 use super::parts::words;
+use super::view::layout;
 use crate::api::auth::Caller;
 use crate::api::routes::document;
 

@@ -8,11 +8,13 @@ use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::{Trouble, layout};
+use super::Trouble;
+use super::view::layout;
 use crate::api::auth::SESSION;
 use crate::api::door::session_of;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::provider::Provider;
 use crate::api::query::Asked;
-use crate::api::{Problem, ProblemCode, Provider};
 
 type Shared = State<std::sync::Arc<Provider>>;
 

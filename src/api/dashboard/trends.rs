@@ -11,8 +11,11 @@ use super::fields::Fields;
 use super::parts::{button, bytes, lasts};
 use super::view::View;
 use super::{Page, Posted};
+use crate::api::HISTORY_POINTS;
 use crate::api::answers::{History, Status};
-use crate::api::{Command, HISTORY_POINTS, PinCommand, Role};
+use crate::api::auth::Role;
+use crate::api::control::Command;
+use crate::api::pins::PinCommand;
 use crate::types::{Timestamp, grouped};
 
 /// Times that can be chosen: name, words, seconds.

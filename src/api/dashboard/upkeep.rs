@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use super::fields::Fields;
 use super::parts::button;
-use crate::api::{Command, Problem, ProblemCode};
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::types::ByteSize;
 
 /// What a value is.

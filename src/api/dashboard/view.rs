@@ -11,9 +11,11 @@ use maud::{DOCTYPE, Markup, html};
 use serde::de::DeserializeOwned;
 
 use super::{Posted, Trouble, assets, outcome};
+use crate::api::auth::{Caller, Role};
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
-use crate::api::provider::typed;
-use crate::api::{Caller, Command, Problem, ProblemCode, Provider, Role};
+use crate::api::provider::{Provider, typed};
 use crate::types::Timestamp;
 
 /// Pages of the navigation: path and title.

@@ -8,10 +8,12 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use crate::api::answers::Info;
+use crate::api::auth::Caller;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::produce::archive;
 use crate::api::query::{Asked, Given, PathAsked};
 use crate::api::receive::{receive, write_all};
-use crate::api::{Caller, Command, Problem, ProblemCode};
 
 pub(super) fn newest() -> u8 {
     2

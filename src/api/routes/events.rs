@@ -13,9 +13,10 @@ use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::answers::{Event, EventsPage};
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::FOLLOWERS;
 use crate::api::query::{Asked, time_of};
-use crate::api::{Command, Problem, ProblemCode};
 use crate::metadata::{EventQuery, Severity};
 use crate::types::Timestamp;
 

@@ -12,9 +12,11 @@ use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::answers::{Info, Tree};
+use crate::api::auth::{Caller, Role};
+use crate::api::control::{Command, Expected};
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::query::{Asked, PathAsked};
 use crate::api::receive::{form, receive, write_all};
-use crate::api::{Caller, Command, Expected, Problem, ProblemCode, Role};
 
 /// The longest refusal of the part that reads files.
 const REFUSAL: usize = 64 << 10;

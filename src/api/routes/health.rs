@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::{Answer, Shared};
 use crate::api::answers::Health;
-use crate::api::{Caller, Command, Problem, ProblemCode};
+use crate::api::auth::Caller;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 
 /// Whether the daemon runs.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]

@@ -3,9 +3,10 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 
 use super::Shared;
+use crate::api::auth::Caller;
+use crate::api::error::Problem;
 use crate::api::jobs::Job;
 use crate::api::query::Named;
-use crate::api::{Caller, Problem};
 
 /// Changes that were asked for since the daemon began, the newest first; at most 256.
 #[utoipa::path(get, path = "/api/jobs", tag = "jobs", responses((status = 200, body = Vec<Job>)))]

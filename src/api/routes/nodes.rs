@@ -8,11 +8,13 @@ use utoipa::ToSchema;
 
 use super::{Shared, backends};
 use crate::api::answers::Backend;
+use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
+use crate::api::control::Command;
+use crate::api::error::Problem;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
 use crate::api::query::Named;
-use crate::api::{Caller, Command, Problem, Role};
 
 /// What other Cairns are as backends.
 const KIND: &str = "cairn";

@@ -4,13 +4,14 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::Shared;
+use crate::api::auth::Role;
 use crate::api::change::Asker;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
+use crate::api::pins::{PinCommand, QueueCommand, What};
 use crate::api::query::{Given, Named};
-use crate::api::{
-    Command, PinCommand, PinRequests, Problem, ProblemCode, QueueCommand, RequestCommand, Role,
-    WantedPin, What,
-};
+use crate::api::requests::{PinRequests, RequestCommand, WantedPin};
 
 /// Named in one request, at most.
 const MOST: usize = 1000;

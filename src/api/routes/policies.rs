@@ -6,10 +6,12 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{Answer, Shared};
 use crate::api::answers::{Explanation, Policies};
+use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::query::{Asked, Given, PathAsked};
-use crate::api::{Caller, Command, Problem, ProblemCode, Role};
 
 /// The volume's policy, and those that have a name.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]

@@ -12,10 +12,12 @@ use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::{Answer, Shared};
-use crate::api::query::{Asked, Given, Named};
-use crate::api::{
-    Caller, Command, NameMatch, PinRequest, PinRequests, Problem, ProblemCode, RequestCommand,
-    RequestFilter, RequestState, Role, WantedPin, time_of,
+use crate::api::auth::{Caller, Role};
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::query::{Asked, Given, Named, time_of};
+use crate::api::requests::{
+    NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
 };
 
 /// Requests of a page, unless it is said how many, and at most.
@@ -97,7 +99,7 @@ impl Filter {
     }
 }
 
-async fn ask(provider: &crate::api::Provider, request: RequestCommand) -> Answer {
+async fn ask(provider: &crate::api::provider::Provider, request: RequestCommand) -> Answer {
     let value = provider.value(Command::Requests { request }).await;
     value.map(Json).map_err(Problem::for_pins)
 }
@@ -113,7 +115,7 @@ pub(super) async fn list(
 }
 
 async fn add_to(
-    provider: &crate::api::Provider,
+    provider: &crate::api::provider::Provider,
     caller: &Caller,
     pin: Result<Given<WantedPin>, Problem>,
     replaces: Option<String>,

@@ -7,8 +7,11 @@ use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::answers::{PinsOf, PinsPage, QueuePage, StatusReport};
-use crate::api::query::{Asked, Named, PathAsked};
-use crate::api::{Caller, Command, PinCommand, Problem, ProblemCode, QueueCommand, What, time_of};
+use crate::api::auth::Caller;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::pins::{PinCommand, QueueCommand, What};
+use crate::api::query::{Asked, Named, PathAsked, time_of};
 use crate::types::ByteSize;
 
 /// Rows of a page, unless it is said how many.

@@ -8,10 +8,12 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::{Answer, Shared};
+use crate::api::auth::Role;
 use crate::api::change::Asker;
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::query::Given;
-use crate::api::{Command, Problem, ProblemCode, Role};
 
 /// `[replication]` of `cairn.toml` but for deadlines, which hold from the next mount on; what is
 /// absent stays.

@@ -5,8 +5,11 @@ use utoipa::ToSchema;
 
 use super::Shared;
 use crate::api::answers::Found;
+use crate::api::auth::{Caller, Role};
+use crate::api::control::Command;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::query::Given;
-use crate::api::{Caller, Command, Problem, ProblemCode, Role, SQL_ROWS, SQL_ROWS_MOST};
+use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
 
 /// Less than commands have here.
 const SECONDS: u32 = 25;

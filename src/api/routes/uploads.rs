@@ -13,11 +13,13 @@ use cid::multibase::Base;
 
 use super::Shared;
 use super::files::expected;
+use crate::api::auth::{Access, Caller, Role};
+use crate::api::control::Expected;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 use crate::api::query::Named;
 use crate::api::receive::receive;
 use crate::api::uploads::{About, Offset};
-use crate::api::{Access, Caller, Expected, Problem, ProblemCode, Role};
 
 const VERSION: &str = "1.0.0";
 const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");

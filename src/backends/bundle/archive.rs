@@ -12,9 +12,9 @@ use bytes::Bytes;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::archive;
 use crate::backends::pack::label;
-use crate::backends::{BackendError, ErrorKind};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::types::{Block, Cid, cid};
 

@@ -25,14 +25,14 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell, RwLock};
 use uuid::Uuid;
 
 use self::archive::{parts, place_of};
+use super::error::{BackendError, ErrorKind};
 use super::kubo::{Named, Turns, names};
 use super::pack::{
     Index,
     label::{self, Label, Row},
 };
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, ListPage, PlaceOptions, Presence, Usage, check,
-};
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, ListPage, Presence, Usage, check};
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time.

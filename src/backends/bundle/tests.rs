@@ -1,9 +1,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::super::conformance;
 use super::super::kubo::{Holders, NamePin};
-use super::super::{Layout, MemoryBackend};
+use super::super::{Layout, MemoryBackend, conformance};
 use super::*;
 
 /// What an account keeps.

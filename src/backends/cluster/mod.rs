@@ -27,14 +27,13 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use serde::Deserialize;
 
+use super::error::{BackendError, ErrorKind};
 use super::kubo::{
     Address, Holders, Listings, NamePin, Named, Pin, Pinned, Pins, Room, Rpc, Turns, cluster_key,
     flushes, is_too_old, names,
 };
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, PlaceOptions, Presence,
-    Usage, check, web,
-};
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check, web};
 use crate::types::{Block, Cid};
 
 /// The oldest Cluster: before it, listings were no streams.

@@ -5,7 +5,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::ClusterBackend;
-use crate::backends::{BackendError, ErrorKind, Usage};
+use crate::backends::Usage;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
 /// What nobody has.

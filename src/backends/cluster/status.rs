@@ -9,8 +9,8 @@ use serde::Deserialize;
 
 use super::ClusterBackend;
 use super::error::of_message;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::LENGTH;
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::Cid;
 
 /// Pins of one request: their CIDs of 110 characters have to fit into the 4 KiB that the

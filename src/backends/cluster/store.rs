@@ -16,8 +16,9 @@ use serde::Deserialize;
 use super::error::is_not_pinned;
 use super::status::{Seen, State};
 use super::{ClusterBackend, Place};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::{LENGTH, Pin, form, generations, is_absent};
-use crate::backends::{BackendError, ErrorKind, Presence, check};
+use crate::backends::{Presence, check};
 use crate::types::{Block, Cid, cid};
 
 /// Small requests at the same time.

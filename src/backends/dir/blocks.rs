@@ -13,7 +13,8 @@ use rustix::io::Errno;
 use super::errno::errno_of;
 use super::place::{Place, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
-use crate::backends::{BackendError, ErrorKind, ListPage, Presence, check};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{ListPage, Presence, check};
 use crate::runtime::{buffers, descriptor_share, failpoint};
 use crate::types::{Block, Cid, cid};
 

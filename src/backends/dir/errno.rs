@@ -2,7 +2,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 
 /// What an errno means for the place, and what its owner can do. A missing
 /// block or name is the caller's to tell; `NOENT` here means the place itself.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{THREADS, errno, run};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::found::{Each, Files};
-use crate::backends::{BackendError, ErrorKind};
 
 /// Files that a listing is ahead of who takes them.
 const AHEAD: usize = 1024;

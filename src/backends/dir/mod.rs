@@ -42,10 +42,10 @@ pub(super) use self::blocks::shard_of;
 pub(super) use self::folder::Folder;
 use self::place::Place;
 pub(super) use self::settings::DirSettings;
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, Leaves, ListPage, PlaceOptions,
-    Presence, Usage,
-};
+use super::error::{BackendError, ErrorKind};
+use super::leaves::Leaves;
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::runtime::Room;
 use crate::types::{Block, Cid};
 

@@ -6,7 +6,8 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::place::{Place, entries, make_dir, open_dir};
-use crate::backends::{BackendError, check};
+use crate::backends::check;
+use crate::backends::error::BackendError;
 use crate::runtime::failpoint;
 use crate::types::Cid;
 

@@ -19,8 +19,8 @@ use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::place::{entries_after, identity, make_dir, open_dir};
 use super::{DirBackend, run};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pack::{HeadNow, Shelf, Tag, is_pack};
-use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::{buffers, failpoint};
 
 const FOLDER: &str = "packs";

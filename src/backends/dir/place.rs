@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::errno::{errno_of, explain};
 use super::sync::Syncer;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
-use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Writeback;
 
 /// What stands in a place; all that an unfinished creation may have left.

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::errno::{errno_of, explain};
 use super::place::flush;
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 
 /// Tries the needed calls in `tmp`, the folder for temporary files of the backend at `path`.
 pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {

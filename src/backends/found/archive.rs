@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::Files;
-use crate::backends::BackendError;
+use crate::backends::error::BackendError;
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 

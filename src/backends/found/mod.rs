@@ -26,11 +26,10 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use self::survey::{Survey, WHOLE, is_by_hash, length_of, part_of, path_of};
+use super::error::{BackendError, ErrorKind};
 use super::pack::{At, Index};
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, PlaceOptions, Presence,
-    Usage, check,
-};
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check};
 use crate::types::{Block, Cid, cid};
 
 /// Files that are asked for at a time.

@@ -19,8 +19,8 @@ use ::cid::multihash::Multihash;
 
 use super::{Phase, Place, archive, local};
 use crate::backends::dir::{BY_CID, block_paths};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pack::{Index, is_pack, label};
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid};
 
 /// Known when a survey ended.

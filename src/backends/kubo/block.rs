@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::error::{is_absent, of_message};
 use super::holder::{raw, unpinned};
 use super::rpc::Rpc;
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
 #[derive(Deserialize)]

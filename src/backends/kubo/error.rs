@@ -6,8 +6,8 @@
 use reqwest::StatusCode;
 use serde::Deserialize;
 
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::web::{Cut, causes, said};
-use crate::backends::{BackendError, ErrorKind};
 
 /// What the failures of one kind of server mean. Each is told with the place first.
 #[derive(Debug)]

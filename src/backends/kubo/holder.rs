@@ -29,7 +29,7 @@ use ipld_core::ipld::Ipld;
 use multihash::Multihash;
 use unsigned_varint::{decode, encode};
 
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::cid::{self, Cid};
 
 /// Marks pins as Cairn's.

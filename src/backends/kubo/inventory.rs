@@ -17,7 +17,7 @@ use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
 use super::holder::{cid_of, codec_of, raw};
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid};
 
 /// Version of the record.

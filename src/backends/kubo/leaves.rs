@@ -20,8 +20,8 @@ use super::holder::raw;
 use super::inventory::{self, Row};
 use super::listing::Named;
 use super::store::Link;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::leaves::{Leaves, landed};
-use crate::backends::{BackendError, ErrorKind};
 use crate::content::car::{CarError, encode_header, put_section_head};
 use crate::types::{Block, Cid};
 

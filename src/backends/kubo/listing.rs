@@ -15,7 +15,8 @@ use serde::Deserialize;
 
 use super::holder::{Holders, NamePin};
 use super::rpc::Answer;
-use crate::backends::{BackendError, ErrorKind, ListPage};
+use crate::backends::ListPage;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Cid;
 
 /// Blocks on a page at most, whatever was asked for.

@@ -53,10 +53,10 @@ use quick_cache::sync::Cache;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, Leaves, ListPage, PlaceOptions,
-    Presence, Usage, check, web,
-};
+use super::error::{BackendError, ErrorKind};
+use super::leaves::Leaves;
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check, web};
 use crate::types::{Block, Cid};
 
 /// The oldest Kubo: before it, a listing kept its pins locked while it was read.

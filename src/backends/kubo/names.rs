@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::holder::NamePin;
 use super::listing::Named;
-use crate::backends::{BackendError, check};
+use crate::backends::check;
+use crate::backends::error::BackendError;
 use crate::types::Cid;
 
 /// Names that begin with `prefix`, sorted, with their CIDs.

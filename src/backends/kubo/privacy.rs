@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::rpc::Rpc;
-use crate::backends::{BackendError, exposure};
+use crate::backends::error::BackendError;
+use crate::backends::exposure;
 
 /// A slow answer must not fail the opening or the probe that this check is part of.
 const DEADLINE: Duration = Duration::from_secs(2);

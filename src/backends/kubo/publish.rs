@@ -27,7 +27,7 @@ use super::holder::Holders;
 use super::listing::Pins;
 use super::rpc::Rpc;
 use super::store::all_pinned;
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::content::car::{CarReader, encode_header};
 use crate::types::Cid;
 

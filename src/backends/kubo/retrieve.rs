@@ -11,7 +11,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::address::Address;
 use super::rpc::Rpc;
-use crate::backends::{BackendError, ErrorKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Cid;
 
 /// Addresses that are told, and gone to, at most.

@@ -21,7 +21,8 @@ use super::address::Address;
 use super::car::Pieces;
 use super::error::Words;
 use super::{car, error};
-use crate::backends::{BackendError, ErrorKind, web};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::web;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 

@@ -16,7 +16,8 @@ use super::holder::raw;
 use super::inventory::{self, Row};
 use super::listing::{Named, Pinned};
 use super::rpc::Answer;
-use crate::backends::{BackendError, ErrorKind, Presence, check};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{Presence, check};
 use crate::content::parse_node;
 use crate::types::{Block, Cid, cid};
 

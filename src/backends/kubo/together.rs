@@ -24,8 +24,9 @@ use super::KuboBackend;
 use super::inventory::{self, Row};
 use super::listing::{Named, Pinned};
 use super::store::AT_ONCE;
+use crate::backends::ListPage;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pack::{Index, label};
-use crate::backends::{BackendError, ErrorKind, ListPage};
 use crate::types::{Block, Cid, cid};
 
 /// How often a change is tried that others come before.

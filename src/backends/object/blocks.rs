@@ -10,7 +10,8 @@ use super::failure::{is_broken, status_of};
 use super::{AT_ONCE, Place, Tags};
 use crate::backends::counted::make_room;
 use crate::backends::dir::shard_of;
-use crate::backends::{BackendError, ErrorKind, ListPage, Presence, check};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{ListPage, Presence, check};
 use crate::types::{Block, Cid, cid, printable};
 
 /// Blocks on a page at most, whatever was asked for.

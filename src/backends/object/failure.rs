@@ -5,8 +5,8 @@ use std::error::Error as StdError;
 use reqwest::header::HeaderMap;
 
 use super::webdav;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::web::{self, Cut, said};
-use crate::backends::{BackendError, ErrorKind};
 
 /// Where a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,8 +7,9 @@ use opendal::options::{ListOptions, ReadOptions};
 
 use super::failure::{explain, status_of};
 use super::{OPEN_DEADLINE, Store};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::found::{Each, Files};
-use crate::backends::{BackendError, ErrorKind, web};
+use crate::backends::web;
 
 /// Objects that others put under a prefix.
 pub(in crate::backends) struct Objects(Store);

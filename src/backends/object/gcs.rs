@@ -11,7 +11,8 @@ use url::Url;
 
 use super::settings::{Common, flag, is_plain};
 use super::{Description, Store, Tags};
-use crate::backends::{BackendError, ErrorKind, web};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::web;
 use crate::types::Secret;
 
 /// What `auth=` gives.

@@ -50,9 +50,9 @@ use self::place::settle;
 pub(super) use self::s3::{GIVES, S3Settings};
 pub(super) use self::webdav::WebdavSettings;
 use super::counted::{self, Counted, Counter};
-use super::{
-    Backend, BackendError, Capabilities, Layout, ListPage, PlaceOptions, Presence, Usage, web,
-};
+use super::error::BackendError;
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, web};
 use crate::types::{Block, Cid};
 
 /// Blocks that are sent, asked for or read at a time within one call.

@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 
 use super::failure::{status_of, was_there};
 use super::{AT_ONCE, Place};
-use crate::backends::{BackendError, ErrorKind, check};
+use crate::backends::check;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid, printable};
 
 const NAMES: &str = "names/";

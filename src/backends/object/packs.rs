@@ -11,8 +11,8 @@ use opendal::options::{ReadOptions, WriteOptions};
 use super::failure::{is_broken, status_of};
 use super::{AT_ONCE, Place, Tags};
 use crate::backends::counted::refuse_beyond_capacity;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::pack::{HeadNow, Shelf, Tag, is_pack};
-use crate::backends::{BackendError, ErrorKind};
 
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";

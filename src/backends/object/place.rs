@@ -5,8 +5,8 @@ use uuid::Uuid;
 
 use super::failure::{explain, status_of};
 use super::{Place, Store};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, Marker};
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::printable;
 
 /// What a probe writes.

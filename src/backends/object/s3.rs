@@ -21,7 +21,8 @@ use url::Url;
 use super::settings::{endpoint, flag, host, is_plain, prefix};
 use super::transport::Transport;
 use super::{Description, Store, Tags};
-use crate::backends::{BackendError, ErrorKind, pack, web};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{pack, web};
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 

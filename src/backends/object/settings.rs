@@ -6,8 +6,9 @@ use opendal::{Builder, Operator};
 use url::Url;
 
 use super::transport::Transport;
+use crate::backends::error::{BackendError, ErrorKind};
 pub(super) use crate::backends::settings::flag;
-use crate::backends::{BackendError, ErrorKind, pack, web};
+use crate::backends::{pack, web};
 use crate::runtime::SecretSource;
 
 /// Bytes of a key; ours need some 100 behind the prefix.

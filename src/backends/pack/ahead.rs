@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::Shelf;
-use crate::backends::BackendError;
+use super::shelf::Shelf;
+use crate::backends::error::BackendError;
 
 /// A read is at most so large, unless a block is.
 const MOST: u64 = 1 << 20;

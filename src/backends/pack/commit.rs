@@ -5,9 +5,10 @@ use std::collections::HashSet;
 
 use tokio::sync::oneshot;
 
+use super::form::Form;
 use super::label::{BLOCKS_MAX, Sealed};
-use super::{Form, PackBackend, now, pack_name};
-use crate::backends::{BackendError, ErrorKind};
+use super::{PackBackend, now, pack_name};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
 /// Blocks of one call that wait for a pack.

@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::form::Form;
 use super::head::Positions;
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
-use super::{Form, Known, PackBackend, TRIES, now};
-use crate::backends::{Backend, BackendError};
+use super::{Known, PackBackend, TRIES, now};
+use crate::backends::Backend;
+use crate::backends::error::BackendError;
 use crate::types::Block;
 
 /// Readers have the old index for so long.
@@ -89,7 +91,7 @@ impl PackBackend {
         self.forget(old.iter().map(String::as_str));
         for _ in 0..TRIES {
             let known = self.look_at_head().await?;
-            let leave = |head: &mut super::Head| {
+            let leave = |head: &mut super::head::Head| {
                 old.iter().for_each(|name| {
                     head.retired.remove(name);
                 });
@@ -208,7 +210,7 @@ impl PackBackend {
             for (name, sealed) in &packs {
                 self.learn(name, sealed);
             }
-            let take_place = |head: &mut super::Head| {
+            let take_place = |head: &mut super::head::Head| {
                 for name in &names {
                     head.retired.remove(*name);
                 }
@@ -259,7 +261,7 @@ impl PackBackend {
     }
 
     /// Changes the head, as often as others come before.
-    async fn edit(&self, edit: impl Fn(&mut super::Head)) -> Result<(), BackendError> {
+    async fn edit(&self, edit: impl Fn(&mut super::head::Head)) -> Result<(), BackendError> {
         for _ in 0..TRIES {
             let known = self.look_at_head().await?;
             if self.change(known, Positions::new(), &edit).await? {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::Form;
+use super::form::Form;
 use super::label::{self, Read};
 
 /// Reads `input` as a bare label and as a pack of each form, then reads the blocks it lists.

@@ -440,8 +440,8 @@ fn empty(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Form;
     use super::*;
+    use crate::backends::pack::form::Form;
     use crate::types::{Block, Timestamp};
 
     fn block(n: u32) -> Block {

@@ -41,14 +41,12 @@ use self::ahead::Pieces;
 use self::commit::Waiting;
 pub(super) use self::form::Form;
 use self::head::{HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead};
-pub(super) use self::index::At;
-pub(super) use self::index::Index;
+pub(super) use self::index::{At, Index};
 use self::label::{BLOCK_MAX, BLOCKS_MAX, Label, NEWER, Read, Sealed};
 pub(super) use self::shelf::{HeadNow, Shelf, Tag};
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, Leaves, ListPage, Presence, Usage,
-    check,
-};
+use super::error::{BackendError, ErrorKind};
+use super::leaves::Leaves;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check};
 use crate::types::{Block, ByteSize, Cid, Timestamp, cid};
 
 /// See [`Limits::small_files`].

@@ -231,8 +231,8 @@ mod tests {
     use arrow_array::cast::AsArray;
     use bytes::Bytes;
 
-    use super::super::Form;
     use super::*;
+    use crate::backends::pack::form::Form;
 
     const CREATED: i64 = 1_794_000_000;
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::BackendError;
+use crate::backends::error::BackendError;
 use crate::types::cid;
 
 /// Which version of an object was read, as its place tells them apart.

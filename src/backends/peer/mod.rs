@@ -21,10 +21,10 @@ use uuid::Uuid;
 pub use self::address::PORT;
 pub(super) use self::address::{Address, GIVES};
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
+use super::error::{BackendError, ErrorKind};
+use super::settings::PlaceOptions;
 use super::web::{self, Cut};
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, ListPage, PlaceOptions, Presence, Usage, check,
-};
+use super::{Backend, Capabilities, ListPage, Presence, Usage, check};
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::types::{Block, Cid};
 

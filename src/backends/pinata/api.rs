@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::PinataAccount;
 use crate::backends::bundle::{Dead, Entry};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::NamePin;
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::Cid;
 
 /// Files on a page.

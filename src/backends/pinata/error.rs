@@ -7,9 +7,9 @@
 use reqwest::StatusCode;
 use serde_json::Value;
 
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::{Words, of_status};
 use crate::backends::web::said;
-use crate::backends::{BackendError, ErrorKind};
 
 /// Those of the API.
 pub(super) static API_WORDS: Words = Words {

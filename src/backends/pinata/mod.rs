@@ -27,9 +27,11 @@ use self::api::{File, FileKind};
 use self::error::is_refused;
 use self::upload::{Unendeds, Upload};
 use super::bundle::{Account, Bundle, BundleBackend, Dead, Entry, EntryPage, LABEL};
+use super::error::{BackendError, ErrorKind};
 use super::kubo::{Holders, NamePin, Named, Rpc, archive};
 use super::peer::wire::RAW;
-use super::{BackendError, Capabilities, ErrorKind, Layout, PlaceOptions, web};
+use super::settings::PlaceOptions;
+use super::{Capabilities, Layout, web};
 use crate::types::{Block, Cid};
 
 /// What it takes to be asked whether it lets us in.

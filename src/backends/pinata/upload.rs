@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use super::PinataAccount;
 use super::api::{Data, File, FileKind};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::{CONTENT_TYPE, Pieces, in_form};
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::Cid;
 
 /// More goes in pieces: the limit of Pinata's own client, below the 100 MB that they tell.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::PinningBackend;
 use super::error::is_gone;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::LENGTH;
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::{Cid, Timestamp};
 
 /// All of them: without it a service tells of `pinned` only.

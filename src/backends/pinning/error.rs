@@ -6,9 +6,9 @@
 use reqwest::StatusCode;
 use serde::Deserialize;
 
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::{Words, of_status};
 use crate::backends::web::said;
-use crate::backends::{BackendError, ErrorKind};
 
 /// Those of a service.
 pub(super) static WORDS: Words = Words {

@@ -28,12 +28,11 @@ use reqwest::header::{ACCEPT, CACHE_CONTROL};
 use tokio::sync::OnceCell;
 
 use self::api::Which;
+use super::error::{BackendError, ErrorKind};
 use super::kubo::{Address, Holders, KuboBackend, NamePin, Named, Rpc, Turns, names};
 use super::peer::wire::RAW;
-use super::{
-    Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, PlaceOptions, Presence,
-    Usage, check, web,
-};
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check, web};
 use crate::types::{Block, Cid};
 
 /// What it takes to be asked whether it lets us in.

@@ -16,9 +16,10 @@ use serde::Deserialize;
 
 use super::api::{ORIGINS, Request, State, Which};
 use super::{PinningBackend, Staging};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kubo::{generations, is_absent};
 use crate::backends::peer::wire::RAW;
-use crate::backends::{Backend, BackendError, ErrorKind, ListPage, Presence, check};
+use crate::backends::{Backend, ListPage, Presence, check};
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time: services count them.

@@ -11,7 +11,8 @@ use super::link::Link;
 use super::place::Place;
 use crate::backends::counted::make_room;
 use crate::backends::dir::shard_of;
-use crate::backends::{BackendError, ErrorKind, ListPage, Presence, check};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{ListPage, Presence, check};
 use crate::types::{Block, Cid, cid, printable};
 
 /// Blocks on a page at most, whatever was asked for.

@@ -2,8 +2,8 @@
 
 use russh_sftp::protocol::StatusCode;
 
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::web::said;
-use crate::backends::{BackendError, ErrorKind};
 
 /// Why something was not done.
 #[derive(Debug, Clone, thiserror::Error)]

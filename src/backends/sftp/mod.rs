@@ -30,9 +30,9 @@ use self::failure::explain;
 use self::link::{Link, Links};
 use self::place::{Place, settle};
 use super::counted::{self, Counted, Counter};
-use super::{
-    Backend, BackendError, Capabilities, Layout, ListPage, PlaceOptions, Presence, Usage, web,
-};
+use super::error::BackendError;
+use super::settings::PlaceOptions;
+use super::{Backend, Capabilities, Layout, ListPage, Presence, Usage, web};
 use crate::types::{Block, Cid};
 
 /// Blocks that are sent, asked for or read at a time within one call.

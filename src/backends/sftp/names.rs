@@ -7,7 +7,8 @@ use super::AT_ONCE;
 use super::failure::Failure;
 use super::link::Link;
 use super::place::Place;
-use crate::backends::{BackendError, ErrorKind, check};
+use crate::backends::check;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, printable};
 
 /// A name's file holds one CID; more bytes are not ours.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::Place;
 use super::failure::Failure;
 use super::link::Link;
-use crate::backends::BackendError;
+use super::place::Place;
 use crate::backends::counted::refuse_beyond_capacity;
+use crate::backends::error::BackendError;
 use crate::backends::pack::{HeadNow, Shelf, Tag, is_pack};
 
 const FOLDER: &str = "packs";

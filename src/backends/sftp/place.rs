@@ -8,8 +8,8 @@ use uuid::Uuid;
 use super::failure::{Failure, explain};
 use super::link::{Link, Links, Temporary};
 use crate::backends::counted::Counter;
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
-use crate::backends::{BackendError, ErrorKind};
 use crate::types::{Timestamp, printable};
 
 /// What stands in a place; all that an unfinished creation may have left.

@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{Backend, BackendError, ErrorKind};
+use super::{Around, Attempt};
+use crate::backends::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 
 /// A prefix that matches no name, so listing it is the cheapest authenticated read.
 const NO_NAMES: &str = "access-check/";
@@ -40,7 +42,7 @@ impl Around for CredentialCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::MemoryBackend;
+    use crate::backends::memory::MemoryBackend;
     use crate::backends::wrap::Wrapped;
     use crate::types::Block;
 

@@ -4,8 +4,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind, ListPage};
+use super::{Around, Attempt};
+use crate::backends::ListPage;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 
 /// Chances of each fault, in percent of calls.
 #[derive(Debug, Clone, Copy, Default)]

@@ -4,8 +4,9 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind};
+use super::{Around, Attempt};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 use crate::runtime::TokenBucket;
 
 /// At most so many calls at a time, requests a second and bytes a second; the

@@ -5,8 +5,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::BackendError;
+use super::{Around, Attempt};
+use crate::backends::error::BackendError;
+use crate::backends::operation::Operation;
 use crate::telemetry;
 
 /// Counts of one operation.

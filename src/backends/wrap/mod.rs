@@ -30,10 +30,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
-pub use super::Operation;
-use super::{
-    Backend, BackendError, Capabilities, Leaves, ListPage, PlaceSettings, Presence, Usage,
-};
+use super::error::BackendError;
+use super::leaves::Leaves;
+pub use super::operation::Operation;
+use super::settings::PlaceSettings;
+use super::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::types::{Block, Cid};
 
 /// Makes one attempt of the call.

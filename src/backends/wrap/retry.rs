@@ -2,8 +2,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind};
+use super::{Around, Attempt};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 
 /// Repeats calls that failed for a moment, with full jitter (the pause is
 /// random up to a doubling bound, so that callers do not come back together).

@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::BackendError;
+use super::{Around, Attempt};
+use crate::backends::error::BackendError;
+use crate::backends::operation::Operation;
 use crate::types::Cid;
 
 /// What a place may ask money for, since it was last taken.
@@ -64,8 +65,9 @@ impl Around for Spending {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backends::Backend;
+    use crate::backends::memory::MemoryBackend;
     use crate::backends::wrap::Wrapped;
-    use crate::backends::{Backend, MemoryBackend};
     use crate::types::Block;
 
     #[tokio::test]

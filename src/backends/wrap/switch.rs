@@ -3,8 +3,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind};
+use super::{Around, Attempt};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 
 /// While its switch is on, nothing is written or deleted there; also calls of
 /// batches that are under way are refused.
@@ -41,8 +42,9 @@ impl Around for ReadOnly {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backends::Backend;
+    use crate::backends::memory::MemoryBackend;
     use crate::backends::wrap::Wrapped;
-    use crate::backends::{Backend, MemoryBackend};
     use crate::types::Block;
 
     #[tokio::test]

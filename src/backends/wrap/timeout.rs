@@ -2,8 +2,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind};
+use super::{Around, Attempt};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::operation::Operation;
 
 /// The slowest transfer that is still waited for.
 const BYTES_PER_SECOND: u64 = 256 * 1024;

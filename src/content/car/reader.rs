@@ -5,7 +5,8 @@ use std::io::{BufRead, BufReader, ErrorKind, Read};
 
 use bytes::Bytes;
 
-use super::{CarError, HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
+use super::error::CarError;
+use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
 use crate::runtime::buffers;
 use crate::types::{Block, Cid, cid};
 

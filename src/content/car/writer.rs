@@ -1,6 +1,7 @@
 use std::io::Write;
 
-use super::{CarError, HeaderMap, PRAGMA, V2_DATA_OFFSET};
+use super::error::CarError;
+use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET};
 use crate::types::Cid;
 
 /// Bytes that `value` takes as a varint.

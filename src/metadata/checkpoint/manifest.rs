@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::super::MetadataError;
+use crate::metadata::error::MetadataError;
 use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 
 /// The newest format of a manifest. 2: `policies`; 3: the tree has snapshots, whose inodes

@@ -8,8 +8,10 @@ use arrow_array::{Array, ArrayRef};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
-use super::super::{Change, ContentRecord, EventRecord, MetadataError};
 use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
+use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::{Change, EventRecord};
+use crate::metadata::records::ContentRecord;
 use crate::types::{Cid, Ino, Name};
 
 /// Rows as they are read.

@@ -20,9 +20,9 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, ToSql};
 use serde_json::Value;
 
-use super::Table;
-use super::tables::{Cell, Kind, each_row};
-use crate::metadata::{MetadataError, Namespace};
+use super::tables::{Cell, Kind, Table, each_row};
+use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::Namespace;
 
 /// Bytes of a question, at most.
 pub const QUESTION_BYTES: i32 = 64 << 10;

@@ -7,9 +7,11 @@ use std::borrow::Cow;
 
 use serde::de::value::{self, StrDeserializer};
 
-use super::super::{
-    Change, ContentRecord, CopyRecord, CopyState, DentryRecord, EventRecord, InodeRecord,
-    MetadataError, PinState, Severity, VerifyMethod,
+use crate::metadata::error::MetadataError;
+use crate::metadata::events::Severity;
+use crate::metadata::namespace::{Change, EventRecord};
+use crate::metadata::records::{
+    ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, PinState, VerifyMethod,
 };
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 

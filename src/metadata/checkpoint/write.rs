@@ -15,8 +15,9 @@ use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::properties::{WriterProperties, WriterPropertiesBuilder};
 use parquet::schema::types::ColumnPath;
 
-use super::super::{Change, MetadataError};
 use super::tables::{Cell, Kind, Table, each_row};
+use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::Change;
 use crate::runtime::failpoint;
 
 /// Rows that are held before they are encoded.

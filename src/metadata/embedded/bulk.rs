@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering;
 use super::sort::Sorter;
 use super::tree::{View, is_of_blocks};
 use super::{EmbeddedEngine, storage};
+use crate::metadata::engine::{Commit, Reader, Transaction};
+use crate::metadata::error::MetadataError;
 use crate::metadata::run::Row;
-use crate::metadata::{Commit, MetadataError, Reader, Transaction};
 
 pub(super) struct Bulk<'e> {
     engine: &'e EmbeddedEngine,

@@ -30,7 +30,7 @@ use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::log::{damaged, failure, set_aside};
-use crate::metadata::MetadataError;
+use crate::metadata::error::MetadataError;
 
 const START: u8 = 1;
 const ITEM: u8 = 2;

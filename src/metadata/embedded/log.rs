@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{poisoned, storage};
-use crate::metadata::MetadataError;
+use crate::metadata::error::MetadataError;
 use crate::metadata::run::{Row, Run};
 use crate::runtime::{failpoint, replace_file};
 

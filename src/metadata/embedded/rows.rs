@@ -14,7 +14,7 @@ use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::metadata::MetadataError;
+use crate::metadata::error::MetadataError;
 use crate::metadata::run::{Row, Run};
 
 /// What a key takes beside its row: its slot, and its place in the order.

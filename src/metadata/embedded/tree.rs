@@ -16,8 +16,10 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use super::log::{Log, Replayed};
 use super::rows::{NOW, Rows, Visit, scan_over};
 use super::{opening, storage};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
 use crate::metadata::run::{Row, rows_in};
-use crate::metadata::{MetadataError, Reader, keys};
 
 /// The row with the position of the log up to which tables have it, a big-endian u64.
 const LOG_KEY: &[u8] = b"Flog";

@@ -19,8 +19,10 @@ use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 
-use super::{EventQuery, NumberedEvent, Severity};
-use crate::metadata::{EventRecord, MetadataError};
+use super::kind::Severity;
+use super::query::{EventQuery, NumberedEvent};
+use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::EventRecord;
 use crate::types::Timestamp;
 
 /// The newest format of an event file.

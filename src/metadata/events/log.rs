@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::file::EventFile;
 use super::file::{self, Summary};
-use super::query::Page;
-use super::{EventFile, EventPage, EventQuery, NumberedEvent};
-use crate::metadata::{MetadataError, Namespace};
+use super::query::{EventPage, EventQuery, NumberedEvent, Page};
+use crate::metadata::error::MetadataError;
+use crate::metadata::namespace::Namespace;
 use crate::types::Timestamp;
 
 /// Rows that make a sealing due: a base has all rows again, and a file costs each

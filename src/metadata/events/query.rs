@@ -2,8 +2,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::Severity;
-use crate::metadata::EventRecord;
+use super::kind::Severity;
+use crate::metadata::namespace::EventRecord;
 use crate::types::Timestamp;
 
 /// Which events are asked for. Parts that are empty exclude nothing.

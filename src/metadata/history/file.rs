@@ -18,8 +18,9 @@ use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 
-use super::{Metric, Name, Point, STEPS, Series};
-use crate::metadata::MetadataError;
+use super::metric::Metric;
+use super::{Name, Point, STEPS, Series};
+use crate::metadata::error::MetadataError;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;

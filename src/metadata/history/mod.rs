@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 pub use self::metric::{Metric, Unit};
-use super::MetadataError;
+use super::error::MetadataError;
 use crate::types::Timestamp;
 
 /// The file in a volume's folder.

@@ -1,7 +1,9 @@
 //! ACLs keep step with permission bits, in the transaction that changes either.
 
 use super::{Namespace, Tx};
-use crate::metadata::{InodeRecord, MetadataError, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::InodeRecord;
 use crate::types::{Acl, FileKind, Ino, Timestamp, acl};
 
 const SETGID: u32 = 0o2000;

@@ -1,9 +1,12 @@
 use std::ops::ControlFlow;
 
+use super::notes::Note;
 use super::stats::TrustedSince;
-use super::{Namespace, Note, Tx};
-use crate::metadata::records::{damaged, decode, encode};
-use crate::metadata::{BackendRecord, ContentRecord, MetadataError, Reader, keys};
+use super::{Namespace, Tx};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{BackendRecord, ContentRecord, damaged, decode, encode};
 use crate::types::{BackendId, Timestamp};
 
 fn key(id: &BackendId) -> Vec<u8> {

@@ -1,15 +1,19 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
+use super::pins::PinOrder;
+use super::problem::Problem;
+use super::quota::UsageRecord;
 use super::repair::Fixes;
 use super::stats::{Delta, Stats, TrustedSince};
 use super::tree::order_key;
-use super::{
-    FIRST_COOKIE, MAX_DEPTH, Namespace, PinOrder, Problem, UsageRecord, backends, pins, quota_count,
-};
-use crate::metadata::records::{OrderRecord, Stored, decode, encode};
-use crate::metadata::{
-    ContentRecord, CopyState, DentryRecord, InodeRecord, MetadataError, QueueRecord, Reader, keys,
+use super::{FIRST_COOKIE, MAX_DEPTH, Namespace, backends, pins, quota_count};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
+    encode,
 };
 use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 

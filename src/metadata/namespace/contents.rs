@@ -1,10 +1,13 @@
 use std::ops::ControlFlow;
 
-use super::{Namespace, Tx, merge_policies};
-use crate::metadata::records::{Stored, damaged, decode, encode};
-use crate::metadata::{
-    ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, PinState, QueueRecord,
-    Reader, keys,
+use super::policies::merge_policies;
+use super::{Namespace, Tx};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, Stored, damaged,
+    decode, encode,
 };
 use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
 

@@ -8,8 +8,12 @@ use std::collections::HashMap;
 
 use super::tree::{count_link, dentry_key, order_key};
 use super::{FIRST_COOKIE, Namespace, Tx, directory, xattrs};
-use crate::metadata::records::{OrderRecord, Stored, damaged, decode, encode};
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, Reader, keys};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    DentryRecord, InodeRecord, OrderRecord, Stored, damaged, decode, encode,
+};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// Entries that one transaction makes at most.

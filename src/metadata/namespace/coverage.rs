@@ -10,10 +10,12 @@ use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
-use super::stats::TrustedSince;
-use super::{Namespace, Note, Stats, backends};
-use crate::metadata::records::{decode, encode};
-use crate::metadata::{ContentRecord, CopyState, MetadataError, keys};
+use super::notes::Note;
+use super::stats::{Stats, TrustedSince};
+use super::{Namespace, backends};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{ContentRecord, CopyState, decode, encode};
 use crate::types::BackendId;
 
 /// A location with a good copy.
@@ -35,7 +37,7 @@ pub(crate) struct Holders {
 
 impl Holders {
     pub(super) fn of(record: &ContentRecord, since: &TrustedSince) -> Self {
-        let holder = |copy: &crate::metadata::CopyRecord| Holder {
+        let holder = |copy: &crate::metadata::records::CopyRecord| Holder {
             id: copy.backend.clone(),
             trusted: since.get(&copy.backend).is_none_or(|since| copy.at >= *since),
         };

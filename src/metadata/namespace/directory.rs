@@ -2,8 +2,10 @@ use std::ops::ControlFlow;
 
 use super::tree::order_key;
 use super::{MAX_DEPTH, Namespace};
-use crate::metadata::records::{OrderRecord, damaged, decode};
-use crate::metadata::{DentryRecord, MetadataError, Reader, keys};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, OrderRecord, damaged, decode};
 use crate::types::{FileKind, Ino, Name};
 
 /// One page of a directory in cookie order.

@@ -4,8 +4,11 @@ use std::sync::atomic::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::{Namespace, Tx};
+use crate::metadata::engine::{Commit, Engine, Reader};
+use crate::metadata::error::MetadataError;
+use crate::metadata::events::{EventKind, Severity};
+use crate::metadata::keys;
 use crate::metadata::records::{Stored, decode, encode};
-use crate::metadata::{Commit, Engine, EventKind, MetadataError, Reader, Severity, keys};
 use crate::types::Timestamp;
 
 /// Events that wait to be sealed at most; while none can be, the oldest make room

@@ -1,8 +1,9 @@
 use std::ops::ControlFlow;
 
 use super::{Namespace, Tx};
-use crate::metadata::records::{decode, encode};
-use crate::metadata::{InodeRecord, MetadataError, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, decode, encode};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Attributes to change; `None` keeps.

@@ -1,11 +1,14 @@
 use std::ops::ControlFlow;
 
 use super::contents::ContentChange;
+use super::marks::Change;
 use super::stats::Delta;
-use super::{Begun, Change, Namespace, Tx};
-use crate::metadata::records::{OrderRecord, damaged, decode, encode};
+use super::{Begun, Namespace, Tx};
+use crate::metadata::engine::Commit;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::metadata::run::scan_ahead;
-use crate::metadata::{Commit, DentryRecord, InodeRecord, MetadataError, keys};
 use crate::types::{Cid, FileKind, Ino};
 
 /// Names whose links one transaction counts.

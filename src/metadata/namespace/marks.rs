@@ -1,12 +1,15 @@
 use std::ops::ControlFlow;
 
-use super::{EventRecord, Namespace};
+use super::Namespace;
+use super::events::EventRecord;
 use crate::metadata::checkpoint::Table;
-use crate::metadata::records::{Stored, damaged, decode, encode};
-use crate::metadata::run::scan_ahead;
-use crate::metadata::{
-    ContentRecord, DentryRecord, Engine, InodeRecord, MetadataError, Reader, keys,
+use crate::metadata::engine::{Engine, Reader};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode, encode,
 };
+use crate::metadata::run::scan_ahead;
 use crate::types::{Cid, Ino, Name};
 
 /// Marks that are held, or removed in one transaction, at most.

@@ -67,8 +67,10 @@ pub use self::tree::{Created, NewNode, Removed};
 
 use self::quota::{Charges, Quotas, adrift};
 use self::stats::{Delta, TrustedSince};
-use super::records::{Stored, decode, encode};
-use super::{Commit, Engine, InodeRecord, MetadataError, Transaction, keys};
+use super::engine::{Commit, Engine, Transaction};
+use super::error::MetadataError;
+use super::keys;
+use super::records::{InodeRecord, Stored, decode, encode};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// The format of the keys and records of a volume. 2: `holes` in inodes and

@@ -1,8 +1,9 @@
 use std::ops::ControlFlow;
 
 use super::Namespace;
-use crate::metadata::records::{damaged, decode, encode};
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, MoveRecord, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, InodeRecord, MoveRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino, Name};
 
 /// Entries of a page.

@@ -1,9 +1,10 @@
 //! Files that are created without a name, and the quota charges of inodes that have none.
 
+use super::Namespace;
 use super::quota::{Chain, orphan_row};
-use super::tree::inherit;
-use super::{Created, Namespace, NewNode};
-use crate::metadata::{MetadataError, keys};
+use super::tree::{Created, NewNode, inherit};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
 use crate::types::{FileKind, Ino};
 
 impl Namespace {

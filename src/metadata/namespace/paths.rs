@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use quick_cache::sync::Cache;
 
-use super::{Change, Namespace};
+use super::Namespace;
+use super::marks::Change;
 use crate::metadata::checkpoint::Table;
-use crate::metadata::{MetadataError, PinState};
+use crate::metadata::error::MetadataError;
+use crate::metadata::records::PinState;
 use crate::types::{Cid, Ino, Name, printable_path};
 
 /// Inodes that one lookup reads at most.

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use super::{MAX_DEPTH, Namespace};
-use crate::metadata::records::damaged;
-use crate::metadata::{InodeRecord, MetadataError, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, damaged};
 use crate::runtime::User;
 use crate::types::{Acl, FileKind, Ino, acl};
 

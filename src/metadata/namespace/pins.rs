@@ -2,10 +2,10 @@ use std::ops::{ControlFlow, RangeInclusive};
 
 use super::stats::Delta;
 use super::{Namespace, Tx, backends};
-use crate::metadata::records::{damaged, decode};
-use crate::metadata::{
-    ContentRecord, CopyState, MetadataError, PinState, QueueRecord, Reader, keys,
-};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 use crate::types::{BackendId, Cid, cid};
 
 /// Rows that one transaction builds or clears at most.

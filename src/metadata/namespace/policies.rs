@@ -2,8 +2,9 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::{Namespace, Tx};
-use crate::metadata::records::{damaged, decode, encode};
-use crate::metadata::{InodeRecord, MetadataError, PolicyRecord, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
 use crate::types::Ino;
 
 /// Keeps the strictest numbers of policies where there are too many.

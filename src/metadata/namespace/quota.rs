@@ -26,8 +26,10 @@ use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
 
 use super::{MAX_DEPTH, Namespace, Tx};
-use crate::metadata::records::{Stored, damaged, decode, encode};
-use crate::metadata::{InodeRecord, MetadataError, Reader, keys};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, Stored, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
 
 /// The attribute that holds a directory's limits. Not listed, nor set by name.

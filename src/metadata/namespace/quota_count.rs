@@ -8,8 +8,10 @@ use super::quota::{
     orphan_quotas,
 };
 use super::{Namespace, Sequenced};
-use crate::metadata::records::decode;
-use crate::metadata::{Commit, InodeRecord, MetadataError, Reader, keys};
+use crate::metadata::engine::{Commit, Reader};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Chains that a count remembers; beyond it they are found again.

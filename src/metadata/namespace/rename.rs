@@ -1,9 +1,11 @@
 use super::tree::{
-    SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode, remove_entry, unlink_inode,
+    NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
+    remove_entry, unlink_inode,
 };
-use super::{MAX_DEPTH, MAX_LINKS, Namespace, NewNode, Removed, Tx};
-use crate::metadata::records::damaged;
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, keys};
+use super::{MAX_DEPTH, MAX_LINKS, Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 
 /// renameat2's flags.

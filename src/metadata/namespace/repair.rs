@@ -2,11 +2,13 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use super::stats::{Delta, Stats};
-use super::tree::add_entry;
-use super::{Namespace, NewNode, backends};
-use crate::metadata::records::{decode, encode};
-use crate::metadata::{
-    Commit, ContentRecord, DentryRecord, InodeRecord, MetadataError, QueueRecord, keys,
+use super::tree::{NewNode, add_entry};
+use super::{Namespace, backends};
+use crate::metadata::engine::Commit;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,
 };
 use crate::types::{FileKind, Ino, Name};
 

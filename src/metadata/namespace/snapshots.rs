@@ -11,10 +11,11 @@ use std::ops::ControlFlow;
 use serde::{Deserialize, Serialize};
 
 use super::copy::{Copier, CopyProgress, Numbers, Place, TreeCounts};
-use super::tree::{dentry_key, new_inode, order_key, remove_entry};
-use super::{FIRST_COOKIE, MAX_LINKS, Namespace, NewNode, Tx};
-use crate::metadata::records::{OrderRecord, damaged, decode, encode};
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, keys};
+use super::tree::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::{FIRST_COOKIE, MAX_LINKS, Namespace, Tx};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// By which the directory of snapshots is found in the root, unlisted.

@@ -2,8 +2,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::{Namespace, Tx};
-use crate::metadata::records::{damaged, decode, encode};
-use crate::metadata::{MetadataError, StagedRecord, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{StagedRecord, damaged, decode, encode};
 use crate::types::Ino;
 
 fn leaf_key(ino: Ino, leaf: u64) -> Vec<u8> {

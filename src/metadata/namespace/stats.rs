@@ -1,8 +1,7 @@
 use std::collections::{BTreeMap, HashMap};
 
-use super::Coverage;
-use crate::metadata::records::Stored;
-use crate::metadata::{ContentRecord, CopyState, InodeRecord, QueueRecord};
+use super::coverage::Coverage;
+use crate::metadata::records::{ContentRecord, CopyState, InodeRecord, QueueRecord, Stored};
 use crate::types::{BackendId, FileKind, Timestamp};
 
 impl Stored for Stats {

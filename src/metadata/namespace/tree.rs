@@ -1,6 +1,7 @@
 use super::{FIRST_COOKIE, MAX_LINKS, Namespace, Tx};
-use crate::metadata::records::{OrderRecord, decode, encode};
-use crate::metadata::{DentryRecord, InodeRecord, MetadataError, keys};
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
 /// What a new inode starts with.

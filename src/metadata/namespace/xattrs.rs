@@ -1,7 +1,9 @@
 use std::ops::ControlFlow;
 
 use super::Namespace;
-use crate::metadata::{MetadataError, Reader, keys};
+use crate::metadata::engine::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
 use crate::types::{Ino, Timestamp};
 
 /// Quotas, and what snapshots are of, lie among the attributes, so that checkpoints have

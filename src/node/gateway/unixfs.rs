@@ -11,9 +11,10 @@ use tokio::sync::mpsc;
 
 use super::page::{self, Line, Page};
 use super::range::is_known;
-use super::{FOR_EVER, Source, block, check_pending, describe, node, of_length, see};
+use super::{FOR_EVER, block, check_pending, describe, node, of_length, see};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{DirectoryEntry, Node, unescape_name};
+use crate::node::source::Source;
 use crate::node::{Answer, Refusal};
 use crate::types::{Cid, path_in_url};
 

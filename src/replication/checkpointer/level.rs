@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Checkpointer, LOOK, State};
+use crate::replication::error::ReplicationError;
 use crate::replication::machine::DomainSet;
-use crate::replication::{Level, OnDegraded, Policy, ReplicationError, WriteResult};
+use crate::replication::policy::{Level, OnDegraded, Policy, WriteResult};
 use crate::types::BackendId;
 
 /// Places that have a checkpoint, and those that should.

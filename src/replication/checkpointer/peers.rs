@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::{Checkpointer, LOOK};
 use crate::backends::Backend;
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::Source;
 use crate::replication::history::BackendNote;
 use crate::replication::machine::BackendAccess;

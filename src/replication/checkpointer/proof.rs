@@ -2,7 +2,7 @@ use std::time::{Duration, Instant};
 
 use super::Checkpointer;
 use crate::backends::{BackendError, ErrorKind};
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::Source;
 use crate::replication::looks::read_back;
 use crate::types::BackendId;

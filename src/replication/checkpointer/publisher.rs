@@ -8,11 +8,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Checkpointer, Opening};
+use super::Checkpointer;
+use super::peers::Opening;
 use crate::backends::Backend;
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::Manifest;
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::{Source, relist, upload};
 use crate::replication::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,

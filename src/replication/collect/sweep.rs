@@ -3,11 +3,12 @@
 use std::collections::{HashMap, HashSet};
 
 use super::condemned::{Condemned, MOST};
-use super::{Collected, Mark, Pass};
+use super::mark::Mark;
+use super::{Collected, Pass};
 use crate::backends::Layout;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::ContentRecord;
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::machine::LetGo;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};

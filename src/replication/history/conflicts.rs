@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use super::{Head, LocalHistory, Version};
+use super::heads::Head;
+use super::{LocalHistory, Version};
 use crate::metadata::checkpoint::Manifest;
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::{Source, is_damage};
 use crate::runtime::replace_file;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::{Source, is_damage};
 use crate::types::{Cid, Timestamp, VolumeId, cid};
 

@@ -17,7 +17,7 @@ use uuid::Uuid;
 pub(crate) use self::conflicts::{Conflict, Conflicts};
 pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
 pub(super) use self::heads::{conflict_prefix, manifest_names, manifest_prefix, volume_of};
-use super::ReplicationError;
+use super::error::ReplicationError;
 use super::local_manifests::{newest_local, newest_number};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{MarkToken, MetadataError, Namespace, Note};

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::super::{BackendState, BackendStatus};
 use super::health::{Health, HealthChange};
 use super::moves::Moves;
 use super::places::{Candidate, Places};
 use super::spent::Spent;
 use crate::backends::{BackendError, Micros, PlaceSettings, Usage, has_flag, kind_of};
 use crate::metadata::BackendRecord;
+use crate::replication::health::{BackendState, BackendStatus};
 use crate::types::{BackendId, Timestamp};
 
 /// A place that was full takes part again with this much space (or a twentieth

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::super::BackendState;
 use super::speed::{Doubt, Misled, Speed, Trust};
 use super::time::{plus, since};
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::BackendRecord;
+use crate::replication::health::BackendState;
 use crate::types::Timestamp;
 
 /// Temporary failures in a row after which a backend counts as down.

@@ -1,8 +1,8 @@
 //! What a policy's level waits for, and how much of it is there. Pure.
 
-use super::super::{Level, Policy};
 use super::places::{DomainSet, Places, Standing};
 use crate::metadata::ContentRecord;
+use crate::replication::policy::{Level, Policy};
 
 /// How far a content is on the way to its level.
 #[derive(Debug, Clone, PartialEq, Eq)]

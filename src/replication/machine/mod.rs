@@ -14,7 +14,7 @@
 mod budget;
 mod collected;
 mod fleet;
-mod forecast;
+pub(super) mod forecast;
 mod gather;
 mod health;
 mod lanes;
@@ -66,7 +66,8 @@ use parking_lot::{Mutex, RwLock};
 use self::mover::{Ended, Moving};
 use self::proofs::{Proofs, Samples};
 use self::rows::Sweep;
-use super::{Policy, PolicyBook};
+use super::policy::Policy;
+use super::policy_book::PolicyBook;
 use crate::backends::Micros;
 use crate::metadata::{ContentRecord, MetadataError, Namespace};
 use crate::runtime::Clock;

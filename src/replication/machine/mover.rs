@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Machine;
 use super::moves::{Moves, Stage, WINDOW};
-use super::places::Standing;
+use super::places::{Places, Standing};
 use super::planner::{Content, Moment};
 use super::time::since;
-use super::{Machine, Places};
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
 use crate::types::{BackendId, Cid, Timestamp};
 
@@ -428,7 +428,7 @@ impl Machine {
                     continue;
                 }
                 let policy = self.policy_of(record);
-                let mut proven = super::DomainSet::default();
+                let mut proven = super::places::DomainSet::default();
                 for copy in record.copies.iter().filter(|copy| copy.backend != *gone) {
                     if let Some((number, Standing::Good)) = places.standing(copy)
                         && copy.is_proven()
@@ -499,7 +499,7 @@ impl Machine {
 pub(super) type Moving = BTreeMap<u32, Active>;
 pub(super) type Ended = BTreeMap<u32, (MoveRecord, MoveReport)>;
 
-impl super::Fleet {
+impl super::fleet::Fleet {
     /// The copies that are to move.
     #[must_use]
     pub fn moves(&self) -> Arc<Moves> {

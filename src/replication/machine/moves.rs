@@ -8,9 +8,10 @@
 
 use std::collections::HashMap;
 
-use super::super::{BackendState, Strategy};
 use super::places::{DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
+use crate::replication::health::BackendState;
+use crate::replication::policy::Strategy;
 use crate::types::{BackendId, Cid};
 
 /// Contents that are on their way at the same time.
@@ -188,7 +189,7 @@ impl Content<'_> {
         if apart(&mut after.iter().copied()) < usize::from(policy.target) {
             return Err("without both it would have fewer copies than its target");
         }
-        let active = |rule: &&super::super::TierRule| {
+        let active = |rule: &&crate::replication::policy::TierRule| {
             tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
         };
         for rule in policy.tiers.iter().filter(active) {

@@ -1,10 +1,10 @@
 //! What became of work, and how it becomes a content's row. Pure.
 
-use super::super::Policy;
 use super::places::Standing;
 use super::planner::{Content, Moment};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
+use crate::replication::policy::Policy;
 use crate::types::{BackendId, Cid};
 
 /// What became of one content at one place.

@@ -2,9 +2,10 @@
 
 use std::cmp::Ordering;
 
-use super::super::{BackendState, Policy, Strategy};
 use super::places::{Candidate, DomainSet, Places};
 use crate::metadata::PinState;
+use crate::replication::health::BackendState;
+use crate::replication::policy::{Policy, Strategy};
 use crate::types::{BackendId, Cid, cid};
 
 /// Above this, `strategy=size` looks for room, below for speed.

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use rustc_hash::FxBuildHasher;
 
-use super::super::{BackendState, Domain, Policy};
 use super::moves::Moves;
 use crate::backends::PlaceSettings;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, Stats};
+use crate::replication::health::BackendState;
+use crate::replication::policy::{Domain, Policy};
 use crate::types::{BackendId, Timestamp};
 
 /// A place as planning sees it.

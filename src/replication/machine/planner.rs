@@ -7,13 +7,14 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::super::{BackendState, Level, Policy, TierClock, TierRule};
 use super::moves::Stage;
 use super::placement::{Choice, Ranking, Wanted, choose, judge};
 use super::places::{Candidate, DomainSet, Places, Standing};
 use super::time::{apart, since};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState};
+use crate::replication::health::BackendState;
+use crate::replication::policy::{Level, Policy, TierClock, TierRule};
 use crate::types::{BackendId, Cid, Timestamp};
 
 mod extra;

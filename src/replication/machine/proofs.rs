@@ -6,9 +6,10 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use super::Machine;
 use super::places::{Places, Standing};
+use super::planner::Moment;
 use super::time::{apart, plus, since};
-use super::{Machine, Moment};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};

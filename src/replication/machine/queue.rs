@@ -1,8 +1,11 @@
 //! What the user asks of the queue: hold, go on, try again, leave.
 
+use super::Machine;
+use super::lanes::Task;
+use super::outcome::Outcome;
+use super::planner::{Job, Plan};
 use super::rows::{CANCELLED_FOR, is_cancelled};
 use super::time::plus;
-use super::{Job, Machine, Outcome, Plan, Task};
 use crate::metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
 use crate::types::{BackendId, Cid};
 

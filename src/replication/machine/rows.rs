@@ -3,13 +3,14 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use super::Machine;
+use super::fleet::BackendAccess;
 use super::lanes::Task;
 use super::outcome::{Outcome, apply};
-use super::places::{Candidate, Standing};
+use super::places::{Candidate, Places, Standing};
 use super::planner::{Content, Job, Moment, Plan, Verdict, plan};
 use super::scans::{Scan, Scanned};
 use super::time::{apart, plus, since};
-use super::{BackendAccess, Machine, Places};
 use crate::backends::Scrub;
 use crate::metadata::{
     ContentRecord, CopyRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord,

@@ -4,7 +4,7 @@
 //! `volumes/<volume>/life-ping-<session>` asks the owner for a sign of life. Both share a prefix,
 //! so that one listing shows both.
 
-use crate::replication::ReplicationError;
+use crate::replication::error::ReplicationError;
 use crate::replication::files::Source;
 use crate::types::{Cid, VolumeId};
 

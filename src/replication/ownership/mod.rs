@@ -23,7 +23,7 @@ pub(crate) use self::claims::{Claim, Claims};
 use self::claims::{claim_name, ping_name};
 use self::record::Beacon;
 pub(crate) use self::record::{Host, OwnerRecord};
-use super::ReplicationError;
+use super::error::ReplicationError;
 use super::files::{Source, relist};
 use crate::backends::{BackendError, ErrorKind};
 use crate::runtime::Shutdown;

@@ -7,8 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::harness::bytes as random_bytes;
-use super::harness::{NEVER, World, blocks, eventually, policy};
+use super::harness::{NEVER, World, blocks, bytes as random_bytes, eventually, policy};
 use crate::backends::watched::{Watch, Watched};
 use crate::backends::wrap::{Around, Attempt, Fault, FaultPlan, Operation, Wrapped, standard};
 use crate::backends::{

@@ -16,7 +16,8 @@ use url::Url;
 pub(super) use self::service::Dav;
 use super::settings::{Common, flag};
 use super::{Description, Store, Tags};
-use crate::backends::{BackendError, ErrorKind, kubo, pack, web};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::{kubo, pack, web};
 
 const USAGE: &str = "write webdavs://HOST/folder, or webdav://HOST:PORT/folder without TLS";
 /// Bytes; servers' own paths and ours come with it.
@@ -201,7 +202,8 @@ pub(super) fn meaning(status: u16) -> Option<(ErrorKind, &'static str)> {
 
 #[cfg(test)]
 mod tests {
-    use crate::backends::{BackendSpec, kind_of};
+    use crate::backends::open::kind_of;
+    use crate::backends::spec::BackendSpec;
 
     #[test]
     fn a_webdav_url_says_server_folder_and_settings() {

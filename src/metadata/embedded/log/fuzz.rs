@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::{Log, Replayed, VERSION, checksum, failure, path_of};
-use crate::metadata::MetadataError;
+use crate::metadata::error::MetadataError;
 use crate::metadata::run::rows_in;
 
 /// Writes the log files that `input` describes into the empty `dir` and replays them.

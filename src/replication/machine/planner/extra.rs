@@ -1,7 +1,8 @@
 //! Plans the copies that are made although they add no failure domain.
 
 use super::{Job, Work};
-use crate::replication::{BackendState, Strategy};
+use crate::replication::health::BackendState;
+use crate::replication::policy::Strategy;
 
 impl Work<'_> {
     /// Copies to every backend with `complete=1`, unless the policy excludes it.
