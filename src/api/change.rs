@@ -10,10 +10,10 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use super::auth::{Caller, Role};
-use super::control::Command;
 use super::error::{Problem, ProblemCode};
 use super::jobs::Changed;
 use super::provider::Provider;
+use crate::protocol::socket::Command;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use utoipa::ToSchema;
 
 use super::auth::Caller;
-use super::control::{Command, Failure, Handler, ProgressReport};
 use super::error::{Problem, ProblemCode};
+use crate::protocol::socket::{Command, Failure, Handler, ProgressReport};
 use crate::types::cid::sha256;
 use crate::types::{Timestamp, hex};
 

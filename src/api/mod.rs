@@ -10,29 +10,22 @@
 //! [`Handler`]: nothing is answered in two ways.
 
 pub mod answers;
-mod auth;
+mod archive_body;
+pub(crate) mod auth;
 mod change;
-mod control;
 mod dashboard;
-mod door;
+mod drain_body;
 mod error;
+mod event_watch;
+mod extract;
 #[cfg(test)]
 mod fuzz;
 mod jobs;
-mod linger;
-mod news;
-mod pins;
-mod produce;
 mod provider;
-mod query;
-mod rate;
 mod receive;
-mod requests;
+mod response_cache;
 mod routes;
-mod shared;
-mod snapshots;
-mod uploads;
-mod user_tokens;
+mod tus;
 
 use std::sync::Arc;
 
@@ -40,22 +33,22 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 
+pub(crate) use self::auth::user_tokens::AsUser;
 pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
-pub(crate) use self::control::connect_extension;
-pub use self::control::{
+pub use self::error::{Problem, ProblemCode};
+pub use self::extract::time_of;
+pub use self::jobs::{Job, JobProgress, JobState};
+pub use self::provider::{Files, Provider, Site};
+pub use crate::protocol::pin_requests::{
+    NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
+};
+pub use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+pub use crate::protocol::released::snapshots::SnapshotCommand;
+pub(crate) use crate::protocol::socket::connect_extension;
+pub use crate::protocol::socket::{
     Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload, Written, connect,
     connect_stream, serve,
 };
-pub use self::error::{Problem, ProblemCode};
-pub use self::jobs::{Job, JobProgress, JobState};
-pub use self::pins::{PinCommand, QueueCommand, What};
-pub use self::provider::{Files, Provider, Site};
-pub use self::query::time_of;
-pub use self::requests::{
-    NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
-};
-pub use self::snapshots::SnapshotCommand;
-pub(crate) use self::user_tokens::AsUser;
 
 /// Points of a line over time, unless it is said how many.
 pub const HISTORY_POINTS: u16 = 300;
@@ -68,7 +61,7 @@ const BODY: usize = 1 << 20;
 
 /// All that is answered over HTTP.
 pub fn router(provider: Arc<Provider>) -> Router {
-    let guard = from_fn_with_state(Arc::clone(&provider), door::guard);
+    let guard = from_fn_with_state(Arc::clone(&provider), auth::middleware::guard);
     routes::router()
         .merge(dashboard::router())
         .fallback(dashboard::nothing)

@@ -10,15 +10,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::auth::rate_limit::Rates;
+use super::auth::user_tokens::{AsUser, check_change};
 use super::auth::{Access, Auth, Caller};
-use super::control::{Command, ErrorCode, Failure, Handler};
 use super::error::{Problem, ProblemCode};
+use super::event_watch::News;
 use super::jobs::{Changed, Job, Jobs};
-use super::news::News;
-use super::rate::Rates;
-use super::shared::SharedAnswer;
-use super::uploads::Uploads;
-use super::user_tokens::{AsUser, check_change};
+use super::response_cache::SharedAnswer;
+use super::tus::store::Uploads;
+use crate::protocol::socket::{Command, ErrorCode, Failure, Handler};
 
 /// Commands that run at a time; more wait.
 const COMMANDS: usize = 16;

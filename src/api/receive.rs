@@ -11,9 +11,9 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::auth::Access;
-use super::control::{ErrorCode, Expected, Failure, Upload, Written};
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
+use crate::protocol::socket::{ErrorCode, Expected, Failure, Upload, Written};
 use crate::types::Name;
 
 /// Pieces of a body that wait to be written.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::arguments::CarVerb;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::CarVerb;
 use crate::api::{Command, ErrorCode, Failure};
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;

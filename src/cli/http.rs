@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use super::arguments::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::MountOrVolume;
 use crate::api::{Command, Failure, Role, TokenCommand};
 
 /// Where a mount answers over HTTP.

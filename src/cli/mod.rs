@@ -5,43 +5,34 @@
 //! done, 1 failed, 2 wrong use, 3 not found, 4 degraded (fewer copies than asked
 //! for), 5 busy, 6 damage.
 
-mod allocator;
-mod arguments;
+mod args;
 mod backend;
 mod car;
 mod cid;
 mod client;
-mod conflict;
-mod events;
-mod gc;
-mod history;
 mod http;
-mod local;
-mod loss;
 mod mount;
-mod mount_helper;
-mod mount_options;
 mod output;
 mod pins;
 mod policy;
 mod publish;
 mod queue;
 mod quota;
-mod recover;
 mod serve;
-mod setup;
 mod snapshot;
 mod sql;
 mod status;
+mod verbs;
+mod volume;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
 
-use self::arguments::{Arguments, HooksVerb, Verb};
 use self::client::Target;
 use self::output::Output;
+use self::verbs::{Arguments, HooksVerb, Verb};
 use crate::api::{Command, ErrorCode, Failure};
 use crate::telemetry::init_logging;
 
@@ -51,7 +42,7 @@ pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
     let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let words = match called.and_then(|name| name.to_str()) {
-        Some("mount.cairn" | "mount.fuse.cairn") => match mount_helper::translate(&words[1..]) {
+        Some("mount.cairn" | "mount.fuse.cairn") => match mount::helper::translate(&words[1..]) {
             Ok(Some(words)) => words,
             Ok(None) => return ExitCode::SUCCESS,
             Err(failure) => return finish(&failure),
@@ -111,10 +102,12 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
     }
     let output = Output::new(arguments.json);
     match arguments.verb {
-        Verb::Init(init) => setup::init(&init, &output),
-        Verb::Mount(request) => mount::mount(&request, level, arguments.log_format, &output),
+        Verb::Init(init) => volume::setup::init(&init, &output),
+        Verb::Mount(request) => {
+            mount::command::mount(&request, level, arguments.log_format, &output)
+        }
         Verb::Umount { target, timeout, force, volume } => {
-            mount::umount(target, volume, timeout, force, &output)
+            mount::command::umount(target, volume, timeout, force, &output)
         }
         Verb::Status { target, check } => status::status(target, check, &output),
         Verb::Info { path } => {
@@ -143,7 +136,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Trim { target, wait } => backend::trim(target, wait, &output),
         Verb::Migrate(request) => backend::migrate(request, &output),
         Verb::Query(request) => sql::query(request, &output),
-        Verb::SimulateLoss(request) => loss::simulate(request, &output),
+        Verb::SimulateLoss(request) => backend::loss::simulate(request, &output),
         Verb::Policy { verb } => policy::policy(verb, &output),
         Verb::Pin { verb } => pins::pin(verb, &output),
         Verb::Queue { verb } => queue::queue(verb, &output),
@@ -161,8 +154,8 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             output.fields(&value, &["sequence", "cid", "copies"]);
             Ok(())
         }
-        Verb::Recover(request) => recover::recover(&request, &output),
-        Verb::Conflict { verb } => conflict::conflict(verb, &output),
+        Verb::Recover(request) => volume::recover::recover(&request, &output),
+        Verb::Conflict { verb } => volume::conflict::conflict(verb, &output),
         Verb::Fsck { target, repair, deep } => {
             let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
             let value = target.fsck(repair, deep, &output)?;
@@ -172,16 +165,18 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             );
             Ok(())
         }
-        Verb::Config { verb, volume } => setup::config(verb, volume, &output),
-        Verb::Gc(arguments) => gc::gc(arguments, &output),
+        Verb::Config { verb, volume } => volume::setup::config(verb, volume, &output),
+        Verb::Gc(arguments) => volume::gc::gc(arguments, &output),
         Verb::Serve(arguments) => serve::run(arguments, &output),
         Verb::Gateway(arguments) => serve::gateway(arguments, &output),
-        Verb::Trash { verb } => gc::trash(verb, &output),
+        Verb::Trash { verb } => volume::gc::trash(verb, &output),
         Verb::Open { target } => http::open(target, &output),
         Verb::Token { verb } => http::token(verb, &output),
-        Verb::Events(arguments) => events::events(arguments, &output),
-        Verb::History(arguments) => history::history(arguments, &output),
-        Verb::Hooks { verb: HooksVerb::Test { volume } } => events::test_hooks(volume, &output),
+        Verb::Events(arguments) => status::events::events(arguments, &output),
+        Verb::History(arguments) => status::history::history(arguments, &output),
+        Verb::Hooks { verb: HooksVerb::Test { volume } } => {
+            status::events::test_hooks(volume, &output)
+        }
         Verb::Stats { volume } => {
             let value = Target::of_volume(volume)?.send(&Command::Stats, &output)?;
             output.text(&value, "text");

@@ -214,7 +214,7 @@ impl Output {
                 line(&format!("{label:11} {} alone: {backend}", backend.id));
             }
             for conflict in &safety.conflicts {
-                line(&format!("CONFLICT    {}", super::conflict::describe(conflict)));
+                line(&format!("CONFLICT    {}", super::volume::conflict::describe(conflict)));
             }
             for warning in &safety.warnings {
                 line(&format!("warning     {warning}"));

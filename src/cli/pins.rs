@@ -47,7 +47,7 @@ pub(super) enum PinVerb {
     )]
     Ls {
         #[command(flatten)]
-        target: super::arguments::MountOrVolume,
+        target: super::verbs::MountOrVolume,
         /// Of a pin, or of one of its copies.
         #[arg(long)]
         state: Option<String>,
@@ -113,7 +113,7 @@ pub(super) enum PinVerb {
     #[command(after_help = "Examples:\n  cairn pin map ~/data\n  cairn pin map ~/data/thesis")]
     Map {
         #[command(flatten)]
-        target: super::arguments::MountOrVolume,
+        target: super::verbs::MountOrVolume,
     },
     /// Make the copies that are missing, without waiting for the end of pauses.
     #[command(

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::arguments::PolicyVerb;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::PolicyVerb;
 use crate::api::{Command, ErrorCode, Failure};
 use crate::replication::check_name;
 use crate::types::printable;

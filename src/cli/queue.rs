@@ -3,10 +3,10 @@
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::arguments::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use super::pins::{Named, NamedSome, add, copies, requests, whats};
+use super::verbs::MountOrVolume;
 use crate::api::{Command, Failure, QueueCommand};
 use crate::types::printable;
 

@@ -2,9 +2,9 @@
 
 use std::os::unix::ffi::OsStrExt;
 
-use super::arguments::{QuotaPath, QuotaVerb};
 use super::client::Target;
 use super::output::Output;
+use super::verbs::{QuotaPath, QuotaVerb};
 use crate::api::{Command, Failure};
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {

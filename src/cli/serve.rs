@@ -9,9 +9,9 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use url::Url;
 
-use super::arguments::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::MountOrVolume;
 use crate::api::{Command, ErrorCode, Failure};
 use crate::backends::peer::PORT;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
@@ -127,7 +127,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
 
 /// Serves a volume's API and dashboard until it is interrupted: by its daemon, or as one.
 fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<(), Failure> {
-    super::allocator::settle();
+    super::mount::allocator::settle();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let say = |said: &Value| {
         output.fields(said, &["url"]);

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::arguments::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::MountOrVolume;
 use crate::api::{Command, Failure, SnapshotCommand};
 use crate::types::ByteSize;
 

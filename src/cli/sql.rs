@@ -3,9 +3,9 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::arguments::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
+use super::verbs::MountOrVolume;
 use crate::api::{Command, Failure, SQL_ROWS, SQL_ROWS_MOST};
 use crate::types::printable;
 

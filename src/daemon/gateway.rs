@@ -15,10 +15,9 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::access::principal;
 use super::handler::Commands;
 use super::public_cids::PublicCids;
-use super::volume::Volume;
+use crate::admin::files::access::principal;
 use crate::api::{Access, ErrorCode, Failure};
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::{InodeRecord, Principal};
@@ -29,6 +28,7 @@ use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::Step;
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
+use crate::volume::open::Volume;
 
 /// Gateways of a volume at a time.
 const GATEWAYS: usize = 4;
@@ -353,7 +353,7 @@ impl Commands {
             Failure::new(ErrorCode::Usage, text)
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
-        let _one = super::events::Follower(&self.gateways);
+        let _one = crate::admin::status::events::Follower(&self.gateways);
         if before >= GATEWAYS {
             let text = format!("{GATEWAYS} gateways serve already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));

@@ -6,25 +6,25 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::access::may_reach;
-use super::check::fsck;
 use super::gateway::GatewayRequest;
-use super::moves::Manner;
-use super::requests::Requests;
+use super::pin_requests::Requests;
 use super::run::Ending;
-use super::safety::{Assessor, open_folder_warning};
-use super::sql::Questions;
-use super::stats::stats;
-use super::summary::verdict;
-use super::through::Through;
 use super::unmount::umount;
-use super::upload::{Sent, SentArchive, remove};
-use super::volume::{Volume, failed};
-use super::{as_user, conflicts, file_names};
-use super::{
-    backends, drain, events, evict, gc, heal, history, hooks, listing, loss, moves, pins, policy,
-    preview, queue, quota, settings, snapshots, transfer,
-};
+use crate::admin::backend::migration::Manner;
+use crate::admin::backend::{drain, heal, loss, membership, migration};
+use crate::admin::backup::transfer;
+use crate::admin::files::access::may_reach;
+use crate::admin::files::listing;
+use crate::admin::files::names::Through;
+use crate::admin::files::upload::{Sent, SentArchive, remove};
+use crate::admin::fsck::fsck;
+use crate::admin::pin::{list, queue};
+use crate::admin::policy::{preview, rules};
+use crate::admin::sql::Questions;
+use crate::admin::status::stats::stats;
+use crate::admin::status::summary::verdict;
+use crate::admin::status::{events, history};
+use crate::admin::{as_user, conflict, gc, quota, settings, snapshot};
 use crate::api::{
     Access, Auth, Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload,
 };
@@ -32,6 +32,10 @@ use crate::metadata::{EventKind, MetadataError};
 use crate::replication::WriteResult;
 use crate::types::{AccessTimes, BackendId, Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
+use crate::volume::file_names;
+use crate::volume::open::{Volume, failed};
+use crate::volume::safety::{Assessor, open_folder_warning};
+use crate::volume::workers::{eviction, hooks};
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 
@@ -126,7 +130,7 @@ pub fn status_json(volume: &Volume) -> Value {
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
     let mut safety = Assessor::new(volume).assess();
     safety.warnings.extend(open_folder_warning(&volume.dir));
-    match super::safety::backlog(volume) {
+    match crate::volume::safety::backlog(volume) {
         Ok(backlog) => safety.backlog = backlog,
         // Status must still answer when rows are damaged.
         Err(error) => safety.warnings.push(format!("cannot read the replication queue: {error}")),
@@ -143,7 +147,7 @@ pub fn status_json(volume: &Volume) -> Value {
         "alarm_bytes": upkeep.capacity.local_alarm_bytes.0,
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
         "domain": volume.registry.domain_of(&BackendId::local()), "last_error": "",
-        "role": volume.config.store.role.as_str(), "cache": evict::cache_json(volume),
+        "role": volume.config.store.role.as_str(), "cache": eviction::cache_json(volume),
     })];
     let statuses = volume.registry.statuses();
     for status in &statuses {
@@ -207,14 +211,14 @@ pub fn status_json(volume: &Volume) -> Value {
             "refused": checkpoint.refused,
         },
         "alarms": alarms.iter().map(events::alarm_json).collect::<Vec<_>>(),
-        "moves": moves::moves_json(volume),
+        "moves": migration::moves_json(volume),
         "capacity": {
             "used_bytes": volume.namespace.bytes_without_holes(), "alarm_bytes": upkeep.capacity.alarm_bytes.0,
             "cost_per_month": costs.to_string(), "spent_this_month": used_up.to_string(),
             "cost_forecast": volume.registry.cost_forecast().to_string(),
             "cost_ceiling": ceiling.map(|ceiling| ceiling.to_string()),
         },
-        "memory": super::memory::memory_json(volume),
+        "memory": crate::admin::status::memory::memory_json(volume),
     })
 }
 
@@ -238,20 +242,24 @@ impl Commands {
                 Ok(json!({ "cid": link.cid.to_string() }))
             }
             Command::Sync { path } => sync(&volume, &path, progress),
-            Command::BackendAdd { url } => backends::add(&volume, &url, self.mountpoint.as_deref()),
-            Command::BackendSet { id, values } => {
-                backends::set(&volume, &id, &values, self.mountpoint.as_deref())
+            Command::BackendAdd { url } => {
+                membership::add(&volume, &url, self.mountpoint.as_deref())
             }
-            Command::BackendTest { url, make } => super::backend_test::test_backend(&url, make),
+            Command::BackendSet { id, values } => {
+                membership::set(&volume, &id, &values, self.mountpoint.as_deref())
+            }
+            Command::BackendTest { url, make } => {
+                crate::admin::backend::self_test::test_backend(&url, make)
+            }
             Command::BackendList => Ok(status_json(&volume)["backends"].take()),
-            Command::BackendRemove { id, force } => backends::remove(&volume, &id, force),
+            Command::BackendRemove { id, force } => membership::remove(&volume, &id, force),
             Command::BackendDrain { id, stop, wait } => {
                 drain::drain(&volume, &id, (stop, wait), progress)
             }
             Command::BackendReadOnly { id, off } => heal::read_only(&volume, &id, off),
             Command::BackendRecover { id, wait } => heal::recover(&volume, &id, wait, progress),
             Command::BackendImport { id, folder, dry_run } => {
-                backends::import(&volume, &id, folder.as_deref(), dry_run, progress)
+                membership::import(&volume, &id, folder.as_deref(), dry_run, progress)
             }
             Command::BackendExport { id, fd, version } => {
                 let out = transfer::client_file(client, fd, true)?;
@@ -260,14 +268,14 @@ impl Commands {
             Command::BackendReplace { old, url, wait, stop } => {
                 let manner = Manner { wait, dry_run: false, stop };
                 let (pair, at) = ((old.as_str(), url.as_deref()), self.mountpoint.as_deref());
-                moves::replace(&volume, pair, at, manner, progress)
+                migration::replace(&volume, pair, at, manner, progress)
             }
             Command::BackendRebalance { wait, dry_run, stop } => {
-                moves::rebalance(&volume, Manner { wait, dry_run, stop }, progress)
+                migration::rebalance(&volume, Manner { wait, dry_run, stop }, progress)
             }
             Command::Migrate { from, to, path, wait, dry_run, stop } => {
                 let manner = Manner { wait, dry_run, stop };
-                moves::migrate(&volume, (&from, &to), path.as_deref(), manner, progress)
+                migration::migrate(&volume, (&from, &to), path.as_deref(), manner, progress)
             }
             Command::Query { sql, limit, seconds } => {
                 self.questions.ask(&volume, &sql, (limit, seconds), client)
@@ -279,11 +287,11 @@ impl Commands {
             Command::Trim { wait } => heal::trim(&volume, wait, progress),
             Command::Settings => Ok(settings::show(&volume)),
             Command::Set { values, policy } => settings::set(&volume, &values, &policy, progress),
-            Command::PolicyShow { name: Some(name), .. } => policy::show(&volume, &name),
-            Command::PolicyDefine { name, text } => policy::define(&volume, &name, &text),
-            Command::PolicyList => Ok(policy::list(&volume)),
-            Command::PolicyRemove { name } => policy::remove(&volume, &name),
-            Command::PolicyExplain { path } => policy::explain(&volume, &path),
+            Command::PolicyShow { name: Some(name), .. } => rules::show(&volume, &name),
+            Command::PolicyDefine { name, text } => rules::define(&volume, &name, &text),
+            Command::PolicyList => Ok(rules::list(&volume)),
+            Command::PolicyRemove { name } => rules::remove(&volume, &name),
+            Command::PolicyExplain { path } => rules::explain(&volume, &path),
             Command::PolicyShow { path, .. } => {
                 let (ino, what) = resolve(&volume, path.as_deref().unwrap_or_default())?;
                 let policy = volume.vfs.policy_of(ino).map_err(|e| of_vfs(e, &what))?;
@@ -297,17 +305,17 @@ impl Commands {
                 "only a change of the volume's own policy can be looked at before it is made",
             )),
             Command::PolicySet { path: Some(path), text, .. } => {
-                policy::set_path(&volume, &path, &text, progress)
+                rules::set_path(&volume, &path, &text, progress)
             }
             Command::PolicySet { path: None, text, .. } => {
-                policy::set_volume(&volume, &text, progress)
+                rules::set_volume(&volume, &text, progress)
             }
-            Command::Pin { pin } => pins::carry_out(&volume, &pin, progress),
+            Command::Pin { pin } => list::carry_out(&volume, &pin, progress),
             Command::Queue { queue } => queue::carry_out(&volume, &queue, progress),
             Command::Requests { request } => {
                 self.requests.carry_out(&volume, &self.through, request)
             }
-            Command::Snapshot { snapshot } => snapshots::carry_out(&volume, &snapshot, progress),
+            Command::Snapshot { snapshot } => snapshot::carry_out(&volume, &snapshot, progress),
             Command::QuotaSet { path, bytes, inodes } => quota::set(&volume, &path, bytes, inodes),
             Command::QuotaShow { path } => quota::show(&volume, &path),
             Command::QuotaList { path } => quota::list(&volume, &path),
@@ -372,12 +380,12 @@ impl Handler for Commands {
 
     fn extension(&self, request: Value) -> Result<Value, Failure> {
         if request.get("as_user").is_some() {
-            let request = serde_json::from_value(request).map_err(super::volume::usage)?;
+            let request = serde_json::from_value(request).map_err(crate::volume::open::usage)?;
             let run = |command| self.handle(command, 0, &mut |_| {});
             return as_user::answer(self.volume()?.as_ref(), request, run);
         }
-        let request = serde_json::from_value(request).map_err(super::volume::usage)?;
-        let answer = conflicts::handle(self.volume()?.as_ref(), request);
+        let request = serde_json::from_value(request).map_err(crate::volume::open::usage)?;
+        let answer = conflict::handle(self.volume()?.as_ref(), request);
         self.ended.fetch_add(1, Ordering::Release);
         answer
     }

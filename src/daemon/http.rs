@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 
 use super::gateway::gateway_of;
 use super::handler::{Commands, event};
-use super::requests;
-use super::volume::{Volume, failed};
+use super::pin_requests;
 use crate::api::{
     self, Auth, ErrorCode, Failure, Files, Handler, Provider, SIGN_IN, Site, Token, TokenCommand,
 };
@@ -20,6 +19,7 @@ use crate::metadata::EventKind;
 use crate::node::{self, Serve, serve_routes};
 use crate::runtime::{Shutdown, User};
 use crate::types::Timestamp;
+use crate::volume::open::{Volume, failed};
 
 /// How long an address that is in use is waited for.
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -131,7 +131,7 @@ fn listen_at(
     let address = receiver.recv().map_err(failed)?;
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
     let url = url(address, &serve, &config.hosts);
-    requests::start(commands).map_err(failed)?;
+    pin_requests::start(commands).map_err(failed)?;
     tracing::info!(%url, "the API and the dashboard answer");
     Ok((thread, url))
 }

@@ -16,12 +16,12 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::gateway::{of_vfs, upgrade};
-use super::volume::Volume;
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{Node, inline_block, parse_node, unescape_name};
 use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
 use crate::node::{CidPolicy, Source, Tree};
 use crate::types::{Cid, FileKind, Ino, Name, cid};
+use crate::volume::open::Volume;
 
 /// Admitted roots, and blocks that served nodes link to.
 const ORIGINS: usize = 32_768;

@@ -8,20 +8,22 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::collect::Collector;
-use super::folder_check::check_folder;
 use super::handler::Commands;
-use super::hooks::Hooks;
-use super::identity::Identity;
-use super::moves::Mover;
-use super::startup::StartOptions;
-use super::volume::{Volume, VolumeMode, failed};
-use super::watch::Watch;
-use super::{evict, gc, http};
+use super::http;
+use crate::admin::backend::migration::Mover;
+use crate::admin::gc;
 use crate::api::{self, Failure};
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
 use crate::runtime::{Shutdown, failpoint, raise_descriptor_limit};
+use crate::volume::folder_check::check_folder;
+use crate::volume::identity::Identity;
+use crate::volume::open::{Volume, VolumeMode, failed};
+use crate::volume::startup::StartOptions;
+use crate::volume::workers::eviction;
+use crate::volume::workers::hooks::Hooks;
+use crate::volume::workers::local_gc::Collector;
+use crate::volume::workers::monitor::Watch;
 
 /// How long a daemon that was told to stop waits for its queue; the rest goes
 /// on at the next mount.
@@ -93,7 +95,7 @@ impl Daemon {
             check_folder(dir)?;
         }
         let volume = Arc::new(Volume::start(dir, mode, start)?);
-        let safety = super::safety::Assessor::new(&volume).assess();
+        let safety = crate::volume::safety::Assessor::new(&volume).assess();
         for warning in &safety.warnings {
             (start.notify)(&format!("warning: {warning}"));
         }
@@ -131,7 +133,7 @@ impl Daemon {
         Watch::start(volume).map_err(no_thread)?;
         Hooks::start(volume).map_err(no_thread)?;
         // Also where nothing is written: what is read is kept.
-        evict::Keeper::new(volume).start().map_err(no_thread)?;
+        eviction::Keeper::new(volume).start().map_err(no_thread)?;
         if !read_only {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
             Mover::new(volume).start().map_err(no_thread)?;

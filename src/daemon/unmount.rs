@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::volume::{Volume, failed};
 use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::fuse;
 use crate::replication::BackendState;
 use crate::types::{Cid, FileKind, Ino, printable};
+use crate::volume::open::{Volume, failed};
 
 /// Without movement for so long, the caller is told what it waits for.
 const STUCK: Duration = Duration::from_secs(3);

@@ -4,8 +4,11 @@
 //! in constant time. Tokens are in `tokens.json` of the volume (mode 0600) and outlast the
 //! daemon. A session ends after [`SESSION`], with the token that began it, and with the daemon.
 
-mod pass;
+pub(super) mod middleware;
+pub(super) mod rate_limit;
+mod sessions;
 mod tokens;
+pub(super) mod user_tokens;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use utoipa::ToSchema;
 
-use self::pass::Passes;
+use self::sessions::Passes;
 pub use self::tokens::Token;
 use self::tokens::TokenFile;
-use super::control::{ErrorCode, Failure};
+use crate::protocol::socket::{ErrorCode, Failure};
 use crate::runtime::Clock;
 use crate::types::cid::sha256;
 use crate::types::{Secret, Timestamp, hex};

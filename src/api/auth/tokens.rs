@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{Role, is_same};
-use crate::api::control::{ErrorCode, Failure};
+use crate::protocol::socket::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};
 use crate::types::Timestamp;
 

@@ -8,7 +8,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::query::Named;
+use crate::api::extract::Named;
 use crate::types::cid::sha256;
 use crate::types::hex;
 

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use maud::{Markup, html};
 
-use super::parts::moment_of;
+use super::components::moment_of;
 
 /// Width and height of the drawing, which is stretched to its place.
 const SIZE: (f64, f64) = (1000.0, 200.0);

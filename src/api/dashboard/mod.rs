@@ -8,25 +8,14 @@
 //! nothing inline. Scripts only add to what is there: `live.js` takes the parts of a page that
 //! have `data-live` and an id anew.
 
-mod activity;
 mod assets;
-mod backend;
-mod backends;
+mod backend_form;
 mod chart;
+mod components;
 mod fields;
-mod file;
-mod files;
-mod kinds;
 mod outcome;
-mod overview;
-mod parts;
-mod pins;
-mod place;
-mod policies;
-mod reference;
-mod sign_in;
-mod trends;
-mod upkeep;
+mod pages;
+mod settings_form;
 mod view;
 
 use std::sync::Arc;
@@ -37,9 +26,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use maud::{Markup, html};
 
-use self::parts::words;
+use self::components::words;
 use self::view::{frame, layout};
-use super::door::wants_page;
+use super::auth::middleware::wants_page;
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
 
@@ -82,21 +71,21 @@ pub(super) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
 /// The pages.
 pub(super) fn router() -> Router<Arc<Provider>> {
     Router::new()
-        .route("/", get(overview::overview))
-        .route("/files", get(files::files).post(files::send))
-        .route("/file", get(file::file).post(file::change))
-        .route("/pins", get(pins::pins).post(pins::change))
-        .route("/pins/{cid}", get(pins::pin))
-        .route("/backends", get(backends::backends).post(backends::change))
-        .route("/backends/add", get(kinds::choose).post(kinds::add))
-        .route("/backends/{id}", get(backend::backend).post(backend::change))
-        .route("/backends/{id}/remove", get(backend::removal))
-        .route("/policies", get(policies::policies).post(policies::change))
-        .route("/activity", get(activity::activity).post(activity::change))
-        .route("/events", get(activity::events))
-        .route("/trends", get(trends::trends).post(trends::change))
-        .route("/api", get(reference::reference))
-        .route("/sign-in", get(sign_in::ask).post(sign_in::begin))
-        .route("/sign-out", post(sign_in::end))
+        .route("/", get(pages::overview::overview))
+        .route("/files", get(pages::files::files).post(pages::files::send))
+        .route("/file", get(pages::file::file).post(pages::file::change))
+        .route("/pins", get(pages::pins::pins).post(pages::pins::change))
+        .route("/pins/{cid}", get(pages::pins::pin))
+        .route("/backends", get(pages::backends::backends).post(pages::backends::change))
+        .route("/backends/add", get(pages::add_backend::choose).post(pages::add_backend::add))
+        .route("/backends/{id}", get(pages::backend::backend).post(pages::backend::change))
+        .route("/backends/{id}/remove", get(pages::backend::removal))
+        .route("/policies", get(pages::policies::policies).post(pages::policies::change))
+        .route("/activity", get(pages::activity::activity).post(pages::activity::change))
+        .route("/events", get(pages::activity::events))
+        .route("/trends", get(pages::trends::trends).post(pages::trends::change))
+        .route("/api", get(pages::reference::reference))
+        .route("/sign-in", get(pages::sign_in::ask).post(pages::sign_in::begin))
+        .route("/sign-out", post(pages::sign_in::end))
         .route("/assets/{name}", get(assets::asset))
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::{Map, Value};
 
-use super::parts::{bytes, counted, fact, head, lasts, progress, words};
+use super::components::{bytes, counted, fact, head, lasts, progress, words};
 use crate::api::jobs::{Job, JobState};
 use crate::types::{grouped, path_in_url};
 

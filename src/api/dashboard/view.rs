@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 
 use super::{Posted, Trouble, assets, outcome};
 use crate::api::auth::{Caller, Role};
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::{Provider, typed};
+use crate::protocol::socket::Command;
 use crate::types::Timestamp;
 
 /// Pages of the navigation: path and title.

@@ -8,14 +8,14 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{Answer, Shared};
 use crate::api::answers::Backend;
+use crate::api::archive_body::archive;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::{Asked, Given, Named};
 use crate::api::jobs::Job;
-use crate::api::pins::QueueCommand;
-use crate::api::produce::archive;
-use crate::api::query::{Asked, Given, Named};
+use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::socket::Command;
 
 /// Where a backend is.
 #[derive(Debug, Deserialize, ToSchema)]

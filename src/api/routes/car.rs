@@ -8,12 +8,12 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use crate::api::answers::Info;
+use crate::api::archive_body::archive;
 use crate::api::auth::Caller;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::produce::archive;
-use crate::api::query::{Asked, Given, PathAsked};
+use crate::api::extract::{Asked, Given, PathAsked};
 use crate::api::receive::{receive, write_all};
+use crate::protocol::socket::Command;
 
 pub(super) fn newest() -> u8 {
     2

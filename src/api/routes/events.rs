@@ -13,11 +13,11 @@ use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::answers::{Event, EventsPage};
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::{Asked, time_of};
 use crate::api::provider::FOLLOWERS;
-use crate::api::query::{Asked, time_of};
 use crate::metadata::{EventQuery, Severity};
+use crate::protocol::socket::Command;
 use crate::types::Timestamp;
 
 /// Events of a page, unless it is said how many.

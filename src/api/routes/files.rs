@@ -13,10 +13,10 @@ use utoipa::IntoParams;
 use super::{Answer, Shared};
 use crate::api::answers::{Info, Tree};
 use crate::api::auth::{Caller, Role};
-use crate::api::control::{Command, Expected};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::query::{Asked, PathAsked};
+use crate::api::extract::{Asked, PathAsked};
 use crate::api::receive::{form, receive, write_all};
+use crate::protocol::socket::{Command, Expected};
 
 /// The longest refusal of the part that reads files.
 const REFUSAL: usize = 64 << 10;

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::{Answer, Shared};
 use crate::api::answers::Health;
 use crate::api::auth::Caller;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::socket::Command;
 
 /// Whether the daemon runs.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]

@@ -7,9 +7,9 @@ use super::events::time;
 use super::{Answer, Shared};
 use crate::api::HISTORY_POINTS;
 use crate::api::answers::History;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::query::Asked;
+use crate::api::extract::Asked;
+use crate::protocol::socket::Command;
 
 /// And at most.
 const POINTS_MOST: u16 = 2000;

@@ -5,8 +5,8 @@ use axum::{Extension, Json};
 use super::Shared;
 use crate::api::auth::Caller;
 use crate::api::error::Problem;
+use crate::api::extract::Named;
 use crate::api::jobs::Job;
-use crate::api::query::Named;
 
 /// Changes that were asked for since the daemon began, the newest first; at most 256.
 #[utoipa::path(get, path = "/api/jobs", tag = "jobs", responses((status = 200, body = Vec<Job>)))]

@@ -4,7 +4,7 @@
 mod backends;
 mod car;
 mod events;
-mod files;
+pub(super) mod files;
 mod health;
 mod history;
 mod jobs;
@@ -16,7 +16,6 @@ mod psa;
 mod replication;
 mod settings;
 mod sql;
-mod uploads;
 
 use std::sync::{Arc, LazyLock};
 
@@ -71,8 +70,12 @@ fn described() -> OpenApiRouter<Arc<Provider>> {
         .routes(routes!(car::export))
         .routes(routes!(car::import))
         .routes(routes!(sql::query))
-        .routes(routes!(uploads::options, uploads::begin))
-        .routes(routes!(uploads::show, uploads::send, uploads::forget))
+        .routes(routes!(super::tus::routes::options, super::tus::routes::begin))
+        .routes(routes!(
+            super::tus::routes::show,
+            super::tus::routes::send,
+            super::tus::routes::forget
+        ))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::check))
         .routes(routes!(nodes::recover))

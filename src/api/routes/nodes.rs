@@ -10,11 +10,11 @@ use super::{Shared, backends};
 use crate::api::answers::Backend;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::Problem;
+use crate::api::extract::Named;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::api::query::Named;
+use crate::protocol::socket::Command;
 
 /// What other Cairns are as backends.
 const KIND: &str = "cairn";

@@ -6,11 +6,11 @@ use utoipa::ToSchema;
 use super::Shared;
 use crate::api::auth::Role;
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::Problem;
+use crate::api::extract::Given;
 use crate::api::jobs::Job;
-use crate::api::pins::{PinCommand, QueueCommand, What};
-use crate::api::query::Given;
+use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+use crate::protocol::socket::Command;
 
 /// What is to be done with the volume. Paths are from its root.
 #[derive(Debug, Deserialize, ToSchema)]

@@ -6,12 +6,12 @@ use utoipa::ToSchema;
 use super::Shared;
 use crate::api::auth::Role;
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::{Given, Named};
 use crate::api::jobs::Job;
-use crate::api::pins::{PinCommand, QueueCommand, What};
-use crate::api::query::{Given, Named};
-use crate::api::requests::{PinRequests, RequestCommand, WantedPin};
+use crate::protocol::pin_requests::{PinRequests, RequestCommand, WantedPin};
+use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+use crate::protocol::socket::Command;
 
 /// Named in one request, at most.
 const MOST: usize = 1000;

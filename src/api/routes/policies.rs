@@ -8,10 +8,10 @@ use super::{Answer, Shared};
 use crate::api::answers::{Explanation, Policies};
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::{Asked, Given, PathAsked};
 use crate::api::jobs::Job;
-use crate::api::query::{Asked, Given, PathAsked};
+use crate::protocol::socket::Command;
 
 /// The volume's policy, and those that have a name.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]

@@ -13,12 +13,12 @@ use utoipa::IntoParams;
 
 use super::{Answer, Shared};
 use crate::api::auth::{Caller, Role};
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::query::{Asked, Given, Named, time_of};
-use crate::api::requests::{
+use crate::api::extract::{Asked, Given, Named, time_of};
+use crate::protocol::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
 };
+use crate::protocol::socket::Command;
 
 /// Requests of a page, unless it is said how many, and at most.
 const PAGE: usize = 10;

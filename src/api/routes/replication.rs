@@ -8,10 +8,10 @@ use utoipa::IntoParams;
 use super::{Answer, Shared};
 use crate::api::answers::{PinsOf, PinsPage, QueuePage, StatusReport};
 use crate::api::auth::Caller;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::pins::{PinCommand, QueueCommand, What};
-use crate::api::query::{Asked, Named, PathAsked, time_of};
+use crate::api::extract::{Asked, Named, PathAsked, time_of};
+use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+use crate::protocol::socket::Command;
 use crate::types::ByteSize;
 
 /// Rows of a page, unless it is said how many.

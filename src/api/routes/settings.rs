@@ -10,10 +10,10 @@ use utoipa::ToSchema;
 use super::{Answer, Shared};
 use crate::api::auth::Role;
 use crate::api::change::Asker;
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::Given;
 use crate::api::jobs::Job;
-use crate::api::query::Given;
+use crate::protocol::socket::Command;
 
 /// `[replication]` of `cairn.toml` but for deadlines, which hold from the next mount on; what is
 /// absent stays.

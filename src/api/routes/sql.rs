@@ -6,10 +6,10 @@ use utoipa::ToSchema;
 use super::Shared;
 use crate::api::answers::Found;
 use crate::api::auth::{Caller, Role};
-use crate::api::control::Command;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::query::Given;
+use crate::api::extract::Given;
 use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::protocol::socket::Command;
 
 /// Less than commands have here.
 const SECONDS: u32 = 25;

@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 
 use super::ledger::Ledger;
 use super::site::{self, BACKENDS, Site};
+use crate::admin::backend::{drain, membership};
+use crate::admin::conflict::{Comparison, ConflictRequest, Difference};
+use crate::admin::{conflict, gc};
 use crate::api::{ErrorCode, Failure};
 use crate::config::{Config, LocalChange};
 use crate::content::Profile;
-use crate::daemon::conflicts::{self, Comparison, ConflictRequest, Difference};
-use crate::daemon::volume::parse_backends;
 use crate::daemon::{
-    CreateOptions, Intent, RecoverOptions, StartOptions, Volume, VolumeMode, backends, drain, gc,
-    status_json,
+    CreateOptions, Intent, RecoverOptions, StartOptions, Volume, VolumeMode, status_json,
 };
 use crate::runtime::Shutdown;
+use crate::volume::open::parse_backends;
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
 const POLICIES: [&str; 2] = [
@@ -434,7 +435,7 @@ impl Model {
         if let Some(volume) = volume {
             return format!(
                 "alias of b{backend} added: {}",
-                backends::add(volume, &url, None).is_ok()
+                membership::add(volume, &url, None).is_ok()
             );
         }
         let known = Config::load(dir).unwrap().0.backends;
@@ -450,16 +451,16 @@ impl Model {
         };
         let id = Some(conflict.id);
         let compare = ConflictRequest::Compare { id: id.clone(), path: b"/".to_vec(), limit: 1000 };
-        let comparison: Comparison = match conflicts::handle(volume, compare) {
+        let comparison: Comparison = match conflict::handle(volume, compare) {
             Ok(answer) => serde_json::from_value(answer).unwrap(),
             Err(failure) => return format!("cannot compare: {failure}"),
         };
         let (loser, result) = if self.random.bool() {
-            (Difference::OnlyTheirs, conflicts::handle(volume, ConflictRequest::Discard { id }))
+            (Difference::OnlyTheirs, conflict::handle(volume, ConflictRequest::Discard { id }))
         } else {
             self.unmount(folder);
             self.change_backends();
-            (Difference::OnlyMine, conflicts::keep_theirs(&self.folders[folder].dir, id.as_ref()))
+            (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
         let was_refused = result.as_ref().is_err_and(|failure| failure.code == ErrorCode::Busy);
         for lost in comparison.differences.iter().filter(|one| one.difference == loser) {

@@ -1,0 +1,136 @@
+//! Answers commands for a token that stands for a local user, with only the names and CIDs that
+//! the user could find in the mount. A command that is not listed here is refused.
+
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
+
+use super::files::access::{denied, find_as, principal};
+use crate::api::{Access, AsUser, Command, ErrorCode, Failure, PinCommand, What};
+use crate::daemon::handler::names;
+use crate::metadata::Principal;
+use crate::types::{FileKind, Ino};
+use crate::volume::open::{Volume, failed};
+
+const LIST: u32 = Principal::READ | Principal::SEARCH;
+
+/// `run` executes a command with the owner's rights.
+pub(crate) fn answer(
+    volume: &Volume,
+    AsUser { as_user, command }: AsUser,
+    run: impl FnOnce(Command) -> Result<Value, Failure>,
+) -> Result<Value, Failure> {
+    let who = principal(&Access::User(as_user.clone()))?;
+    let refusal = || {
+        let text = format!(
+            "this request covers all files, and the token stands for the user {as_user}; use a \
+             token that was created without --user"
+        );
+        Failure::new(ErrorCode::Denied, text)
+    };
+    match &command {
+        Command::BackendList | Command::History { .. } => {}
+        Command::Status => return run(command).map(redact_status),
+        Command::Info { path } | Command::PolicyExplain { path } => {
+            check_readable(volume, &who, path)?;
+        }
+        Command::Pin { pin: PinCommand::Status { of } } => {
+            for what in of {
+                let What::Path(path) = what else { return Err(refusal()) };
+                check_readable(volume, &who, path)?;
+            }
+        }
+        Command::List { path, .. } => {
+            let (names, what) = names(path)?;
+            let top = find_as(volume, &who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
+            let record = volume.namespace.inode(top).map_err(failed)?;
+            if record.kind == FileKind::Directory
+                && !who.may(&volume.namespace, (top, &record), LIST).map_err(failed)?
+            {
+                return Err(denied(&what));
+            }
+            let mut page = run(command)?;
+            let Value::Array(entries) = page["entries"].take() else { return Err(refusal()) };
+            let mut shown = Vec::new();
+            for entry in entries {
+                shown.extend(filter_entry(volume, &who, (top, names.len()), entry)?);
+            }
+            page["entries"] = shown.into();
+            return Ok(page);
+        }
+        _ => return Err(refusal()),
+    }
+    run(command)
+}
+
+/// A path's CID depends on everything below it.
+fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<(), Failure> {
+    let (names, what) = names(path)?;
+    let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
+    if who.may_read_all(&volume.namespace, ino).map_err(failed)? {
+        return Ok(());
+    }
+    Err(denied(&what))
+}
+
+/// Drops an entry that listing the directories below `top` would not reveal, and the CID of a
+/// file that cannot be read. `depth` is the number of names in the path of `top`.
+fn filter_entry(
+    volume: &Volume,
+    who: &Principal,
+    (top, depth): (Ino, usize),
+    mut entry: Value,
+) -> Result<Option<Value>, Failure> {
+    let path: Vec<u8> = percent_decode_str(entry["href"].as_str().unwrap_or_default()).collect();
+    let (names, what) = names(&path)?;
+    let below = names.get(depth..).unwrap_or_default();
+    let ino = match find_as(volume, who, (top, below), LIST, &what) {
+        Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => {
+            return Ok(None);
+        }
+        ino => ino?,
+    };
+    if !entry["pin"].is_null() && !who.may_read_all(&volume.namespace, ino).map_err(failed)? {
+        entry["pin"] = Value::Null;
+    }
+    Ok(Some(entry))
+}
+
+/// Alarms name files, and the CID of a checkpoint leads to every name.
+fn redact_status(mut status: Value) -> Value {
+    let backends = status["backends"].as_array().into_iter().flatten();
+    let ids: Vec<Value> = backends.map(|backend| backend["id"].clone()).collect();
+    for alarm in status["alarms"].as_array_mut().into_iter().flatten() {
+        if !ids.contains(&alarm["subject"]) {
+            alarm["subject"] = "volume".into();
+        }
+        let kind = alarm["alarm"].as_str().unwrap_or_default();
+        alarm["detail"] = format!("{kind} (only the volume's owner sees the details)").into();
+    }
+    status["checkpoint"]["cid"] = Value::Null;
+    for conflict in status["safety"]["conflicts"].as_array_mut().into_iter().flatten() {
+        conflict["cid"] = "".into();
+    }
+    status
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn redacted_status_names_no_file() {
+        let status = redact_status(json!({
+            "backends": [{ "id": "b" }],
+            "checkpoint": { "cid": "hidden" },
+            "safety": { "conflicts": [{ "cid": "hidden" }] },
+            "alarms": [
+                { "alarm": "corrupt", "subject": "hidden", "detail": "/hidden: damaged" },
+                { "alarm": "backend_down", "subject": "b", "detail": "hidden" },
+            ],
+        }));
+        assert!(!status.to_string().contains("hidden"), "{status}");
+        assert_eq!(status["alarms"][1]["subject"], "b");
+    }
+}

@@ -1,0 +1,114 @@
+//! `cairn backend test`: whether a place does what is asked of a backend.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use crate::api::{ErrorCode, Failure};
+use crate::backends::{Backend, BackendError, BackendSpec, Presence, open};
+use crate::runtime::Bridge;
+use crate::types::{Block, cid};
+use crate::volume::open::failed;
+
+/// One step of a test, with its time.
+struct Steps {
+    bridge: Bridge,
+    rows: Vec<Value>,
+}
+
+impl Steps {
+    fn step<T>(
+        &mut self,
+        name: &str,
+        future: impl Future<Output = Result<T, BackendError>>,
+    ) -> Result<T, Failure> {
+        let start = Instant::now();
+        let result = match self.bridge.wait(Duration::from_mins(1), future) {
+            Ok(result) => {
+                result.map_err(|e| Failure::new(ErrorCode::Failed, format!("{name} failed: {e}")))
+            }
+            Err(e) => Err(Failure::new(ErrorCode::Failed, format!("{name}: {e}"))),
+        };
+        #[expect(clippy::cast_precision_loss, reason = "printed with three digits")]
+        let ms = start.elapsed().as_micros() as f64 / 1000.0;
+        let value = result?;
+        self.rows.push(json!({ "step": name, "ok": true, "ms": ms }));
+        Ok(value)
+    }
+}
+
+/// Writes, reads, lists and deletes at a place, each with its time; `make`: where there is
+/// none yet, one is made, as adding it would. Blocks.
+///
+/// # Errors
+/// `Usage` for a bad URL; the first step that failed; `Damaged` for wrong bytes.
+pub fn test_backend(url: &str, make: bool) -> Result<Value, Failure> {
+    let spec = BackendSpec::parse(url, &[])
+        .map_err(|error| Failure::new(ErrorCode::Usage, error.to_string()))?;
+    let backend = open(&spec, make).map_err(|error| {
+        let text = "Nothing was written: a test does not make a new place without --make.";
+        if make { failed(error) } else { failed(format!("{error}\n{text}")) }
+    })?;
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let mut steps = Steps { bridge, rows: Vec::new() };
+    run_test(backend.as_ref(), &mut steps)?;
+    Ok(json!({ "url": spec.url, "steps": steps.rows }))
+}
+
+fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
+    let wrong =
+        |text: &str| Failure::new(ErrorCode::Damaged, format!("{}: {text}", backend.location()));
+    if backend.capabilities().read_only {
+        return read_test(backend, steps);
+    }
+    let mut data = b"cairn backend test ".to_vec();
+    data.extend_from_slice(uuid::Uuid::new_v4().as_bytes());
+    data.resize(1 << 20, 7);
+    let block = Block::raw(Bytes::from(data));
+    steps.step("probe", backend.probe())?;
+    steps.step("put", backend.put(&block))?;
+    let read = steps.step("get", backend.get(&block.cid, None))?;
+    if cid::verify(&block.cid, &read) != cid::Verdict::Match {
+        return Err(wrong("the bytes that came back are not those that were written"));
+    }
+    let part = steps.step("range", backend.get(&block.cid, Some(100..200)))?;
+    if part != block.data[100..200] {
+        return Err(wrong("a range came back wrong"));
+    }
+    let presence = steps.step("presence", backend.presence(&[block.cid]))?;
+    if presence != [Presence::Present(block.data.len() as u64)] {
+        return Err(wrong("a block that was written is not reported"));
+    }
+    steps.step("list", backend.list(None, 100))?;
+    let name = format!("tests/{}", uuid::Uuid::new_v4());
+    steps.step("name", backend.put_name(&name, &block.cid))?;
+    steps.step("names", backend.names("tests/"))?;
+    steps.step("unname", backend.delete_name(&name))?;
+    steps.step("delete", backend.delete(&block.cid))?;
+    steps.step("usage", backend.usage())?;
+    Ok(())
+}
+
+/// A place that takes no writes is read, as far as it has anything.
+fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
+    steps.step("probe", backend.probe())?;
+    let list = async {
+        let mut page = backend.list(None, 1).await?;
+        // Others' files are looked through before any is listed.
+        while let (true, Some(next)) = (page.blocks.is_empty(), page.next.take()) {
+            page = backend.list(Some(&next), 1).await?;
+        }
+        Ok(page.blocks.into_iter().next())
+    };
+    let first = steps.step("list", list)?;
+    if let Some((id, len)) = first {
+        let read = steps.step("get", backend.get(&id, None))?;
+        if read.len() as u64 != len || cid::verify(&id, &read) == cid::Verdict::Mismatch {
+            let text = format!("{}: block {id} is damaged there", backend.location());
+            return Err(Failure::new(ErrorCode::Damaged, text));
+        }
+    }
+    steps.step("names", backend.names(""))?;
+    steps.step("usage", backend.usage()).map(drop)
+}

@@ -1,0 +1,47 @@
+//! Tells a running import that its client is gone or that the volume is being closed.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::volume::open::Volume;
+
+/// The least time between two probes.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) struct Interruption {
+    /// The volume's lock file, in which the daemon announces its end before it waits for the
+    /// commands that are still running.
+    lock: PathBuf,
+    /// A path that exists as long as the client does.
+    client: Option<PathBuf>,
+    next_probe: Mutex<Instant>,
+}
+
+impl Interruption {
+    pub fn new(volume: &Volume, client: Option<PathBuf>) -> Self {
+        Self { lock: volume.dir.join("lock"), client, next_probe: Mutex::new(Instant::now()) }
+    }
+
+    /// Fails once the work should stop. Cheap enough to call for every block and entry.
+    pub fn check(&self) -> io::Result<()> {
+        let (mut next_probe, now) = (self.next_probe.lock(), Instant::now());
+        if now < *next_probe {
+            return Ok(());
+        }
+        let cause = if self.client.as_ref().is_some_and(|path| path.read_link().is_err()) {
+            "its client has ended"
+        } else if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
+            "the volume is being unmounted"
+        } else {
+            *next_probe = now + INTERVAL;
+            return Ok(());
+        };
+        tracing::info!(cause, "an import was interrupted");
+        Err(io::Error::other(format!(
+            "the import was interrupted because {cause}; nothing was imported, so run it again"
+        )))
+    }
+}

@@ -1,0 +1,4 @@
+//! Export and import of CAR archives.
+
+mod interruption;
+pub(crate) mod transfer;

@@ -1,0 +1,426 @@
+//! Export and import of CAR archives.
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use super::interruption::Interruption;
+use crate::api::{ErrorCode, Failure, ProgressReport};
+use crate::archive::{
+    self, Allowance, Archive, ArchiveError, ExportReport, ImportNode, Step, Tree,
+};
+use crate::content::{DirectoryEntry, Link, Profile, build_directory};
+use crate::daemon::handler::{known_backend, names, of_vfs, resolve};
+use crate::metadata::{Change, NewNode, SetAttributes};
+use crate::replication::Wanted;
+use crate::runtime::{Streamed, failpoint, pipeline};
+use crate::store::PackTicket;
+use crate::types::{Block, Cid, FileKind, Ino, Name};
+use crate::vfs::{GraftContent, HIDDEN, Making};
+use crate::volume::open::{Volume, failed};
+use crate::volume::spool::Spool;
+
+/// Blocks appended to the store at a time while importing, in bytes.
+const IMPORT_BATCH: usize = 4 << 20;
+/// Names between two progress reports.
+const REPORT_EVERY: u64 = 256;
+/// Rows of a page.
+const PAGE: usize = 1024;
+/// Contents of a folder, where a backend has more than these.
+const FOLDER: usize = 10_000;
+
+/// The file that an archive is read from or written to.
+pub(crate) struct ArchiveFile {
+    file: File,
+    /// The client's descriptor in /proc. It disappears when the client ends.
+    client: Option<PathBuf>,
+}
+
+impl From<File> for ArchiveFile {
+    fn from(file: File) -> Self {
+        Self { file, client: None }
+    }
+}
+
+/// A file that the asking process has open. The daemon belongs to the same
+/// user (the socket is for its owner only), so /proc lets it in.
+pub(crate) fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Failure> {
+    let path = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
+    // An import that waits for a pipe must still notice an interruption.
+    let flags = if write { 0 } else { libc::O_NONBLOCK };
+    let opened = File::options().read(!write).write(write).custom_flags(flags).open(&path);
+    let file = opened
+        .map_err(|e| failed(format!("the file of the asking process cannot be opened: {e}")))?;
+    Ok(ArchiveFile { file, client: Some(path) })
+}
+
+fn of_archive(error: ArchiveError) -> Failure {
+    let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
+    Failure::new(code, error.to_string())
+}
+
+/// Writes a tree into a CAR.
+pub(crate) fn export(
+    volume: &Volume,
+    path: &[u8],
+    out: ArchiveFile,
+    version: u8,
+    metadata: bool,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    let (ino, what) = resolve(volume, path)?;
+    // The tree as it is now stays readable, whatever is removed meanwhile.
+    let _hold = volume.store.hold();
+    volume.vfs.forget_directory_cids();
+    let link = volume.vfs.link_of(ino).map_err(|e| of_vfs(e, &what))?;
+    let mut roots = vec![link.cid];
+    if metadata {
+        let rows = subtree_rows(volume, ino)?;
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        let (root, blocks) = archive::encode_metadata(&rows, spool.path()).map_err(of_archive)?;
+        volume.store.append(&blocks).map_err(failed)?;
+        roots.push(root);
+    }
+    let report = write(volume, &roots, out.file, version, progress)?;
+    Ok(json!({
+        "path": what, "cid": link.cid.to_string(), "roots": roots.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
+    }))
+}
+
+/// Writes what a backend has into a CAR: a directory of the contents by their CIDs, or of
+/// folders of [`FOLDER`] of them. Each block comes from the place that gives it soonest.
+pub(crate) fn export_backend(
+    volume: &Volume,
+    id: &str,
+    out: ArchiveFile,
+    version: u8,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    let id = known_backend(volume, id)?;
+    let _hold = volume.store.hold();
+    let (mut folders, mut entries) = (Vec::new(), Vec::new());
+    let (mut after, mut contents) = (None, 0u64);
+    loop {
+        let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+        let Some((last, _)) = page.last() else { break };
+        after = Some(*last);
+        for (root, record) in page {
+            if record.refs == 0 || record.good_copies().all(|copy| copy.backend != id) {
+                continue;
+            }
+            if entries.len() == FOLDER {
+                let name = format!("{:06}", folders.len());
+                let link = directory(volume, std::mem::take(&mut entries))?;
+                folders.push(DirectoryEntry { name, link });
+            }
+            contents += 1;
+            let link = Link { cid: root, size: record.size, tsize: record.tsize };
+            entries.push(DirectoryEntry { name: root.to_string(), link });
+        }
+        progress(ProgressReport { what: "contents found".into(), done: contents, total: None });
+    }
+    if contents == 0 {
+        let text = format!("{id} has no good copy of anything: there is nothing to be written");
+        return Err(Failure::new(ErrorCode::NotFound, text));
+    }
+    let top = if folders.is_empty() {
+        directory(volume, entries)?
+    } else {
+        let name = format!("{:06}", folders.len());
+        folders.push(DirectoryEntry { name, link: directory(volume, entries)? });
+        directory(volume, folders)?
+    };
+    let report = write(volume, &[top.cid], out.file, version, progress)?;
+    Ok(json!({
+        "id": id, "cid": top.cid.to_string(), "contents": contents,
+        "blocks": report.blocks, "bytes": report.bytes, "car_version": version,
+    }))
+}
+
+/// Its nodes lie in the local store, until a collection takes them.
+fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Failure> {
+    let profile: Profile = volume.identity.profile.parse().map_err(failed)?;
+    let mut blocks = Vec::new();
+    let link = build_directory(&profile, entries, &mut |cid, data| {
+        blocks.push(Block { cid, data });
+        Ok(())
+    });
+    let link = link.map_err(failed)?;
+    volume.store.append(&blocks).map_err(failed)?;
+    Ok(link)
+}
+
+fn write(
+    volume: &Volume,
+    roots: &[Cid],
+    file: File,
+    version: u8,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<ExportReport, Failure> {
+    let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
+    let replicator = &volume.replicator;
+    let mut soon = |id: &Cid, len: Option<u64>| {
+        // What fails here fails where it is needed.
+        if !replicator.is_here(id).unwrap_or(true) {
+            let wanted = Wanted::new(*id);
+            let bytes = len.unwrap_or(wanted.bytes);
+            replicator.ahead(&Wanted { bytes, ..wanted }, true);
+        }
+    };
+    let report = archive::export_telling(
+        &mut out,
+        version,
+        roots,
+        (&mut |id| replicator.fetch(id).map_err(|e| archive::io_error(&e)), &mut soon),
+        &mut |done, total| {
+            progress(ProgressReport { what: "blocks".into(), done, total: Some(total) });
+        },
+    )
+    .map_err(of_archive)?;
+    out.flush().map_err(failed)?;
+    // A pipe cannot be synced; a file is.
+    match file.sync_all() {
+        Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
+            Err(failed(e))
+        }
+        _ => Ok(report),
+    }
+}
+
+/// The metadata rows of a subtree; its top is the inode that is exported.
+fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Failure> {
+    let mut rows = Vec::new();
+    let mut seen = std::collections::HashSet::new();
+    let mut stack = vec![top];
+    while let Some(ino) = stack.pop() {
+        if !seen.insert(ino) {
+            continue;
+        }
+        let inode = volume.namespace.inode(ino).map_err(failed)?;
+        if inode.has_xattrs {
+            for name in volume.namespace.list_xattrs(ino).map_err(failed)? {
+                let value = volume.namespace.get_xattr(ino, &name).map_err(failed)?;
+                rows.push(Change::Xattr(ino, name, Some(value)));
+            }
+        }
+        if inode.kind == FileKind::Directory {
+            let mut after = 0;
+            loop {
+                let page = volume.namespace.read_directory(ino, after, 1024).map_err(failed)?;
+                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+                for (name, dentry) in page.entries {
+                    stack.push(dentry.ino);
+                    rows.push(Change::Dentry(ino, name, Some(dentry)));
+                }
+                if page.last {
+                    break;
+                }
+            }
+        }
+        let mut inode = inode;
+        if ino == top {
+            // Marks the top of the exported tree.
+            inode.parent = ino;
+        }
+        rows.push(Change::Inode(ino, Some(inode)));
+    }
+    Ok(rows)
+}
+
+/// Where something new is to be: its directory, its name, and the path for people.
+pub(crate) fn new_place(volume: &Volume, path: &[u8]) -> Result<(Ino, Name, String), Failure> {
+    let (mut names, what) = names(path)?;
+    let name = names.pop().ok_or_else(|| {
+        Failure::new(ErrorCode::Usage, "it needs a new name, which the root is not")
+    })?;
+    let parent = volume.vfs.resolve(&names).map_err(|e| of_vfs(e, &what))?;
+    if volume.vfs.lookup(parent, &name).is_ok() {
+        let text = format!("{what} exists already: nothing is replaced, name a path that is new");
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    Ok((parent, name, what))
+}
+
+/// Makes a tree at a path that does not exist: under a hidden name until it is whole, and
+/// gone if it does not become so, also after a crash. `make` gets the directory and that
+/// name.
+pub(crate) fn make_new<T>(
+    volume: &Volume,
+    path: &[u8],
+    spool: Spool,
+    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Failure>,
+) -> Result<(T, String), Failure> {
+    let (parent, name, what) = new_place(volume, path)?;
+    let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
+    spool.record(parent, &hidden).map_err(failed)?;
+    failpoint::reach("daemon.import.recorded");
+    let hidden = Name::new(hidden).map_err(failed)?;
+    let making = volume.vfs.begin_making(parent, &name);
+    let finished = make(&making, (parent, &hidden)).and_then(|made| {
+        failpoint::reach("daemon.import.grafted");
+        let (from, to) = ((parent, &hidden), (parent, &name));
+        let rename = volume.vfs.rename(from, to, crate::metadata::RenameMode::NoReplace);
+        rename.map_err(|e| of_vfs(e, &what))?;
+        drop(making);
+        failpoint::reach("daemon.import.named");
+        // Who is told that it is there finds it after a loss of power.
+        volume.namespace.engine().persist().map_err(failed)?;
+        Ok(made)
+    });
+    if finished.is_err()
+        && let Err(left) = volume.remove_import(parent, &hidden)
+    {
+        tracing::error!(%left, "a part of what was made cannot be removed now");
+        spool.leave();
+    }
+    finished.map(|made| (made, what))
+}
+
+/// Reads a CAR into a new place in the tree; nothing is seen of it before it
+/// is whole.
+pub(crate) fn import(
+    volume: &Volume,
+    path: &[u8],
+    input: impl Into<ArchiveFile>,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    // Before all of it is read.
+    new_place(volume, path)?;
+    let ArchiveFile { file, client } = input.into();
+    let interruption = Interruption::new(volume, client);
+    let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
+    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
+        progress(ProgressReport { what: "blocks checked".into(), done, total: None });
+    })
+    .map_err(of_archive)?;
+    let tree = Tree::of(&read).map_err(of_archive)?;
+    let names = rehearse(&tree, progress)?;
+    // No row refers to its blocks until all of it is grafted.
+    let _hold = volume.store.hold();
+    store_blocks(volume, &read, progress)?;
+    // The closure owns the tree, whose files must go before the spool does.
+    let (files, what) = make_new(volume, path, spool, move |making, place| {
+        graft(volume, place, making, (&tree, names), progress)
+    })?;
+    let root = read.roots().first().map(ToString::to_string);
+    Ok(json!({ "path": what, "cid": root, "nodes": files, "blocks": read.blocks() }))
+}
+
+/// Walks the tree without making it, so that a bad entry is found before anything is stored.
+/// Returns the number of names.
+fn rehearse(tree: &Tree<'_>, progress: &mut dyn FnMut(ProgressReport)) -> Result<u64, Failure> {
+    let mut done = 0u64;
+    let walked = tree.walk(None, &mut |step| {
+        if !matches!(step, Step::Filled { .. }) {
+            done += 1;
+            if done.is_multiple_of(REPORT_EVERY) {
+                progress(ProgressReport { what: "files checked".into(), done, total: None });
+            }
+        }
+        Ok(done)
+    });
+    walked.map(|_| done).map_err(of_archive)
+}
+
+fn store_blocks(
+    volume: &Volume,
+    read: &Archive,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<(), Failure> {
+    let (mut ids, mut done, total) = (read.reached(), 0, Some(read.blocks()));
+    let load = || {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < IMPORT_BATCH
+            && let Some(cid) = ids.next()
+        {
+            let data = read.load(&cid).map_err(of_archive)?;
+            bytes += size_of::<Block>() + data.len();
+            batch.push(Block { cid, data });
+        }
+        progress(ProgressReport { what: "blocks stored".into(), done, total });
+        done += batch.len() as u64;
+        Ok((!batch.is_empty()).then_some(batch))
+    };
+    let mut last = PackTicket::default();
+    let append = |batch: Vec<Block>| {
+        last = volume.store.append(&batch).map_err(failed)?.max(last);
+        Ok(())
+    };
+    pipeline(load, append, failed)?;
+    volume.store.sync(last).map_err(failed)
+}
+
+/// Makes the tree, which has `names` names. Returns the number of nodes.
+fn graft(
+    volume: &Volume,
+    (parent, hidden): (Ino, &Name),
+    making: &Making,
+    (tree, names): (&Tree<'_>, u64),
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<u64, Failure> {
+    let now = volume.clock.now();
+    let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let make = |at: Ino, name: &Name, node: ImportNode| {
+        let directory = node.kind == FileKind::Directory;
+        let new = NewNode {
+            kind: node.kind,
+            mode: node.mode.unwrap_or(if directory { 0o755 } else { 0o644 }),
+            umask: None,
+            uid: node.uid.unwrap_or(owner.0),
+            gid: node.gid.unwrap_or(owner.1),
+            rdev: node.rdev,
+            target: node.target,
+            now,
+        };
+        let times = SetAttributes {
+            mode: node.mode,
+            uid: node.uid,
+            gid: node.gid,
+            atime: node.atime,
+            mtime: node.mtime,
+            btime: node.btime,
+            ..SetAttributes::default()
+        };
+        let content = node.content.map(|content| GraftContent {
+            link: content.link,
+            blocks: content.blocks,
+            profile: content.profile,
+        });
+        making.graft(at, name, &new, &times, &node.xattrs, content).map(|ino| ino.0)
+    };
+    let (mut done, mut nodes, mut failure) = (0u64, 0, None);
+    let walked = tree.walk(None, &mut |step| {
+        if !matches!(step, Step::Filled { .. }) {
+            if done.is_multiple_of(REPORT_EVERY) {
+                progress(ProgressReport { what: "files".into(), done, total: Some(names) });
+            }
+            done += 1;
+        }
+        nodes += u64::from(matches!(step, Step::Make { .. }));
+        let made = match step {
+            Step::Make { place: Some((at, name)), node } => make(Ino(at), &name, node),
+            Step::Make { place: None, node } => {
+                make(parent, hidden, node).inspect(|_| volume.vfs.names_changed_behind(parent))
+            }
+            Step::Link { parent, name, node } => {
+                volume.vfs.link(Ino(node), Ino(parent), &name).map(|_| node)
+            }
+            // Adding entries has changed the directory's times.
+            Step::Filled { node, atime, mtime } => {
+                let times = SetAttributes { atime, mtime, ..SetAttributes::default() };
+                volume.vfs.set_times(Ino(node), &times).map(|()| node)
+            }
+        };
+        made.map_err(|error| {
+            // Only ends the walk; `failure` is what is reported.
+            failure = Some(of_vfs(error, "import"));
+            ArchiveError::Io(std::io::ErrorKind::Other.into())
+        })
+    });
+    failure.map_or_else(|| walked.map(|_| nodes).map_err(of_archive), Err)
+}

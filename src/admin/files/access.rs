@@ -1,0 +1,130 @@
+//! Who may read and write files over HTTP: judged by their modes and access lists, as the kernel
+//! judges the programs of the mount.
+
+use super::names::Place;
+use crate::api::{Access, ErrorCode, Failure};
+use crate::daemon::handler::{names, of_vfs};
+use crate::metadata::{InodeRecord, MetadataError, Principal};
+use crate::runtime::User;
+use crate::types::{FileKind, Ino, Name};
+use crate::vfs::VfsError;
+use crate::volume::open::{Volume, failed};
+
+/// Only who owns a file, or its directory, removes it there.
+const STICKY: u32 = 0o1000;
+
+/// The identity behind an [`Access`], with the user's current groups.
+///
+/// # Errors
+/// `Denied` if the user no longer exists.
+pub(crate) fn principal(access: &Access) -> Result<Principal, Failure> {
+    Ok(match access {
+        Access::All => Principal::Owner,
+        Access::Others => Principal::Anyone,
+        Access::User(name) => {
+            Principal::User(User::find(name).map_err(|why| Failure::new(ErrorCode::Denied, why))?)
+        }
+    })
+}
+
+pub(crate) fn denied(what: &str) -> Failure {
+    Failure::new(ErrorCode::Denied, format!("{what}: permission denied for the token's user"))
+}
+
+/// Follows `names` from `top` through directories that grant `wanted`. Each directory is checked
+/// before the lookup in it, so the error does not reveal which names exist there.
+///
+/// # Errors
+/// `Denied`, `NotFound`.
+pub(crate) fn find_as(
+    volume: &Volume,
+    who: &Principal,
+    (top, names): (Ino, &[Name]),
+    wanted: u32,
+    what: &str,
+) -> Result<Ino, Failure> {
+    let (namespace, fail) = (&volume.namespace, |error: MetadataError| of_vfs(error.into(), what));
+    names.iter().try_fold(top, |at, name| {
+        let record = namespace.inode(at).map_err(fail)?;
+        if record.kind == FileKind::Directory
+            && !who.may(namespace, (at, &record), wanted).map_err(fail)?
+        {
+            return Err(denied(what));
+        }
+        Ok(namespace.lookup(at, name).map_err(fail)?.ino)
+    })
+}
+
+/// Refuses a path that leads through a directory that the token's user cannot search.
+///
+/// # Errors
+/// `Denied`. Other faults of the path are left to the operation, which explains them better.
+pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<(), Failure> {
+    if !matches!(access, Access::User(_)) {
+        return Ok(());
+    }
+    let (names, what) = names(path)?;
+    match find_as(volume, &principal(access)?, (Ino::ROOT, &names), Principal::SEARCH, &what) {
+        Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
+        _ => Ok(()),
+    }
+}
+
+/// Lets somebody replace what stands there. The new file has its owner and mode: with those of
+/// others, anybody who may write into a directory would make programs that run as they.
+///
+/// # Errors
+/// `Denied`.
+pub(crate) fn may_replace(
+    owner: Option<(u32, u32)>,
+    there: Option<&InodeRecord>,
+    what: &str,
+) -> Result<(), Failure> {
+    match (owner, there) {
+        (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
+            let text = format!("{what}: it belongs to another user, who alone replaces it");
+            Err(Failure::new(ErrorCode::Denied, text))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Lets somebody make, replace or remove a name; whom a new file belongs to, unless to the
+/// daemon's own user.
+///
+/// # Errors
+/// `Denied`; of the metadata.
+pub(crate) fn may_change(
+    volume: &Volume,
+    access: &Access,
+    place: &Place,
+) -> Result<Option<(u32, u32)>, Failure> {
+    let who = principal(access)?;
+    let Principal::User(user) = &who else { return Ok(None) };
+    let denied = |why: &str| {
+        let Access::User(name) = access else { return failed(why) };
+        Failure::new(ErrorCode::Denied, format!("{}: {name} {why}", place.what))
+    };
+    let mut at = Ino::ROOT;
+    for name in &place.parents {
+        let record = volume.namespace.inode(at).map_err(failed)?;
+        if !who.may(&volume.namespace, (at, &record), Principal::SEARCH).map_err(failed)? {
+            return Err(denied("may not enter a directory above it"));
+        }
+        at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
+    }
+    let above = volume.namespace.inode(place.parent).map_err(failed)?;
+    let wanted = Principal::WRITE | Principal::SEARCH;
+    if !who.may(&volume.namespace, (place.parent, &above), wanted).map_err(failed)? {
+        return Err(denied("may not write into its directory"));
+    }
+    let there = match volume.vfs.lookup(place.parent, &place.name) {
+        Err(VfsError::Metadata(MetadataError::NotFound)) => None,
+        there => Some(there.map_err(failed)?.1),
+    };
+    let is_kept = above.mode & STICKY != 0 && user.uid != 0 && user.uid != above.uid;
+    if is_kept && there.is_some_and(|row| row.uid != user.uid) {
+        return Err(denied("may not change what others own there"));
+    }
+    Ok(Some((user.uid, user.groups.first().copied().unwrap_or(above.gid))))
+}

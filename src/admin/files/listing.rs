@@ -1,0 +1,126 @@
+//! What a directory has: each entry with all that a row of a list shows.
+
+use serde_json::{Value, json};
+
+use super::tree_walk::TreeWalk;
+use crate::admin::pin::list::{EXAMINED, content_of, cursor_error, shown, text_of, usage};
+use crate::api::Failure;
+use crate::daemon::handler::resolve;
+use crate::types::{FileKind, Ino, path_in_url, printable_path};
+use crate::vfs::HIDDEN;
+use crate::volume::open::{Volume, failed};
+
+/// An entry, by its path.
+type Row = (Vec<u8>, Ino);
+
+/// A page of a directory, or of all below it that is called so.
+pub(crate) fn list(
+    volume: &Volume,
+    path: &[u8],
+    name: Option<&str>,
+    limit: u16,
+    after: Option<&str>,
+) -> Result<Value, Failure> {
+    let (ino, what) = resolve(volume, path)?;
+    let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
+    if kind != FileKind::Directory {
+        return Err(usage(format!("{what} is no directory: `info` tells of a file")));
+    }
+    let limit = usize::from(limit.max(1));
+    let path = path.strip_prefix(b"/").unwrap_or(path);
+    let path = path.strip_suffix(b"/").unwrap_or(path);
+    let (rows, next) = match name.filter(|name| !name.is_empty()) {
+        None => entries(volume, (ino, path), limit, after)?,
+        Some(name) => search(volume, (ino, path), name, limit, after)?,
+    };
+    Ok(json!({ "path": text_of(path), "entries": described(volume, rows)?, "next": next }))
+}
+
+fn entries(
+    volume: &Volume,
+    (ino, path): (Ino, &[u8]),
+    limit: usize,
+    after: Option<&str>,
+) -> Result<(Vec<Row>, Option<String>), Failure> {
+    let cookie = match after {
+        None => 0,
+        Some(text) => {
+            text.strip_prefix('d').and_then(|n| n.parse().ok()).ok_or_else(cursor_error)?
+        }
+    };
+    let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
+    let next =
+        page.entries.last().filter(|_| !page.last).map(|(_, last)| format!("d{}", last.cookie));
+    let folder = if path.is_empty() { Vec::new() } else { [path, b"/"].concat() };
+    let rows = page
+        .entries
+        .into_iter()
+        .map(|(name, dentry)| ([&folder, name.as_bytes()].concat(), dentry.ino));
+    Ok((rows.collect(), next))
+}
+
+/// Looks at a bounded number of entries: a page may be empty although more follow.
+fn search(
+    volume: &Volume,
+    (ino, path): (Ino, &[u8]),
+    name: &str,
+    limit: usize,
+    after: Option<&str>,
+) -> Result<(Vec<Row>, Option<String>), Failure> {
+    let wanted = name.to_lowercase();
+    let mut walk = match after {
+        None => TreeWalk::below(ino, path.to_vec()),
+        Some(text) => {
+            let numbers = text.strip_prefix('t').ok_or_else(cursor_error)?;
+            let position: Result<Vec<u64>, _> = numbers.split('.').map(str::parse).collect();
+            let position = position.map_err(|_| cursor_error())?;
+            TreeWalk::resume(&volume.namespace, ino, path.to_vec(), &position).map_err(failed)?
+        }
+    };
+    let mut rows = Vec::new();
+    for _ in 0..EXAMINED {
+        let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
+            return Ok((rows, None));
+        };
+        let own = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        if String::from_utf8_lossy(own).to_lowercase().contains(&wanted) {
+            rows.push((path, dentry.ino));
+        }
+        if rows.len() >= limit {
+            break;
+        }
+    }
+    let position: Vec<String> = walk.position().iter().map(ToString::to_string).collect();
+    Ok((rows, Some(format!("t{}", position.join(".")))))
+}
+
+fn described(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
+    let (mut entries, mut contents) = (Vec::new(), Vec::new());
+    for (path, ino) in rows {
+        let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        // Gone meanwhile: it is no entry.
+        let Ok(inode) = volume.vfs.attributes(ino) else { continue };
+        if name.starts_with(HIDDEN.as_bytes()) {
+            continue;
+        }
+        let content = content_of(volume, ino)?;
+        let has_pin = content.is_some();
+        contents.extend(content);
+        let modified = humantime::format_rfc3339_seconds(inode.mtime.to_system()).to_string();
+        let entry = json!({
+            "name": printable_path(name), "path": text_of(&path), "href": path_in_url(&path),
+            "kind": inode.kind, "size": inode.size, "modified": modified, "pin": null,
+        });
+        entries.push((entry, has_pin));
+    }
+    // Those of a page are planned together.
+    let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
+    let mut all = Vec::with_capacity(entries.len());
+    for (mut entry, has_pin) in entries {
+        if has_pin && let Some(pin) = pins.next() {
+            entry["pin"] = shown(None, &pin)?;
+        }
+        all.push(entry);
+    }
+    Ok(all)
+}

@@ -1,0 +1,8 @@
+//! Operations on files and directories, and the permission checks for remote callers.
+
+pub(crate) mod access;
+pub(crate) mod listing;
+pub(crate) mod names;
+pub(super) mod tree;
+pub(super) mod tree_walk;
+pub(crate) mod upload;

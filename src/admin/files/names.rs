@@ -1,0 +1,163 @@
+//! Changes of names that the kernel may know already: made through the mount, where there is
+//! one, as any program makes them. It keeps names for an hour, and a word to it from here would
+//! wait for a directory's lock, which a program may hold that waits for us (`vfs::KernelCache`).
+
+use std::ffi::OsStr;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+
+use crate::api::{ErrorCode, Expected, Failure};
+use crate::daemon::gateway::found;
+use crate::daemon::handler::of_vfs;
+use crate::metadata::{InodeRecord, MetadataError, RenameMode};
+use crate::types::{FileKind, Ino, Name};
+use crate::vfs::VfsError;
+use crate::volume::open::{Volume, failed};
+
+/// The mount, for who changes names of it over HTTP.
+pub(crate) struct Through {
+    mountpoint: Option<PathBuf>,
+    /// Of two that change one file at a time, one comes second and sees what it has become.
+    turn: Mutex<()>,
+}
+
+/// A name and the directories above it.
+pub(crate) struct Place {
+    pub parents: Vec<Name>,
+    /// The number of the last of them.
+    pub parent: Ino,
+    pub name: Name,
+    /// The path, as it is shown.
+    pub what: String,
+}
+
+fn errno(error: VfsError) -> Errno {
+    Errno::from_raw_os_error(error.errno().0)
+}
+
+fn refused(errno: Errno, what: &str) -> Failure {
+    let (code, why) = match errno {
+        Errno::NOTEMPTY => (ErrorCode::Busy, "it is not empty: remove what is in it first".into()),
+        Errno::NOENT => (ErrorCode::NotFound, "there is no such file".into()),
+        Errno::ROFS => (ErrorCode::Busy, "the volume is mounted read-only".into()),
+        errno => (ErrorCode::Failed, errno.to_string()),
+    };
+    Failure::new(code, format!("{what}: {why}"))
+}
+
+impl Place {
+    /// What stands there, if it is what is `expected`.
+    ///
+    /// # Errors
+    /// `Busy` when nothing was to be there, `Changed` for anything else.
+    pub fn check(
+        &self,
+        volume: &Volume,
+        expected: &Expected,
+    ) -> Result<Option<(Ino, InodeRecord)>, Failure> {
+        let what = &self.what;
+        let there = match volume.vfs.lookup(self.parent, &self.name) {
+            Err(VfsError::Metadata(MetadataError::NotFound)) => None,
+            there => Some(there.map_err(|e| of_vfs(e, what))?),
+        };
+        let changed = |why: &str| Err(Failure::new(ErrorCode::Changed, format!("{what} {why}")));
+        match (&there, expected) {
+            (None, Expected::Nothing | Expected::Whatever)
+            | (Some(_), Expected::Something | Expected::Whatever) => Ok(there),
+            (None, _) => changed("does not exist"),
+            (Some(_), Expected::Nothing) => {
+                let text = format!(
+                    "{what} exists already: send its ETag as If-Match to replace it, or `replace=true`"
+                );
+                Err(Failure::new(ErrorCode::Busy, text))
+            }
+            (Some((ino, row)), Expected::Tagged(tags)) => {
+                let tag = found(*ino, row).map(|found| found.tag());
+                if tag.as_ref().is_some_and(|tag| tags.contains(tag)) {
+                    return Ok(there);
+                }
+                changed("is not what it was")
+            }
+        }
+    }
+}
+
+impl Through {
+    pub fn new(mountpoint: Option<PathBuf>) -> Self {
+        Self { mountpoint, turn: Mutex::default() }
+    }
+
+    /// To be held from the look at what is there to its change.
+    pub fn turn(&self) -> MutexGuard<'_, ()> {
+        self.turn.lock()
+    }
+
+    /// The directory of a place in the mount, by no link, and by nothing that is mounted on the
+    /// way. `None`: no kernel knows a name.
+    fn directory(&self, place: &Place) -> Result<Option<OwnedFd>, Failure> {
+        let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
+        let refused = |errno| refused(errno, &place.what);
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let root = rustix::fs::openat(CWD, mountpoint, flags, Mode::empty());
+        let mut path = PathBuf::from(".");
+        for name in &place.parents {
+            path.push(OsStr::from_bytes(name.as_bytes()));
+        }
+        let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let root = root.map_err(refused)?;
+        let directory = rustix::fs::openat2(root, path, flags, Mode::empty(), within);
+        let directory = directory.map_err(refused)?;
+        if rustix::fs::fstat(&directory).map_err(refused)?.st_ino == place.parent.0 {
+            return Ok(Some(directory));
+        }
+        Err(failed(format!("{}: something else is mounted over the volume", place.what)))
+    }
+
+    /// Puts what has another name in the same directory there.
+    pub fn replace(&self, volume: &Volume, from: &Name, place: &Place) -> Result<(), Failure> {
+        let renamed = if let Some(at) = self.directory(place)? {
+            rustix::fs::renameat(&at, from.as_bytes(), &at, place.name.as_bytes())
+        } else {
+            let (from, to) = ((place.parent, from), (place.parent, &place.name));
+            volume.vfs.rename(from, to, RenameMode::Replace).map_err(errno)
+        };
+        renamed.map_err(|errno| refused(errno, &place.what))
+    }
+
+    /// Removes a file or a directory with all in it. Links in it are removed and not followed.
+    pub fn remove_all(
+        &self,
+        volume: &Volume,
+        place: &Place,
+        kind: FileKind,
+    ) -> Result<(), Failure> {
+        if kind != FileKind::Directory {
+            return self.remove(volume, place, kind);
+        }
+        let Some(above) = self.directory(place)? else {
+            return volume.remove_tree(place.parent, &place.name);
+        };
+        let path = PathBuf::from(format!("/proc/self/fd/{}", above.as_raw_fd()));
+        let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(place.name.as_bytes())));
+        removed.map_err(|error| failed(format!("{}: {error}", place.what)))
+    }
+
+    /// Removes a file or an empty directory.
+    pub fn remove(&self, volume: &Volume, place: &Place, kind: FileKind) -> Result<(), Failure> {
+        let is_directory = kind == FileKind::Directory;
+        let removed = if let Some(at) = self.directory(place)? {
+            let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+            rustix::fs::unlinkat(at, place.name.as_bytes(), flags)
+        } else if is_directory {
+            volume.vfs.remove_directory(place.parent, &place.name).map_err(errno)
+        } else {
+            volume.vfs.unlink(place.parent, &place.name).map_err(errno)
+        };
+        removed.map_err(|errno| refused(errno, &place.what))
+    }
+}

@@ -1,0 +1,48 @@
+//! Walks of the tree by its rows, for verbs.
+
+use std::ops::ControlFlow;
+
+use crate::api::{ErrorCode, Failure};
+use crate::types::{Cid, Ino};
+use crate::volume::open::{Volume, failed};
+
+/// Visits the files at or below an inode that have a content.
+pub(crate) fn each_file(
+    volume: &Volume,
+    top: Ino,
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
+    each_file_until(volume, top, visit).map(drop)
+}
+
+/// The same of everything that has one: the living tree, then the snapshots.
+pub(crate) fn each_file_of_all(
+    volume: &Volume,
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
+) -> Result<(), Failure> {
+    if each_file_until(volume, Ino::ROOT, visit)? {
+        each_file_until(volume, Ino::SNAPSHOTS, visit)?;
+    }
+    Ok(())
+}
+
+/// False when `visit` ended it.
+fn each_file_until(
+    volume: &Volume,
+    top: Ino,
+    visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
+) -> Result<bool, Failure> {
+    let mut outcome = Ok(());
+    let walked = volume.namespace.each_file(top, &mut |ino, root| {
+        if volume.shutdown.is_triggered() {
+            outcome = Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
+            return ControlFlow::Break(());
+        }
+        visit(ino, *root).unwrap_or_else(|failure| {
+            outcome = Err(failure);
+            ControlFlow::Break(())
+        })
+    });
+    let whole = walked.map_err(failed)?;
+    outcome.map(|()| whole)
+}

@@ -1,0 +1,232 @@
+//! Files that are sent over HTTP.
+//!
+//! A file is written below a hidden name, as an import is, and named when it is whole: a
+//! connection that breaks leaves nothing. What it replaces goes through the mount
+//! (`through.rs`).
+
+use std::fs::File;
+use std::io::{Seek, Write};
+use std::sync::Arc;
+
+use serde_json::json;
+
+use super::access::{may_change, may_replace};
+use super::names::{Place, Through};
+use crate::admin::backup::transfer::{import, new_place};
+use crate::api::{Access, ErrorCode, Expected, Failure, Upload, Written};
+use crate::daemon::gateway::found;
+use crate::daemon::handler::{info, names, of_vfs, resolve, sync};
+use crate::metadata::RenameMode;
+use crate::types::{FileKind, Name};
+use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
+use crate::volume::open::{Volume, failed};
+use crate::volume::spool::Spool;
+
+/// A file that is being sent.
+pub(crate) struct Sent {
+    volume: Arc<Volume>,
+    path: Vec<u8>,
+    /// Who sends it.
+    access: Access,
+    place: Place,
+    /// What may stand there when it is whole, and how that is replaced.
+    expected: Expected,
+    through: Arc<Through>,
+    hidden: Name,
+    handle: Option<HandleId>,
+    at: u64,
+    making: Option<Making>,
+    /// Says to the next opening what is to be removed, should this one die.
+    spool: Option<Spool>,
+}
+
+/// Where a path leads, which may be nothing yet.
+pub(crate) fn place_of(volume: &Volume, path: &[u8]) -> Result<Place, Failure> {
+    let (mut parents, what) = names(path)?;
+    let name = parents
+        .pop()
+        .ok_or_else(|| Failure::new(ErrorCode::Usage, "a file needs a name, not the root"))?;
+    if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
+        let text = format!("names that begin with {HIDDEN} are cairn's own");
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let parent = volume.vfs.resolve(&parents).map_err(|e| of_vfs(e, &what))?;
+    Ok(Place { parents, parent, name, what })
+}
+
+impl Sent {
+    /// Begins a file, in place of what is `expected` there.
+    pub fn begin(
+        volume: Arc<Volume>,
+        through: Arc<Through>,
+        (path, access): (&[u8], &Access),
+        expected: Expected,
+    ) -> Result<Box<dyn Upload>, Failure> {
+        let place = place_of(&volume, path)?;
+        let owner = may_change(&volume, access, &place)?;
+        let before = place.check(&volume, &expected)?;
+        if before.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
+            let text = format!("{} is no file: only files are replaced", place.what);
+            return Err(Failure::new(ErrorCode::Busy, text));
+        }
+        may_replace(owner, before.as_ref().map(|(_, row)| row), &place.what)?;
+        let (parent, what) = (place.parent, &place.what);
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
+        spool.record(parent, &hidden).map_err(failed)?;
+        let hidden = Name::new(hidden).map_err(failed)?;
+        let making = volume.vfs.begin_making(parent, &place.name);
+        let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let owner = owner.unwrap_or_else(us);
+        let made = volume.vfs.make(parent, &hidden, FileKind::File, (0o644, 0), owner, b"");
+        let made = made.map_err(|e| of_vfs(e, what))?;
+        let dressed =
+            before.as_ref().map_or(Ok(()), |(ino, row)| making.dress(made.ino, (*ino, row)));
+        let mut sent = Self {
+            path: path.to_vec(),
+            access: access.clone(),
+            place,
+            expected,
+            through,
+            hidden,
+            handle: None,
+            at: 0,
+            making: Some(making),
+            spool: Some(spool),
+            volume,
+        };
+        dressed.map_err(|e| of_vfs(e, &sent.place.what))?;
+        let options = OpenOptions { write: true, ..OpenOptions::default() };
+        let handle = sent.volume.vfs.open_file(made.ino, options);
+        sent.handle = Some(handle.map_err(|e| of_vfs(e, &sent.place.what))?);
+        Ok(Box::new(sent))
+    }
+
+    fn handle(&self) -> Result<HandleId, Failure> {
+        self.handle.ok_or_else(|| failed("the file is closed already"))
+    }
+
+    /// Closes it: then it has the copies that the policy waits for. True when it is the first
+    /// of its name.
+    fn named(&mut self) -> Result<bool, Failure> {
+        let (vfs, handle, place) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.place);
+        vfs.flush(handle).map_err(|e| of_vfs(e, &place.what))?;
+        self.handle = None;
+        vfs.release(handle).map_err(|e| of_vfs(e, &place.what))?;
+        let turn = self.through.turn();
+        // It may be another file by now.
+        let owner = may_change(&self.volume, &self.access, place)?;
+        let there = place.check(&self.volume, &self.expected)?;
+        may_replace(owner, there.as_ref().map(|(_, row)| row), &place.what)?;
+        let is_new = there.is_none();
+        if is_new {
+            let (from, to) = ((place.parent, &self.hidden), (place.parent, &place.name));
+            if let Err(error) = vfs.rename(from, to, RenameMode::NoReplace) {
+                // A program of the mount was faster.
+                place.check(&self.volume, &Expected::Nothing)?;
+                return Err(of_vfs(error, &place.what));
+            }
+        } else {
+            self.through.replace(&self.volume, &self.hidden, place)?;
+        }
+        drop(turn);
+        self.making = None;
+        self.spool = None;
+        // Who is told that it is there finds it after a loss of power.
+        self.volume.namespace.engine().persist().map_err(failed)?;
+        Ok(is_new)
+    }
+}
+
+/// Removes a file or an empty directory that is what is `expected`.
+pub(crate) fn remove(
+    volume: &Volume,
+    through: &Through,
+    (path, access): (&[u8], &Access),
+    expected: &Expected,
+) -> Result<(), Failure> {
+    let place = place_of(volume, path)?;
+    may_change(volume, access, &place)?;
+    let turn = through.turn();
+    let there = place.check(volume, expected)?;
+    let none = || Failure::new(ErrorCode::NotFound, format!("{} does not exist", place.what));
+    let (_, row) = there.ok_or_else(none)?;
+    through.remove(volume, &place, row.kind)?;
+    drop(turn);
+    // Who is told that it is gone does not find it after a loss of power.
+    volume.namespace.engine().persist().map_err(failed)
+}
+
+/// What is there now, when it has the copies that its policy waits for.
+fn told(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
+    let reached = sync(volume, path, &mut |_| {})?;
+    let mut info = info(volume, path)?;
+    info["result"] = json!(reached["result"]);
+    let (ino, what) = resolve(volume, path)?;
+    let row = volume.vfs.attributes(ino).map_err(|e| of_vfs(e, &what))?;
+    let tag = found(ino, &row).filter(|found| !found.is_directory).map(|found| found.tag());
+    Ok(Written { info, tag, is_new })
+}
+
+/// A CAR archive that is being sent. All of it is on the disk before any of it is in the tree.
+pub(crate) struct SentArchive {
+    volume: Arc<Volume>,
+    path: Vec<u8>,
+    /// Has no name: it is gone when it is closed.
+    file: File,
+}
+
+impl SentArchive {
+    /// Begins a tree at a path that does not exist.
+    pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
+        new_place(&volume, path)?;
+        let file = tempfile::tempfile_in(&volume.dir).map_err(failed)?;
+        Ok(Box::new(Self { volume, path: path.to_vec(), file }))
+    }
+}
+
+impl Upload for SentArchive {
+    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+        self.file.write_all(data).map_err(failed)
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+        self.file.rewind().map_err(failed)?;
+        let Self { volume, path, file } = *self;
+        import(&volume, &path, file, &mut |_| {}).map_err(|failure| match failure.code {
+            // What came is damaged, and not what is here.
+            ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
+            _ => failure,
+        })?;
+        told(&volume, &path, true)
+    }
+}
+
+impl Upload for Sent {
+    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+        let handle = self.handle()?;
+        self.volume.vfs.write(handle, self.at, data).map_err(|e| of_vfs(e, &self.place.what))?;
+        self.at += data.len() as u64;
+        Ok(())
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+        let is_new = self.named()?;
+        told(&self.volume, &self.path, is_new)
+    }
+}
+
+impl Drop for Sent {
+    fn drop(&mut self) {
+        let Some(spool) = self.spool.take() else { return };
+        if let Some(handle) = self.handle.take()
+            && let Err(error) = self.volume.vfs.release(handle)
+        {
+            tracing::warn!(%error, "a file that was sent in part does not close");
+        }
+        if let Err(left) = self.volume.remove_import(self.place.parent, &self.hidden) {
+            tracing::error!(%left, "a part of a file that was sent cannot be removed now");
+            spool.leave();
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! The operations that inspect and change an open volume, one file or folder per group.
+
+pub(crate) mod as_user;
+pub(crate) mod backend;
+pub(crate) mod backup;
+pub(crate) mod conflict;
+pub(crate) mod files;
+pub(crate) mod fsck;
+pub(crate) mod gc;
+#[cfg(test)]
+mod gc_tests;
+pub(crate) mod pin;
+pub(crate) mod policy;
+pub(crate) mod quota;
+pub(crate) mod settings;
+pub(crate) mod snapshot;
+pub(crate) mod sql;
+pub(crate) mod status;

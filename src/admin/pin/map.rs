@@ -1,0 +1,90 @@
+//! `cairn pin map`: how safe files are, by directory and by the age of what proves it.
+
+use serde_json::{Value, json};
+
+use super::list::{content_of, text_of};
+use crate::admin::files::tree_walk::TreeWalk;
+use crate::api::{Failure, ProgressReport};
+use crate::daemon::handler::resolve;
+use crate::metadata::{ContentRecord, PinState};
+use crate::replication::machine::since;
+use crate::types::{FileKind, Timestamp, printable};
+use crate::volume::open::{Volume, failed};
+
+/// What a file is counted as. Ages are those of the oldest proof that the policy's minimum of
+/// copies rests on.
+const COLUMNS: [&str; 6] = ["below_min", "below_target", "day", "week", "month", "older"];
+/// The longest ages of the columns after the first two but the last, in seconds.
+const AGES: [u64; 3] = [86_400, 7 * 86_400, 30 * 86_400];
+/// Rows; what follows them is counted together.
+const ROWS: usize = 200;
+/// Entries between two words of how far it is.
+const SAID: u64 = 4096;
+
+struct Row {
+    name: String,
+    is_directory: bool,
+    files: u64,
+    counts: [u64; COLUMNS.len()],
+}
+
+fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
+    match record.pin {
+        PinState::BelowMin => return 0,
+        PinState::BelowTarget => return 1,
+        PinState::AtTarget | PinState::OverMax => {}
+    }
+    let min = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
+    let mut proofs: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
+    proofs.sort_unstable_by(|a, b| b.cmp(a));
+    let oldest = proofs.get(min - 1).or(proofs.last()).copied().unwrap_or_default();
+    let age = since(oldest, now).as_secs();
+    2 + AGES.iter().position(|most| age <= *most).unwrap_or(AGES.len())
+}
+
+/// Counts the files below a directory, by what stands directly in it.
+pub(crate) fn map(
+    volume: &Volume,
+    path: &[u8],
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    let (ino, _) = resolve(volume, path)?;
+    let now = volume.clock.now();
+    let mut walk = TreeWalk::below(ino, Vec::new());
+    let (mut rows, mut last, mut seen) = (Vec::<Row>::new(), None, 0u64);
+    while let Some((at, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
+        seen += 1;
+        if seen.is_multiple_of(SAID) {
+            progress(ProgressReport { what: "entries".into(), done: seen, total: None });
+        }
+        let first = at.split(|byte| *byte == b'/').next().unwrap_or_default();
+        // All below one entry follows it.
+        if last.as_deref() != Some(first) {
+            last = Some(first.to_vec());
+            if rows.len() <= ROWS {
+                let is_named = rows.len() < ROWS;
+                let name = printable(&String::from_utf8_lossy(first));
+                let name = if is_named { name } else { "all others".to_owned() };
+                let is_directory = is_named && dentry.kind == FileKind::Directory;
+                rows.push(Row { name, is_directory, files: 0, counts: Default::default() });
+            }
+        }
+        let Some(row) = rows.last_mut() else { continue };
+        if dentry.kind != FileKind::File {
+            continue;
+        }
+        row.files += 1;
+        // An empty file has nothing to lose.
+        if let Some((_, record)) = content_of(volume, dentry.ino)? {
+            row.counts[column(volume, &record, now)] += 1;
+        }
+    }
+    let files: u64 = rows.iter().map(|row| row.files).sum();
+    let rows = rows.iter().map(|row| {
+        json!({ "name": row.name, "directory": row.is_directory, "files": row.files, "counts": row.counts })
+    });
+    Ok(json!({
+        "path": text_of(path), "time": humantime::format_rfc3339_seconds(now.to_system()).to_string(),
+        "files": files, "columns": COLUMNS, "rows": rows.collect::<Vec<_>>(),
+    }))
+}

@@ -1,0 +1,131 @@
+//! `cairn pin replicate --to`: a copy at a place that the user chooses.
+//!
+//! It is sent as those that the policy asks for, and from then on a copy like any other: it
+//! stays while the policy's max has room for it.
+
+use std::collections::VecDeque;
+
+use serde_json::{Value, json};
+
+use super::list::{Failures, WINDOW, each_content, ended};
+use crate::api::{ErrorCode, Failure, ProgressReport, What};
+use crate::daemon::handler::known_backend;
+use crate::metadata::ContentRecord;
+use crate::replication::machine::Job;
+use crate::types::{BackendId, Cid};
+use crate::volume::open::{Volume, failed};
+
+/// Why there can be no copy there now.
+fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
+    let places = volume.registry.fleet().read().places();
+    let Some(place) = places.get(id) else { return Some("it is no backend any more".into()) };
+    let policy = volume.replicator.machine().policy_of(record);
+    if place.draining {
+        return Some("copies leave it: `cairn backend drain --stop` ends that".into());
+    }
+    if place.paused {
+        return Some("it is paused: `cairn queue resume --backend` ends that".into());
+    }
+    if policy.exclude.contains(id) {
+        return Some("the policy excludes it".into());
+    }
+    if record.good_copies().count() >= usize::from(policy.max) {
+        return Some(format!("the policy has room for {} copies: raise its max", policy.max));
+    }
+    (!place.takes(record.stored_bytes())).then(|| "it takes no writes now, or has no room".into())
+}
+
+/// What is under way, and what came of the rest.
+struct Placing<'v> {
+    volume: &'v Volume,
+    id: BackendId,
+    window: VecDeque<(String, Cid)>,
+    placed: u64,
+    short: Failures,
+}
+
+impl Placing<'_> {
+    /// Takes out what is over.
+    fn settle(&mut self) -> Result<(), Failure> {
+        for _ in 0..self.window.len() {
+            let Some((what, root)) = self.window.pop_front() else { break };
+            let record = self.volume.namespace.content(&root).map_err(failed)?;
+            let there =
+                record.is_none_or(|record| record.good_copies().any(|c| c.backend == self.id));
+            if there {
+                self.placed += 1;
+            } else if self.volume.replicator.machine().is_busy(&root) {
+                self.window.push_back((what, root));
+            } else {
+                let row = self.volume.namespace.queue_row(&root).map_err(failed)?;
+                self.short.add(&what, &row.map(|row| row.last_error).unwrap_or_default());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes a copy of each content there. One that is there already is enough.
+pub(crate) fn place(
+    volume: &Volume,
+    of: &[What],
+    to: &str,
+    wait: bool,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    let id = known_backend(volume, to)?;
+    let machine = volume.replicator.machine();
+    let (mut contents, mut there) = (0u64, 0u64);
+    let mut placing = Placing {
+        volume,
+        id: id.clone(),
+        window: VecDeque::new(),
+        placed: 0,
+        short: Failures::default(),
+    };
+    each_content(volume, of, &mut |what, root, record| {
+        contents += 1;
+        if record.good_copies().any(|copy| copy.backend == id) {
+            there += 1;
+            return Ok(());
+        }
+        // In hand already, or no room: what is asked for before comes first.
+        loop {
+            if let Some(why) = refusal(volume, &id, &record) {
+                placing.short.add(what, &why);
+                return Ok(());
+            }
+            let ids = std::slice::from_ref(&id);
+            if machine.ask_for_proofs(ids, Job::Send, (&root, &record), false) {
+                break;
+            }
+            placing.settle()?;
+            ended(volume)?;
+        }
+        volume.replicator.wake();
+        placing.window.push_back((what.to_owned(), root));
+        while placing.window.len() >= WINDOW {
+            placing.settle()?;
+            ended(volume)?;
+        }
+        progress(ProgressReport { what: format!("copies to {id}"), done: contents, total: None });
+        Ok(())
+    })?;
+    while wait && !placing.window.is_empty() {
+        placing.settle()?;
+        let done = contents - placing.window.len() as u64;
+        let what = format!("copies to {id}");
+        progress(ProgressReport { what, done, total: Some(contents) });
+        ended(volume)?;
+    }
+    if placing.short.count > 0 {
+        let text = format!(
+            "{} contents get no copy at {id}: {}",
+            placing.short.count,
+            placing.short.text()
+        );
+        return Err(Failure::new(ErrorCode::Degraded, text));
+    }
+    let placed = wait.then_some(placing.placed);
+    Ok(json!({ "contents": contents, "to": id, "there_before": there, "complete": placed }))
+}

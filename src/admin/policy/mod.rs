@@ -1,0 +1,4 @@
+//! Operations on replication policies.
+
+pub(crate) mod preview;
+pub(crate) mod rules;

@@ -1,0 +1,115 @@
+//! `cairn config set`, and what the settings are to those who work by them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::policy::rules;
+use crate::api::{ErrorCode, Failure, ProgressReport};
+use crate::config::{Config, ConfigError, ReplicationConfig, Upkeep};
+use crate::daemon::handler::event;
+use crate::metadata::EventKind;
+use crate::replication::machine::MachineOptions;
+use crate::volume::open::{Volume, failed};
+
+/// Contents of a day's sample at most.
+const SAMPLE_MOST: u64 = 4096;
+
+/// After this copies at a place that is away stop counting: never by themselves where the user
+/// asks for that.
+pub(crate) fn grace(config: &ReplicationConfig) -> Duration {
+    if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
+}
+
+/// The core's times.
+///
+/// # Errors
+/// What to write.
+pub(crate) fn tell(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<(), String> {
+    let config = &upkeep.replication;
+    let samples = config.sample_contents.min(SAMPLE_MOST) as usize;
+    let scrub = Duration::from_hours(24 * config.scrub_days);
+    options.cost_ceiling = upkeep.capacity.ceiling()?;
+    options.probe_interval = Duration::from_secs(config.probe_interval_s);
+    options.retry_interval = Duration::from_secs(config.retry_interval_s);
+    options.check_interval = Duration::from_secs(config.check_interval_s);
+    options.proof_age = Duration::from_secs(config.proof_age_s);
+    options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
+    options.scrub_bytes_per_second = config.scrub_bytes_per_second.0;
+    (options.sample_contents, options.scrub_period) =
+        if config.automatic { (samples, scrub) } else { (0, Duration::MAX) };
+    Ok(())
+}
+
+/// The volume's policy, and how copies are kept.
+pub(crate) fn show(volume: &Volume) -> Value {
+    let (policy, upkeep) = (volume.policy.read().clone(), volume.upkeep.read().clone());
+    json!({
+        "policy": policy.to_string(), "values": policy,
+        "replication": upkeep.replication, "capacity": upkeep.capacity,
+    })
+}
+
+/// Changes values of `cairn.toml` and parts of the volume's policy; what can holds at once.
+pub(crate) fn set(
+    volume: &Volume,
+    values: &BTreeMap<String, String>,
+    policy: &str,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Value, Failure> {
+    if !policy.is_empty() {
+        // Refused before anything is changed.
+        rules::changed(volume, policy)?;
+    }
+    let later: Vec<&String> = values.keys().filter(|key| !Upkeep::has(key)).collect();
+    if !values.is_empty() {
+        for key in change(volume, values)? {
+            let value = values.get(&key).map_or("", String::as_str);
+            event(volume, EventKind::SettingChanged, &key, value);
+        }
+    }
+    let mut shown = match policy {
+        "" => show(volume),
+        text => {
+            let set = rules::set_volume(volume, text, progress)?;
+            let mut shown = show(volume);
+            shown["contents"] = set["contents"].clone();
+            shown
+        }
+    };
+    shown["at_next_mount"] = json!(later);
+    Ok(shown)
+}
+
+fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>, Failure> {
+    // Held until it is told: what is in the file is what holds, in whatever order two come.
+    let mut now = volume.upkeep.write();
+    let (config, changed) = Config::set(&volume.dir, values).map_err(|error| match error {
+        ConfigError::Io { .. } => failed(error),
+        error => Failure::new(ErrorCode::Usage, error.to_string()),
+    })?;
+    *now = config.upkeep();
+    let mut told = Ok(());
+    let grace = grace(&now.replication);
+    volume.replicator.set_times(grace, |options| told = tell(&now, options));
+    told.map_err(failed)?;
+    Ok(changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn by_hand_nothing_is_given_up_read_back_or_sampled() {
+        let (mut upkeep, mut options) = (Upkeep::default(), MachineOptions::default());
+        tell(&upkeep, &mut options).unwrap();
+        assert_eq!(grace(&upkeep.replication), Duration::from_mins(15));
+        assert_eq!((options.sample_contents, options.scrub_period.as_secs()), (64, 30 * 86_400));
+        upkeep.replication.automatic = false;
+        tell(&upkeep, &mut options).unwrap();
+        assert_eq!(grace(&upkeep.replication), Duration::MAX);
+        assert_eq!((options.sample_contents, options.scrub_period), (0, Duration::MAX));
+    }
+}

@@ -1,0 +1,159 @@
+//! `cairn snapshot`.
+
+use std::ops::ControlFlow;
+
+use rustix::io::Errno;
+use serde_json::{Value, json};
+
+use super::backup::transfer::make_new;
+use super::files::tree::each_file;
+use crate::api::{ErrorCode, Failure, ProgressReport, SnapshotCommand};
+use crate::daemon::handler::{event, names, of_vfs, resolve};
+use crate::metadata::{EventKind, MetadataError, SnapshotNote, TreeCounts};
+use crate::types::{Ino, Name, printable};
+use crate::vfs::VfsError;
+use crate::volume::open::{Volume, failed};
+use crate::volume::spool::Spool;
+
+type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
+
+/// Carries out a command about snapshots.
+pub(crate) fn carry_out(
+    volume: &Volume,
+    command: &SnapshotCommand,
+    progress: Progress<'_>,
+) -> Result<Value, Failure> {
+    match command {
+        SnapshotCommand::Create { name, path } => create(volume, name.as_deref(), path, progress),
+        SnapshotCommand::List => {
+            let all = volume.namespace.snapshots().map_err(failed)?;
+            let all: Vec<Value> = all.iter().map(|(name, _, note)| shown(name, note)).collect();
+            Ok(json!({ "snapshots": all }))
+        }
+        SnapshotCommand::Show { name } => show(volume, name),
+        SnapshotCommand::Remove { name } => remove(volume, name),
+        SnapshotCommand::Restore { name, path, to } => restore(volume, name, path, to, progress),
+    }
+}
+
+fn shown(name: &Name, note: &SnapshotNote) -> Value {
+    json!({
+        "name": printable(&String::from_utf8_lossy(name.as_bytes())),
+        "created": humantime::format_rfc3339_seconds(note.created.to_system()).to_string(),
+        "path": note.path, "files": note.files, "directories": note.directories,
+        "bytes": note.bytes,
+    })
+}
+
+fn name_of(text: &str) -> Result<Name, Failure> {
+    let name = Name::new(text).ok().filter(|name| !name.as_bytes().starts_with(b"."));
+    name.ok_or_else(|| {
+        let text = format!(
+            "`{}` cannot be the name of a snapshot: it is one name, without `/`, and begins \
+             with no dot",
+            printable(text)
+        );
+        Failure::new(ErrorCode::Usage, text)
+    })
+}
+
+/// Tells how many files are done, and ends with the volume.
+fn counted<'c>(
+    volume: &'c Volume,
+    progress: Progress<'c>,
+) -> impl FnMut(&TreeCounts) -> Result<(), MetadataError> + 'c {
+    move |counts| {
+        if volume.shutdown.is_triggered() {
+            return Err(MetadataError::Io(std::io::Error::other("the volume is being unmounted")));
+        }
+        progress(ProgressReport { what: "files".into(), done: counts.files, total: None });
+        Ok(())
+    }
+}
+
+fn create(
+    volume: &Volume,
+    name: Option<&str>,
+    path: &[u8],
+    progress: Progress<'_>,
+) -> Result<Value, Failure> {
+    let now = humantime::format_rfc3339_seconds(volume.clock.now().to_system()).to_string();
+    let text = name.map_or_else(|| now.replace(':', "-"), str::to_owned);
+    let name = name_of(&text)?;
+    let (top, what) = resolve(volume, path)?;
+    let made = volume.vfs.create_snapshot(&name, top, &mut counted(volume, progress));
+    let note = made.map_err(|error| match error {
+        VfsError::Metadata(MetadataError::Exists) => {
+            let text = format!("there is a snapshot `{text}` already: choose another name");
+            Failure::new(ErrorCode::Usage, text)
+        }
+        VfsError::Posix(Errno::ROFS) if top.is_frozen() => {
+            Failure::new(ErrorCode::Usage, format!("{what} is a part of a snapshot already"))
+        }
+        VfsError::Metadata(MetadataError::NotADirectory(_)) => {
+            let text = format!("{what} is no directory: name the one that it is in");
+            Failure::new(ErrorCode::Usage, text)
+        }
+        error => of_vfs(error, &what),
+    })?;
+    event(volume, EventKind::SnapshotCreated, &text, &note.path);
+    Ok(shown(&name, &note))
+}
+
+fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote), Failure> {
+    let name = name_of(text)?;
+    let all = volume.namespace.snapshots().map_err(failed)?;
+    all.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
+        let text = format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them");
+        Failure::new(ErrorCode::NotFound, text)
+    })
+}
+
+fn show(volume: &Volume, text: &str) -> Result<Value, Failure> {
+    let (name, top, note) = find(volume, text)?;
+    let mut alone = 0;
+    each_file(volume, top, &mut |_, root| {
+        let record = volume.namespace.content(&root).map_err(failed)?;
+        // What it has twice would go, too, and is not counted.
+        alone += record.filter(|record| record.refs == 1).map_or(0, |record| record.size);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut value = shown(&name, &note);
+    value["alone_bytes"] = json!(alone);
+    Ok(value)
+}
+
+fn remove(volume: &Volume, text: &str) -> Result<Value, Failure> {
+    let (name, ..) = find(volume, text)?;
+    volume.vfs.remove_snapshot(&name).map_err(|error| match error {
+        VfsError::Posix(Errno::BUSY) => {
+            let text = format!("a file of the snapshot `{text}` is open: close it, and try again");
+            Failure::new(ErrorCode::Busy, text)
+        }
+        error => of_vfs(error, text),
+    })?;
+    event(volume, EventKind::SnapshotRemoved, text, "");
+    Ok(json!({ "removed": text }))
+}
+
+fn restore(
+    volume: &Volume,
+    text: &str,
+    path: &[u8],
+    to: &[u8],
+    progress: Progress<'_>,
+) -> Result<Value, Failure> {
+    let (_, top, _) = find(volume, text)?;
+    let (inside, what) = names(path)?;
+    let source = inside
+        .iter()
+        .try_fold(top, |at, name| volume.namespace.lookup(at, name).map(|dentry| dentry.ino));
+    let source = source.map_err(|error| of_vfs(error.into(), &format!("{what} in `{text}`")))?;
+    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let (counts, to) = make_new(volume, to, spool, |making, place| {
+        let copied = making.copy_tree(source, place, &mut counted(volume, progress));
+        copied.map_err(|error| of_vfs(error, "restore"))
+    })?;
+    let TreeCounts { files, directories, bytes } = counts;
+    Ok(json!({ "path": to, "files": files, "directories": directories, "bytes": bytes }))
+}

@@ -1,0 +1,7 @@
+//! `cairn status`, `stats`, `events` and `history`.
+
+pub(crate) mod events;
+pub(crate) mod history;
+pub(crate) mod memory;
+pub(crate) mod stats;
+pub(crate) mod summary;

@@ -1,0 +1,175 @@
+//! The volume's state, and a headline that agrees with it.
+
+use crate::api::answers::{ConditionKind, Safety, VolumeState};
+use crate::metadata::Stats;
+use crate::replication::{BackendState, BackendStatus};
+use crate::types::{ByteSize, counted, grouped};
+use crate::volume::open::Volume;
+
+/// What the sentence is made of.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Facts {
+    files: u64,
+    below_min: u64,
+    below_target: u64,
+    /// Contents with a copy that only its backend vouches for.
+    unverified: u64,
+    /// Copies that the volume's policy wants.
+    target: usize,
+    /// Places that fail apart and have a verified copy of every content.
+    everywhere: usize,
+    /// Written and in no content yet.
+    writing: u64,
+}
+
+impl Facts {
+    fn sentence(self) -> String {
+        if self.files == 0 {
+            return "There are no files yet.".to_owned();
+        }
+        let all = match self.files {
+            1 => "The only file has".to_owned(),
+            files => format!("All {} files have", grouped(files)),
+        };
+        let said = if self.below_min > 0 {
+            let few = counted(self.below_min, "content has", "contents have");
+            format!("{few} fewer copies than the minimum of the policy")
+        } else if self.below_target > 0 {
+            let few = counted(self.below_target, "content waits", "contents wait");
+            format!("{all} the minimum of copies; {few} for more")
+        } else if self.everywhere >= self.target.max(1) {
+            format!("{all} {}", counted(self.everywhere as u64, "verified copy", "verified copies"))
+        } else if self.unverified > 0 {
+            let few = counted(self.unverified, "content has", "contents have");
+            format!(
+                "{all} the copies that the policy asks for; {few} some that were not read back yet"
+            )
+        } else {
+            format!("{all} the copies that the policy asks for, and each was verified")
+        };
+        if self.writing == 0 {
+            return said + ".";
+        }
+        format!("{said}. {} were just written and are not counted yet.", ByteSize(self.writing))
+    }
+}
+
+/// The state, and the sentence for its most serious cause. Looks at counters alone.
+pub(crate) fn verdict(
+    volume: &Volume,
+    stats: &Stats,
+    safety: &Safety,
+    backends: &[BackendStatus],
+    cache_over_budget: Option<&str>,
+) -> (VolumeState, String) {
+    let [below_min, below_target, ..] = stats.pins_by_state;
+    let condition = |matches: fn(ConditionKind) -> bool| {
+        let found = safety.conditions.iter().find(|condition| matches(condition.kind));
+        found.map(|condition| (condition.kind.state(), condition.detail.clone()))
+    };
+    let degraded = |sentence: String| (VolumeState::Degraded, sentence);
+    let failed = || {
+        let failed = counted(stats.failed, "file", "files");
+        (stats.failed > 0).then(|| format!("The replication of {failed} is failing or blocked."))
+    };
+    let cache = || cache_over_budget.map(|why| format!("The cache is over its budget: {why}."));
+    condition(ConditionKind::needs_operator)
+        .or_else(|| (below_min > 0).then(|| (VolumeState::AtRisk, summary(volume, stats))))
+        .or_else(|| condition(|kind| kind.state() == VolumeState::AtRisk))
+        .or_else(|| (below_target > 0).then(|| degraded(summary(volume, stats))))
+        .or_else(|| backends.iter().find_map(backend_trouble).map(degraded))
+        .or_else(|| condition(|_| true))
+        .or_else(|| suspect_copies(volume).map(degraded))
+        .or_else(|| failed().or_else(cache).map(degraded))
+        .unwrap_or_else(|| (VolumeState::Ok, summary(volume, stats)))
+}
+
+/// Copies stop counting as soon as a backend is distrusted, but pins are replanned a moment later.
+fn suspect_copies(volume: &Volume) -> Option<String> {
+    let target = usize::from(volume.policy.read().target);
+    let files = volume.namespace.coverage().files(|holders| {
+        let trusted = holders.copies.iter().filter(|copy| copy.trusted).count();
+        trusted < target.min(holders.copies.len())
+    });
+    let count = counted(files, "file has", "files have");
+    (files > 0).then(|| format!("{count} copies that must be verified again."))
+}
+
+fn backend_trouble(backend: &BackendStatus) -> Option<String> {
+    let trouble = match backend.state {
+        BackendState::Up | BackendState::ReadOnly => return None,
+        BackendState::Degraded => "is returning errors",
+        BackendState::Down => "is unreachable",
+        BackendState::Full => "is full",
+    };
+    Some(format!("Backend \"{}\" {trouble}.", backend.id))
+}
+
+/// Describes the copies that the files have.
+fn summary(volume: &Volume, stats: &Stats) -> String {
+    let [below_min, below_target, ..] = stats.pins_by_state;
+    let (target, distinct) = {
+        let policy = volume.policy.read();
+        (usize::from(policy.target), policy.distinct)
+    };
+    let places = volume.registry.fleet().read().places();
+    let mut domains = Vec::new();
+    for (number, place) in places.all.iter().enumerate() {
+        let verified = stats.trusted.get(&place.id).map_or(0, |(verified, _)| *verified);
+        let counts = place.holds_copies() && !place.given_up && !place.draining;
+        if counts && verified == stats.pins {
+            domains.push(places.domain(number, distinct));
+        }
+    }
+    domains.sort_unstable();
+    domains.dedup();
+    let facts = Facts {
+        files: stats.files,
+        below_min,
+        below_target,
+        unverified: stats.unverified,
+        target,
+        everywhere: domains.len(),
+        writing: volume.vfs.uncommitted().bytes,
+    };
+    facts.sentence()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_sentence_says_the_worst_that_is_so() {
+        let well = Facts { files: 41_203, target: 3, everywhere: 3, ..Facts::default() };
+        let said = |change: &dyn Fn(&mut Facts)| {
+            let mut facts = well;
+            change(&mut facts);
+            facts.sentence()
+        };
+        assert_eq!(said(&|_| ()), "All 41,203 files have 3 verified copies.");
+        assert_eq!(said(&|f| f.files = 0), "There are no files yet.");
+        let one = |f: &mut Facts| (f.files, f.everywhere, f.target) = (1, 1, 1);
+        assert_eq!(said(&one), "The only file has 1 verified copy.");
+        assert_eq!(
+            said(&|f| f.everywhere = 1),
+            "All 41,203 files have the copies that the policy asks for, and each was verified."
+        );
+        assert_eq!(
+            said(&|f| (f.everywhere, f.unverified) = (2, 7)),
+            "All 41,203 files have the copies that the policy asks for; 7 contents have some that were not read back yet."
+        );
+        assert_eq!(
+            said(&|f| f.below_target = 1),
+            "All 41,203 files have the minimum of copies; 1 content waits for more."
+        );
+        assert_eq!(
+            said(&|f| (f.below_min, f.below_target) = (12, 5)),
+            "12 contents have fewer copies than the minimum of the policy."
+        );
+        assert!(
+            said(&|f| f.writing = 4096)
+                .ends_with("copies. 4.0 KiB were just written and are not counted yet.")
+        );
+    }
+}

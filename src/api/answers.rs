@@ -1,0 +1,25 @@
+//! What the answers to commands mean: the types of the document that describes the API, and
+//! of the dashboard's pages.
+//!
+//! A route sends what the command answered, as `cairn --json` prints it, and nothing is made a
+//! second time; `the_api_answers_as_the_command_line_does` compares each with its type here.
+
+pub use crate::protocol::events::{Event, EventsPage};
+pub use crate::protocol::files::{Entry, Found, Tree};
+pub use crate::protocol::history::{History, Series};
+pub use crate::protocol::info::{Info, InfoCopy};
+pub use crate::protocol::pins::{
+    Copy, Paused, Pin, PinsOf, PinsPage, QueuePage, QueueRow, QueuedPin, Work,
+};
+pub use crate::protocol::policy::{
+    ExplainedContent, ExplainedCost, ExplainedPlace, ExplainedWait, Explanation, NamedPolicy, Part,
+    Policies, Rule, Step,
+};
+pub use crate::protocol::safety::{
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
+    UnreplicatedChanges,
+};
+pub use crate::protocol::status::{
+    Alarm, Backend, CacheUse, Capacity, Checkpoint, Health, Memory, MemoryPart, Month, Move,
+    PinCounts, QueueCounts, Status, VolumeState,
+};

@@ -1,0 +1,273 @@
+//! What is asked of each request before anything else: by which name, from which page, by whom.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request, State};
+use axum::http::header::{
+    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, COOKIE, HOST, LOCATION, ORIGIN,
+    REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+
+use super::user_tokens::check_route;
+use super::{Caller, Role};
+use crate::api::drain_body::lingering;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::provider::Provider;
+
+/// A request is answered, at least begun to, within this time.
+const DEADLINE: Duration = Duration::from_mins(1);
+
+/// Nothing runs but our own modules, and nobody frames a page. `same-origin`: with
+/// `no-referrer`, browsers would send no origin with forms.
+const HEADERS: [(HeaderName, &str); 6] = [
+    (
+        CONTENT_SECURITY_POLICY,
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+         connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    ),
+    (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (REFERRER_POLICY, "same-origin"),
+    (CACHE_CONTROL, "no-store"),
+    (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+];
+
+/// What needs no caller: it says nothing of the volume.
+fn is_public(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz" | "/sign-in" | "/sign-out")
+        || path.starts_with("/assets/")
+}
+
+/// The name or address by which it was asked, and the port.
+fn asked_as(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok()?.parse().ok());
+    host.or_else(|| uri.authority().cloned())
+}
+
+/// A page of another site can make its own name lead to this machine, and read what is
+/// answered there: a name that is not ours is refused. An address is no such name.
+fn is_ours(host: &str, known: &[String]) -> bool {
+    let bare = host.trim_start_matches('[').trim_end_matches(']');
+    bare.parse::<IpAddr>().is_ok()
+        || host.eq_ignore_ascii_case("localhost")
+        || known.iter().any(|known| known.eq_ignore_ascii_case(host))
+}
+
+/// Whether a browser says that one of our own pages asks. All send `Origin` with what changes
+/// something; the scheme is left out, as a proxy before us may speak TLS.
+fn is_from_us(headers: &HeaderMap, us: &Authority) -> bool {
+    let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.parse::<Uri>().ok());
+    let port = |authority: &Authority, scheme: &str| {
+        authority.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 })
+    };
+    origin.is_some_and(|origin| {
+        let scheme = origin.scheme_str().unwrap_or_default();
+        origin.authority().is_some_and(|from| {
+            from.host().eq_ignore_ascii_case(us.host()) && port(from, scheme) == port(us, scheme)
+        })
+    })
+}
+
+/// The secret of a browser's session.
+pub(crate) fn session_of<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
+    let all = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
+    all.flat_map(|value| value.split(';')).find_map(|part| {
+        part.trim().split_once('=').filter(|(name, _)| *name == cookie).map(|(_, value)| value)
+    })
+}
+
+/// Who asks, and whether it is a browser.
+fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bool)>, Problem> {
+    if let Some(value) = headers.get(AUTHORIZATION) {
+        let token = value.to_str().ok().and_then(|value| value.split_once(' '));
+        let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        let Some((_, token)) = token else { return Ok(None) };
+        return Ok(provider.auth.of_token(token.trim())?.map(|caller| (caller, false)));
+    }
+    let Some(session) = session_of(headers, &provider.site.cookie) else { return Ok(None) };
+    Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))
+}
+
+/// Lets a request in, with its [`Caller`], or says why not.
+async fn enter(
+    provider: &Arc<Provider>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (headers, path) = (request.headers(), request.uri().path().to_owned());
+    let us = asked_as(headers, request.uri()).ok_or_else(|| {
+        Problem::new(ProblemCode::Usage, "the header Host is missing, or is none")
+    })?;
+    if !is_ours(us.host(), &provider.site.hosts) {
+        let text = format!("`{}` is no name of this machine that is known here", us.host());
+        return Err(Problem::new(ProblemCode::UnknownHost, text));
+    }
+    let changes =
+        !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
+    let from_elsewhere =
+        || Problem::new(ProblemCode::CrossOrigin, "a page of another site asks for a change");
+    if is_public(&path) {
+        // Nothing else there can be changed: it says so itself.
+        if changes && path.starts_with("/sign-") && !is_from_us(headers, &us) {
+            return Err(from_elsewhere());
+        }
+        return Ok(next.run(request).await);
+    }
+    let Some((caller, is_browser)) = caller(provider, headers)? else {
+        let text = "it is not known who asks: there is no token or session, or it has ended";
+        return Err(Problem::new(ProblemCode::Unauthenticated, text));
+    };
+    if let Err(wait) = provider.rates.ask(&caller.name, Instant::now()) {
+        let text = format!("{} asks too often; in {wait:.1?} it may ask again", caller.name);
+        return Err(Problem::new(ProblemCode::TooMany, text)
+            .hint("ask less often, or raise http.rate in cairn.toml and mount again"));
+    }
+    if !changes {
+        check_route(&caller, request.method(), &path)?;
+        request.extensions_mut().insert(caller);
+        return Ok(next.run(request).await);
+    }
+    if is_browser && !is_from_us(headers, &us) {
+        return Err(from_elsewhere());
+    }
+    // Who only looks changes nothing, whatever a route forgets to ask for.
+    caller.need(Role::Operator)?;
+    let allowed = check_route(&caller, request.method(), &path);
+    let (who, what) = (caller.name.clone(), format!("{} {path}", request.method()));
+    request.extensions_mut().insert(caller);
+    let provider = Arc::clone(provider);
+    // Who hangs up is in the audit all the same.
+    let answered = tokio::spawn(async move {
+        let response = match allowed {
+            Ok(()) => next.run(request).await,
+            Err(problem) => problem.into_response(),
+        };
+        provider.audit(who, what, response.status().to_string()).await;
+        response
+    });
+    answered.await.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))
+}
+
+impl Caller {
+    /// Refuses who may not.
+    ///
+    /// # Errors
+    /// `forbidden`.
+    pub fn need(&self, role: Role) -> Result<(), Problem> {
+        if self.role >= role {
+            return Ok(());
+        }
+        let text =
+            format!("{} is {}, and this needs {}", self.name, self.role.as_str(), role.as_str());
+        Err(Problem::new(ProblemCode::Forbidden, text))
+    }
+
+    /// Refuses who may not change everything, or not read all files.
+    ///
+    /// # Errors
+    /// `forbidden`.
+    pub fn need_all_files(&self) -> Result<(), Problem> {
+        self.need(Role::Admin)?;
+        let Some(user) = &self.user else { return Ok(()) };
+        let text = format!("{} stands for the user {user}, and this is about all files", self.name);
+        Err(Problem::new(ProblemCode::Forbidden, text)
+            .hint("`GET /api/files/PATH?format=car` gives what that user may read"))
+    }
+}
+
+/// Whether a person looks: who asks for a page gets one.
+pub(crate) fn wants_page(path: &str, headers: &HeaderMap) -> bool {
+    let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
+    !path.starts_with("/api/") && accepts.is_some_and(|accept| accept.contains("text/html"))
+}
+
+/// Put before all that is answered.
+pub(crate) async fn guard(
+    State(provider): State<Arc<Provider>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let request = lingering(request);
+    let is_page = wants_page(request.uri().path(), request.headers());
+    let answer = match provider.requests.try_acquire() {
+        Err(_) => Err(Problem::new(ProblemCode::TooMany, "too much is asked at a time")),
+        // Each piece of a file has a deadline of its own.
+        Ok(_turn)
+            if matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
+                && ["/api/files/", "/api/uploads"]
+                    .iter()
+                    .any(|start| request.uri().path().starts_with(start)) =>
+        {
+            enter(&provider, request, next).await
+        }
+        Ok(_turn) => match tokio::time::timeout(DEADLINE, enter(&provider, request, next)).await {
+            Ok(answer) => answer,
+            Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request takes too long")),
+        },
+    };
+    let mut response = match answer {
+        Ok(response) => response,
+        Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
+            (StatusCode::SEE_OTHER, [(LOCATION, "/sign-in")]).into_response()
+        }
+        Err(problem) => problem.into_response(),
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_are_ours_are_answered() {
+        let known = ["nas.lan".to_owned()];
+        for ours in ["127.0.0.1", "[::1]", "192.168.1.7", "localhost", "LocalHost", "NAS.lan"] {
+            assert!(is_ours(ours, &known), "{ours}");
+        }
+        for other in ["evil.example", "localhost.evil.example", "nas.lan.evil.example", ""] {
+            assert!(!is_ours(other, &known), "{other}");
+        }
+    }
+
+    #[test]
+    fn a_change_comes_from_a_page_of_the_same_host_and_port() {
+        let from = |us: &str, origin: Option<&'static str>| {
+            let mut headers = HeaderMap::new();
+            if let Some(origin) = origin {
+                headers.insert(ORIGIN, HeaderValue::from_static(origin));
+            }
+            is_from_us(&headers, &us.parse().unwrap())
+        };
+        assert!(from("127.0.0.1:7182", Some("http://127.0.0.1:7182")));
+        assert!(from("nas.lan", Some("https://nas.lan")), "behind a proxy, too");
+        assert!(from("nas.lan:443", Some("https://NAS.lan")));
+        for (us, origin) in [
+            ("127.0.0.1:7182", None),
+            ("127.0.0.1:7182", Some("null")),
+            ("127.0.0.1:7182", Some("http://127.0.0.1:8080")),
+            ("127.0.0.1:7182", Some("http://evil.example:7182")),
+            ("nas.lan", Some("https://nas.lan:8443")),
+        ] {
+            assert!(!from(us, origin), "{us} {origin:?}");
+        }
+    }
+
+    #[test]
+    fn a_session_is_found_among_the_cookies_of_others() {
+        let mut headers = HeaderMap::new();
+        headers.append(COOKIE, HeaderValue::from_static("a=1; cairn_x=no"));
+        headers.append(COOKIE, HeaderValue::from_static("cairn_y=yes"));
+        assert_eq!(session_of(&headers, "cairn_y"), Some("yes"));
+        assert_eq!(session_of(&headers, "cairn"), None);
+    }
+}

@@ -1,0 +1,69 @@
+//! Limits a token that stands for a local user (`--user`) to requests that reveal none of the
+//! files that the user cannot read. A new route is closed to such tokens until it is listed here.
+
+use axum::http::Method;
+use serde::{Deserialize, Serialize};
+
+use super::Caller;
+use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::socket::Command;
+
+/// Routes that apply the caller's permissions, or say nothing about single files.
+const READS: [&str; 17] = [
+    "/",
+    "/api",
+    "/api/health",
+    "/api/history",
+    "/api/info",
+    "/api/nodes",
+    "/api/nodes/check",
+    "/api/openapi.json",
+    "/api/policies/explain",
+    "/api/replication/backends",
+    "/api/replication/settings",
+    "/api/replication/status",
+    "/api/tree",
+    "/api/version",
+    "/backends",
+    "/file",
+    "/metrics",
+];
+const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
+/// The same for every method. Operations are narrowed down by [`check_change`].
+const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
+const ALL_METHODS_BELOW: [&str; 2] = ["/api/files/", "/api/uploads/"];
+
+/// The request to [`super::Handler::extension`] that runs a command with a user's permissions.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct AsUser {
+    pub as_user: String,
+    pub command: Command,
+}
+
+fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
+    let Some(user) = caller.user.as_ref().filter(|_| !allowed) else { return Ok(()) };
+    let text = format!("{} stands for the user {user}, and this covers all files", caller.name);
+    Err(Problem::new(ProblemCode::Forbidden, text)
+        .hint("use a token that was created without --user, or read files at /api/files/PATH"))
+}
+
+pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Result<(), Problem> {
+    let listed = |exact: &[&str], below: &[&str]| {
+        exact.contains(&path) || below.iter().any(|prefix| path.starts_with(prefix))
+    };
+    let reads = matches!(*method, Method::GET | Method::HEAD);
+    check(caller, listed(&ALL_METHODS, &ALL_METHODS_BELOW) || reads && listed(&READS, &READS_BELOW))
+}
+
+/// Allows maintenance that names no file and sends data to no new backend.
+pub(crate) fn check_change(caller: &Caller, command: &Command) -> Result<(), Problem> {
+    let allowed = matches!(
+        command,
+        Command::Heal { path: None, .. }
+            | Command::Trim { .. }
+            | Command::BackendRebalance { .. }
+            | Command::Queue { queue: QueueCommand::Pause { .. } | QueueCommand::Resume { .. } }
+    );
+    check(caller, allowed)
+}

@@ -1,0 +1,78 @@
+//! What a backend's URL says of it, as a form: prices, limits, its tier.
+
+use std::collections::BTreeMap;
+
+use maud::{Markup, html};
+use url::Url;
+
+use super::components::button;
+use super::fields::Fields;
+
+/// A setting of every kind, what a person reads, and an example.
+const VALUES: &[(&str, &str, &str)] = &[
+    ("tier", "Tier of policies", "archive"),
+    ("domain", "Fails with (places of one name count once)", "cellar"),
+    ("host", "Machine", "nas"),
+    ("site", "Building or region", "zurich"),
+    ("provider", "Company", "hetzner"),
+    ("priority", "Its turn, the lowest first", "100"),
+    ("capacity", "At most so many bytes", "2TB"),
+    ("alarm", "Alarm at so many bytes", "1500GB"),
+    ("stop", "No new copies from so many bytes on", "1900GB"),
+    ("bandwidth", "Bytes a second that are sent there at most", "10MiB"),
+    ("requests", "Calls a second at most", "50"),
+    ("price_gb_month", "Price of a GB kept for a month", "0.023"),
+    ("price_gb_out", "Price of a GB read", "0.09"),
+    ("price_request", "Price of a call", "0.000005"),
+];
+
+fn said(url: &str, key: &str) -> String {
+    let url = Url::parse(url).ok();
+    let mut pairs = url.iter().flat_map(Url::query_pairs);
+    pairs.find(|(known, _)| known == key).map_or_else(String::new, |(_, value)| value.into_owned())
+}
+
+/// The form of the backend with this URL.
+pub(super) fn form(id: &str, url: &str) -> Markup {
+    html! {
+        details {
+            summary { "Settings" }
+            form.grid method="post" action={ "/backends/" (id) } {
+                @for (key, label, example) in VALUES {
+                    div {
+                        label for=(key) { (label) }
+                        input id=(key) name=(key) value=(said(url, key)) placeholder=(example) autocomplete="off";
+                    }
+                }
+                p.actions { (button("set", "Apply")) }
+            }
+            p.quiet { "They hold at once. An empty one is as if it was never set." }
+        }
+    }
+}
+
+/// What was changed in it.
+pub(super) fn given(url: &str, fields: &Fields) -> BTreeMap<String, String> {
+    let values = VALUES.iter().map(|(key, ..)| ((*key).to_owned(), fields.one(key).to_owned()));
+    values.filter(|(key, value)| *value != said(url, key)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backends::BackendSpec;
+
+    #[test]
+    fn only_what_was_changed_is_said_and_each_example_is_a_value() {
+        let spec = BackendSpec::parse("file:///mnt/b?tier=disk&stop=5GB", &[]).unwrap();
+        let keep = |key: &str| (key.to_owned(), said(&spec.url, key));
+        let fields = Fields::of(vec![keep("tier"), ("bandwidth".into(), " 1MiB ".into())]);
+        let changes = given(&spec.url, &fields);
+        let wanted = [("bandwidth".to_owned(), "1MiB".to_owned()), ("stop".into(), String::new())];
+        assert_eq!(changes, BTreeMap::from(wanted));
+        let changed = spec.with(&changes).unwrap();
+        assert_eq!(changed.url, "file:///mnt/b?tier=disk&bandwidth=1MiB");
+        let all = VALUES.iter().map(|(key, _, example)| ((*key).into(), (*example).into()));
+        spec.with(&all.collect()).unwrap();
+    }
+}

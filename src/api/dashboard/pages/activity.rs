@@ -1,0 +1,273 @@
+//! What is being done, what waits, and what happened.
+
+use axum::extract::Query;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::answers::{Backend, Event, EventsPage, QueuePage, QueuedPin};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{
+    about, ago, badge, button, cell, cid, counted, detail, have, head, lasts, moment, number,
+    of_event, progress, words,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::outcome::capital;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted};
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::time_of;
+use crate::api::jobs::{Job, JobState};
+use crate::metadata::{EventQuery, Severity};
+use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::socket::Command;
+use crate::types::path_in_url;
+
+/// Contents of the queue that are shown: the riskiest.
+const QUEUED: u16 = 50;
+/// Jobs that are shown: the newest.
+const JOBS: usize = 50;
+/// Events of a page.
+const EVENTS: usize = 100;
+
+fn tabs(here: &str) -> Markup {
+    html! {
+        nav.tabs aria-label="Activity" {
+            @for (path, name) in [("/activity", "Now"), ("/events", "Events")] {
+                a href=(path) aria-current=[(here == path).then_some("page")] { (name) }
+            }
+        }
+    }
+}
+
+/// `GET /activity`.
+pub(crate) async fn activity(view: View) -> Page {
+    let queue = QueueCommand::List { limit: QUEUED, after: None };
+    let queue: QueuePage = view.get(Command::Queue { queue }).await?;
+    let jobs = view.provider.jobs.list();
+    let body = html! {
+        h1 { "Activity" }
+        (tabs("/activity"))
+        section aria-labelledby="waits" {
+            h2 #waits { "Waiting for copies" }
+            @if view.may(Role::Operator) { (tools(queue.paused.all)) }
+            div #queue data-live { (waiting(&queue)) }
+        }
+        section aria-labelledby="asked" {
+            h2 #asked { "Asked for since the mount" }
+            div #jobs data-live { (asked_for(&jobs)) }
+        }
+    };
+    Ok(view.page("Activity", &body))
+}
+
+fn tools(is_paused: bool) -> Markup {
+    html! {
+        form.actions method="post" action="/activity" {
+            @if is_paused { (button("resume", "Go on")) } @else { (button("pause", "Pause all")) }
+            (button("retry", "Try all again now"))
+            (button("heal", "Heal now"))
+            (button("checkpoint", "Write a checkpoint"))
+        }
+    }
+}
+
+fn waiting(queue: &QueuePage) -> Markup {
+    html! {
+        @if queue.paused.all { p.notice.warn { "Nothing is sent: the queue is paused." } }
+        @for backend in &queue.paused.backends {
+            p.notice.warn { "Nothing is sent to " a href={ "/backends/" (backend) } { (backend) } ": it is paused." }
+        }
+        @if queue.items.is_empty() {
+            p.empty { "Nothing waits: every content has the copies that its policy wants." }
+        } @else {
+            p { (counted(queue.pending, "content waits", "contents wait"))
+                @if queue.next.is_some() { "; those with the fewest copies first" } "." }
+            table {
+                (head(&["Content", "#Copies", "Now", "#Done in", "Why it waits"]))
+                tbody { @for item in &queue.items { (queued(item)) } }
+            }
+        }
+    }
+}
+
+fn queued(item: &QueuedPin) -> Markup {
+    let id = item.pin.cid.as_deref().unwrap_or_default();
+    let row = item.pin.queue.as_ref();
+    let why = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
+    html! {
+        tr {
+            th scope="row" { a href={ "/pins/" (id) } { (cid(id)) } }
+            (number("Copies", have(&item.pin)))
+            (cell("Now", html! {
+                @for work in &item.work {
+                    (badge("plain", &format!("{} {}{}", work.job, work.backend, if work.in_hand { "" } else { ", soon" }))) " "
+                }
+            }))
+            (number("Done in", item.eta_s.map_or_else(|| "not known".to_owned(), lasts)))
+            (cell("Why it waits", why.map_or("", String::as_str)))
+        }
+    }
+}
+
+fn asked_for(jobs: &[Job]) -> Markup {
+    html! {
+        @if jobs.is_empty() { p.empty { "Nothing was asked for over HTTP yet." } } @else {
+            table {
+                (head(&["What", "State", "Who", "#Began"]))
+                tbody {
+                    @for job in jobs.iter().take(JOBS) {
+                        tr {
+                            th scope="row" { (capital(&job.what)) }
+                            (cell("State", html! {
+                                @match job.state {
+                                    JobState::Done => (badge("good", "done")),
+                                    JobState::Failed => { (badge("bad", "failed")) p.lines { (words(job.problem.as_deref().unwrap_or_default())) } },
+                                    JobState::Running => {
+                                        (badge("warn", "runs")) " "
+                                        @if let Some(now) = &job.progress { (progress(&now.what, now.done, now.total)) " " (now.what) }
+                                    },
+                                }
+                            }))
+                            (cell("Who", &job.who))
+                            (number("Began", ago(&job.began)))
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// `POST /activity`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    let queue = |queue| Command::Queue { queue };
+    let (what, command) = match fields.one("do") {
+        "pause" => ("pause", queue(QueueCommand::Pause { backend: None })),
+        "resume" => ("go on", queue(QueueCommand::Resume { backend: None })),
+        "retry" => ("try all again", queue(QueueCommand::Retry { of: Vec::new() })),
+        "heal" => ("heal", Command::Heal { backend: None, path: None, wait: true }),
+        "checkpoint" => ("write a checkpoint", Command::Checkpoint { base: false, now: true }),
+        _ => return Err(fields.unknown()),
+    };
+    view.change(Role::Operator, (what, command), "/activity").await
+}
+
+/// Which events are shown.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Asked {
+    severity: String,
+    backend: String,
+    kind: String,
+    subject: String,
+    since: String,
+    until: String,
+}
+
+impl Asked {
+    fn query(&self) -> Result<EventQuery, Problem> {
+        let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+        let time = |text: &str| {
+            let wrong = || {
+                let text = format!("`{}` is no time", text.escape_debug());
+                Problem::new(ProblemCode::Usage, text)
+                    .hint("write 2h (ago) or 2026-11-22T08:00:00Z")
+            };
+            some(text).map(|text| time_of(&text).ok_or_else(wrong)).transpose()
+        };
+        Ok(EventQuery {
+            after: None,
+            since: time(&self.since)?,
+            until: time(&self.until)?,
+            kinds: some(&self.kind).into_iter().collect(),
+            severity: Severity::from_name(&self.severity),
+            backend: some(&self.backend),
+            subject: some(&self.subject),
+            limit: EVENTS,
+        })
+    }
+
+    /// Parts of an address, with a `&` behind each; `until` is left to who asks.
+    fn address(&self) -> String {
+        let parts = [
+            ("severity", &self.severity),
+            ("backend", &self.backend),
+            ("kind", &self.kind),
+            ("subject", &self.subject),
+            ("since", &self.since),
+        ];
+        let mut address = String::new();
+        for (name, value) in parts.iter().filter(|(_, value)| !value.trim().is_empty()) {
+            address.extend([name, "=", &path_in_url(value.trim().as_bytes()), "&"]);
+        }
+        address
+    }
+}
+
+/// `GET /events`.
+pub(crate) async fn events(view: View, Query(asked): Query<Asked>) -> Page {
+    let page: EventsPage =
+        view.get(Command::Events { query: asked.query()?, follow: false }).await?;
+    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
+    let address = asked.address();
+    let oldest = page.events.first().filter(|_| page.more);
+    let body = html! {
+        h1 { "Activity" }
+        (tabs("/events"))
+        (search(&asked, &backends))
+        div #events data-live {
+            @if page.events.is_empty() { p.empty { "No event is like this." } } @else { (table(&page.events)) }
+        }
+        p.pager {
+            @if !asked.until.is_empty() { a href={ "/events?" (address) } { "Newest" } }
+            @if let Some(oldest) = oldest { a rel="next" href={ "/events?" (address) "until=" (oldest.time) } { "Older" } }
+            a href={ "/api/events?" (address) "limit=10000" } download="events.json" { "Export as JSON" }
+        }
+    };
+    Ok(view.page("Activity", &body))
+}
+
+fn search(asked: &Asked, backends: &[Backend]) -> Markup {
+    html! {
+        form.search method="get" action="/events" role="search" {
+            label { "At least " select name="severity" {
+                @for severity in Severity::ALL {
+                    option value=(severity.as_str()) selected[asked.severity == severity.as_str()] { (severity.as_str()) }
+                }
+            } }
+            label { "At " select name="backend" {
+                option value="" { "any backend" }
+                @for backend in backends {
+                    option value=(backend.id) selected[asked.backend == backend.id] { (backend.id) }
+                }
+            } }
+            label { "About " input type="search" name="subject" value=(asked.subject) placeholder="a path or CID"; }
+            label { "Since " input name="since" value=(asked.since) placeholder="2h"; }
+            button type="submit" { "Find" }
+        }
+    }
+}
+
+/// The newest first.
+fn table(events: &[Event]) -> Markup {
+    html! {
+        table {
+            (head(&["When", "Severity", "What", "About", "More"]))
+            tbody {
+                @for event in events.iter().rev() {
+                    @let (class, word) = of_event(event.severity);
+                    tr {
+                        th scope="row" { (moment(&event.time)) }
+                        (cell("Severity", badge(class, word)))
+                        (cell("What", html! {
+                            (capital(&event.kind.replace('_', " ")))
+                            @if event.count > 1 { " (" (counted(event.count, "time", "times")) ")" }
+                        }))
+                        (cell("About", about(event)))
+                        (cell("More", detail(&event.detail)))
+                    }
+                }
+            }
+        }
+    }
+}

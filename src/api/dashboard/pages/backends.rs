@@ -1,0 +1,100 @@
+//! All places with copies.
+
+use maud::{Markup, html};
+
+use super::overview::moves;
+use crate::api::answers::{Backend, StatusReport};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{
+    badge, button, cell, counted, head, number, of_backend, price, read_time, used, words,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted};
+use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::socket::Command;
+use crate::types::grouped;
+
+/// `GET /backends`.
+pub(crate) async fn backends(view: View) -> Page {
+    let StatusReport { status, safety } = view.get(Command::Status).await?;
+    let body = html! {
+        h1 { "Backends" }
+        div #warnings data-live {
+            @for warning in &safety.warnings { p.notice { (crate::api::dashboard::outcome::sentence(warning)) } }
+        }
+        div.tools {
+            @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
+            p.quiet {
+                "Copies that do not fail together can be at " (counted(status.places, "place", "places"))
+                "; the policy wants " (grouped(status.wanted_places)) "."
+            }
+        }
+        div #moves data-live { (moves(&status.moves)) }
+        form method="post" action="/backends" {
+            div #places data-live { (table(&status.backends, view.may(Role::Operator))) }
+            @if view.may(Role::Operator) {
+                p.actions {
+                    (button("loss", "What would the loss of these mean?"))
+                    @if view.may(Role::Admin) { (button("rebalance", "Even out how full they are")) }
+                }
+            }
+        }
+        @if status.backends.len() == 1 {
+            p.empty { "All data is on this disk alone: add a backend for a second copy." }
+        }
+    };
+    Ok(view.page("Backends", &body))
+}
+
+fn table(all: &[Backend], can_choose: bool) -> Markup {
+    html! {
+        table {
+            (head(&["Name", "State", "#Contents", "#Used", "Fails with", "#A read takes", "#Costs a month"]))
+            tbody {
+                @for backend in all {
+                    @let (class, word) = of_backend(backend);
+                    tr {
+                        th scope="row" {
+                            @if can_choose {
+                                input type="checkbox" name="id" value=(backend.id) aria-label={ "Choose " (backend.id) };
+                                " "
+                            }
+                            a href={ "/backends/" (backend.id) } { (backend.id) }
+                            @if backend.kind != backend.id { " " span.quiet { (backend.kind) } }
+                        }
+                        (cell("State", html! {
+                            (badge(class, word))
+                            @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
+                        }))
+                        (number("Contents", grouped(backend.copies)))
+                        (number("Used", used(backend)))
+                        (cell("Fails with", backend.domain.as_deref().unwrap_or("–")))
+                        (number("A read takes", read_time(backend)))
+                        (number("Costs a month", price(backend.cost_per_month.as_deref())))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// `POST /backends`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    let (role, what, command) = match fields.one("do") {
+        "loss" => {
+            let ids = fields.all("id");
+            if ids.is_empty() {
+                let problem = Problem::new(ProblemCode::Usage, "no backend is chosen");
+                return Err(problem.hint("go back, and tick the boxes of some").into());
+            }
+            (Role::Operator, "think of a loss", Command::SimulateLoss { ids })
+        }
+        "rebalance" => {
+            let command = Command::BackendRebalance { wait: false, dry_run: false, stop: false };
+            (Role::Admin, "even out backends", command)
+        }
+        _ => return Err(fields.unknown()),
+    };
+    view.change(role, (what, command), "/backends").await
+}

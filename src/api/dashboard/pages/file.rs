@@ -1,0 +1,186 @@
+//! One file or directory: its copies, its policy and where that comes from, and what can be done.
+
+use maud::{Markup, html};
+
+use super::files::way;
+use crate::api::answers::{Backend, Explanation, Info, Pin, PinsOf};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{
+    button, bytes, cell, copy_state, counted, fact, have, head, moment,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted};
+use crate::api::error::Problem;
+use crate::api::extract::PathAsked;
+use crate::protocol::released::pins::{PinCommand, What};
+use crate::protocol::socket::Command;
+use crate::replication::CopyStatus;
+use crate::types::path_in_url;
+
+/// `GET /file?path=`.
+pub(crate) async fn file(view: View, PathAsked(path): PathAsked) -> Page {
+    let path = path.unwrap_or_default();
+    let info: Info = view.get(Command::Info { path: path.clone() }).await?;
+    let explained: Explanation = view.get(Command::PolicyExplain { path: path.clone() }).await?;
+    let is_directory = info.kind == "directory";
+    let pin = if info.kind == "file" {
+        let pin = PinCommand::Status { of: vec![What::Path(path.clone())] };
+        let pins: PinsOf = view.get(Command::Pin { pin }).await?;
+        pins.pins.into_iter().next()
+    } else {
+        None
+    };
+    let name = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
+    let href = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
+    let body = html! {
+        (way(&path))
+        h1 { @if name.is_empty() { "All files" } @else { (name) } }
+        dl.facts {
+            (fact("Size", if is_directory { bytes(info.dag_bytes) } else { bytes(info.size) }))
+            @if let Some(pin) = &pin { (fact("Copies", have(pin))) }
+            (fact("Blocks", counted(info.blocks, "block", "blocks")))
+        }
+        p { "Content " code.whole { (info.cid) } " "
+            button type="button" data-copy=(info.cid) hidden { "Copy the CID" } }
+        @if let Some(pin) = &pin { (shared(&view, pin, &info.cid, &name).await?) }
+        (actions(&view, &href, &name, is_directory))
+        @if let Some(pin) = &pin { (copies(pin)) }
+        (policy(&view, &href, &explained))
+    };
+    Ok(view.page("Files", &body))
+}
+
+/// Where everybody finds it, when it lies where others look.
+async fn shared(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
+    const PUBLIC: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
+    let gateway = &view.provider.site.gateway;
+    let is_there = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
+    let good = pin.copies.iter().filter(|copy| is_there(copy.state));
+    let places: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
+    let all: Vec<Backend> = view.get(Command::BackendList).await?;
+    let is_public =
+        |one: &Backend| PUBLIC.contains(&one.kind.as_str()) && places.contains(&one.id.as_str());
+    if gateway.is_empty() || !all.iter().any(is_public) {
+        return Ok(Markup::default());
+    }
+    let link = format!("{gateway}/ipfs/{cid}?filename={}", path_in_url(name.as_bytes()));
+    Ok(html! {
+        p { "For everybody: " a href=(link) rel="noreferrer" { "in IPFS" } " "
+            button type="button" data-copy=(link) hidden { "Copy the link" } }
+    })
+}
+
+fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
+    let archive = if name.is_empty() { "volume.car".to_owned() } else { format!("{name}.car") };
+    html! {
+        form.actions method="post" action="/file" {
+            input type="hidden" name="path" value=(href);
+            @if is_directory {
+                a.button href={ "/files?path=" (href) } { "Open" }
+            }
+            @if view.may(Role::Operator) {
+                @if !is_directory {
+                    a.button href={ "/api/files/" (href) } download=(name) { "Download" }
+                }
+                a.button href={ "/api/files/" (href) "?format=car" } download=(archive) { "Export as CAR" }
+                (button("replicate", "Make missing copies"))
+                (button("verify", "Read copies back"))
+            }
+        }
+    }
+}
+
+/// Each copy of a pin, and what is missing and why.
+pub(crate) fn copies(pin: &Pin) -> Markup {
+    html! {
+        h2 { "Copies" }
+        @if !pin.missing.is_empty() { p.notice.warn { (pin.missing) } }
+        @if let Some(row) = &pin.queue { p { (row.waits) } }
+        table.narrow {
+            (head(&["Place", "State", "Known since", "By", "Reason"]))
+            tbody {
+                @for copy in &pin.copies {
+                    tr {
+                        th scope="row" { (copy.backend.as_deref().unwrap_or("no place")) }
+                        (cell("State", copy_state(copy.state)))
+                        (cell("Known since", copy.at.as_deref().map(moment).unwrap_or_default()))
+                        (cell("By", copy.method.map(method).unwrap_or_default()))
+                        (cell("Reason", &copy.reason))
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn method(method: crate::metadata::VerifyMethod) -> &'static str {
+    use crate::metadata::VerifyMethod;
+    match method {
+        VerifyMethod::None => "nothing yet",
+        VerifyMethod::Written => "hashed while it was written",
+        VerifyMethod::ReadBack => "read back and hashed",
+        VerifyMethod::Service => "the place checks hashes itself",
+        VerifyMethod::Audit => "some of it read back",
+    }
+}
+
+fn policy(view: &View, href: &str, explained: &Explanation) -> Markup {
+    let bare = |path: &str| path.trim_matches('/').to_owned();
+    let own = explained.rules.last().filter(|rule| bare(&rule.from) == bare(&explained.path));
+    html! {
+        h2 { "Policy" }
+        p { code.whole { (explained.policy) } }
+        p.quiet { (explained.wait.text) }
+        details {
+            summary { "Where each part comes from" }
+            table.narrow {
+                (head(&["Part", "Value", "Comes from"]))
+                tbody {
+                    @for part in &explained.parts {
+                        tr {
+                            th scope="row" { (part.part) }
+                            (cell("Value", if part.value.is_empty() { "–" } else { &part.value }))
+                            (cell("Comes from", &part.from))
+                        }
+                    }
+                }
+            }
+        }
+        @if view.may(Role::Admin) {
+            form.stack method="post" action="/file" {
+                input type="hidden" name="path" value=(href);
+                label for="text" { "Policy of its own" }
+                input #text name="text" value=(own.map_or("", |rule| &rule.text))
+                    placeholder="min=3,target=4" aria-describedby="text-hint";
+                p.quiet #text-hint { "Parts with commas between them, or the name of a policy. Empty: it inherits from above." }
+                p { (button("policy", "Set the policy")) }
+            }
+        }
+    }
+}
+
+/// `POST /file`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    let path = fields.path("path");
+    let back = format!("/file?path={}", path_in_url(&path));
+    let of = vec![What::Path(path.clone())];
+    let (role, what, command) = match fields.one("do") {
+        "replicate" => {
+            let pin = PinCommand::Replicate { of, to: None, wait: true };
+            (Role::Operator, "make missing copies", Command::Pin { pin })
+        }
+        "verify" => {
+            let pin =
+                PinCommand::Verify { of, backend: None, audit: false, older_s: None, wait: true };
+            (Role::Operator, "read copies back", Command::Pin { pin })
+        }
+        "policy" => {
+            let text = fields.one("text").to_owned();
+            let command = Command::PolicySet { path: Some(path), text, dry_run: false };
+            (Role::Admin, "set a policy", command)
+        }
+        _ => return Err(fields.unknown()),
+    };
+    view.change(role, (what, command), &back).await
+}

@@ -1,0 +1,177 @@
+//! Directories, and what is found in them by name.
+
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::header::LOCATION;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::IntoResponse;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::answers::{Entry, Tree};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{ago, bytes, cell, cid, copies, have, head, number, pager};
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted, Trouble};
+use crate::api::extract::PathAsked;
+use crate::api::receive::form;
+use crate::protocol::socket::{Command, Expected};
+use crate::types::path_in_url;
+
+/// Entries of a page.
+const PAGE: u16 = 100;
+
+/// Of a page of a directory.
+#[derive(Deserialize)]
+pub(crate) struct Asked {
+    #[serde(default)]
+    name: String,
+    after: Option<String>,
+}
+
+/// The directories on the way to a path, each with its address.
+pub(crate) fn way(path: &[u8]) -> Markup {
+    let parts: Vec<&[u8]> = path.split(|b| *b == b'/').filter(|part| !part.is_empty()).collect();
+    html! {
+        nav.way aria-label="Directories" {
+            a href="/files" { "All files" }
+            @for depth in 1..=parts.len() {
+                @let to = path_in_url(&parts[..depth].join(&b'/'));
+                " / "
+                @if depth == parts.len() {
+                    span aria-current="page" { (String::from_utf8_lossy(parts[depth - 1])) }
+                } @else {
+                    a href={ "/files?path=" (to) } { (String::from_utf8_lossy(parts[depth - 1])) }
+                }
+            }
+        }
+    }
+}
+
+/// `GET /files?path=&name=&after=`.
+pub(crate) async fn files(
+    view: View,
+    PathAsked(path): PathAsked,
+    Query(Asked { name, after }): Query<Asked>,
+) -> Page {
+    let path = path.unwrap_or_default();
+    let name = name.trim().to_owned();
+    let wanted = Some(name.clone()).filter(|name| !name.is_empty());
+    let is_search = wanted.is_some();
+    let command =
+        Command::List { path: path.clone(), name: wanted, limit: PAGE, after: after.clone() };
+    let tree: Tree = view.get(command).await.map_err(Trouble::from)?;
+    let here = format!("/files?path={}&name={}", path_in_url(&path), path_in_url(name.as_bytes()));
+    let next = tree.next.as_ref().map(|next| format!("{here}&after={next}"));
+    let title = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
+    let body = html! {
+        @if !title.is_empty() { (way(&path)) }
+        h1 { @if title.is_empty() { "Files" } @else { (title) } }
+        div.tools {
+            form.search method="get" action="/files" role="search" {
+                input type="hidden" name="path" value=(tree.path);
+                label.hidden for="name" { "Name or a part of it" }
+                input #name type="search" name="name" value=(name) placeholder="Find by name, here and below";
+                button type="submit" { "Find" }
+            }
+            a.button href={ "/file?path=" (path_in_url(&path)) } { "About this directory" }
+        }
+        @if view.may(Role::Admin) { (sending(&path)) }
+        div #entries data-live {
+            @if tree.entries.is_empty() {
+                (nothing(is_search, next.is_some()))
+            } @else {
+                (entries(&tree.entries, is_search))
+            }
+        }
+        (pager(after.map(|_| here.as_str()), next.as_deref()))
+    };
+    Ok(view.page("Files", &body))
+}
+
+/// `POST /files`: a browser without scripts sends files to a directory.
+pub(crate) async fn send(
+    view: View,
+    PathAsked(path): PathAsked,
+    headers: HeaderMap,
+    body: Body,
+) -> Posted {
+    view.caller.need(Role::Admin)?;
+    let path = path.unwrap_or_default();
+    let to = path.strip_prefix(b"/").unwrap_or(&path);
+    form(&view.provider, (to, &view.caller.access()), &Expected::Nothing, &headers, body).await?;
+    let back = format!("/files?path={}", path_in_url(&path));
+    Ok((StatusCode::SEE_OTHER, [(LOCATION, back)]).into_response())
+}
+
+fn nothing(is_search: bool, more: bool) -> Markup {
+    html! {
+        p.empty {
+            @match (is_search, more) {
+                (true, true) => "None of the names looked at so far. There are more: go on with the next page.",
+                (true, false) => "No name has this.",
+                (false, _) => "This directory is empty. Copy something into the mount, or send it from here.",
+            }
+        }
+    }
+}
+
+/// Where files are dropped, or chosen, to be sent: a script does it, piece by piece.
+fn sending(path: &[u8]) -> Markup {
+    let to = path_in_url(path);
+    let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };
+    html! {
+        form #upload data-to={ "/api/files/" (to.trim_start_matches('/')) } hidden {
+            label for="chosen" { "Send files here: choose them, or drop them on this field" }
+            input #chosen type="file" multiple;
+            ul #sent aria-live="polite" {}
+        }
+        noscript {
+            form method="post" enctype="multipart/form-data" action={ "/files?path=" (path_in_url(path)) } {
+                label for="files" { "Send files here" }
+                input #files type="file" name="file" multiple required;
+                button type="submit" { "Send" }
+            }
+        }
+    }
+}
+
+fn entries(all: &[Entry], is_search: bool) -> Markup {
+    html! {
+        table {
+            (head(&["Name", "#Size", "#Copies", "Where they are", "Content", "#Changed"]))
+            tbody {
+                @for entry in all {
+                    @let is_directory = entry.kind == "directory";
+                    @let page = if is_directory { "files" } else { "file" };
+                    tr {
+                        th scope="row" {
+                            a href={ "/" (page) "?path=" (entry.href) } {
+                                @if is_search { (entry.path) } @else { (entry.name) }
+                                @if is_directory { "/" }
+                            }
+                        }
+                        @if let Some(pin) = &entry.pin {
+                            (number("Size", bytes(entry.size)))
+                            (number("Copies", have(pin)))
+                            (cell("Where they are", copies(&pin.copies)))
+                            (cell("Content", pin.cid.as_deref().map(cid).unwrap_or_default()))
+                        } @else {
+                            (number("Size", if is_directory { String::new() } else { bytes(entry.size) }))
+                            (number("Copies", ""))
+                            (cell("Where they are", match entry.kind.as_str() {
+                                "directory" => "",
+                                "file" if entry.size == 0 => "empty: it has no bytes to copy",
+                                "file" => "being written",
+                                "symlink" => "a link",
+                                other => other,
+                            }))
+                            (cell("Content", ""))
+                        }
+                        (number("Changed", ago(&entry.modified)))
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! One file per page of the dashboard.
+
+pub(super) mod activity;
+pub(super) mod add_backend;
+pub(super) mod backend;
+pub(super) mod backends;
+pub(super) mod file;
+pub(super) mod files;
+pub(super) mod overview;
+pub(super) mod pins;
+pub(super) mod policies;
+pub(super) mod reference;
+pub(super) mod sign_in;
+pub(super) mod trends;

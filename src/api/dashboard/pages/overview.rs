@@ -1,0 +1,177 @@
+//! Whether the data is safe, in one look.
+
+use maud::{Markup, html};
+
+use crate::api::answers::{
+    Alarm, Backend, Event, EventsPage, Move, Safety, Status, StatusReport, VolumeState,
+};
+use crate::api::dashboard::components::{
+    about, ago, badge, bytes, cell, counted, detail, fact, head, lasts, number, of_backend,
+    of_event, of_volume, progress, read_time, shares, used, words,
+};
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, outcome};
+use crate::metadata::{EventQuery, Severity};
+use crate::protocol::socket::Command;
+use crate::types::grouped;
+
+/// Events of the overview.
+const LATELY: usize = 6;
+
+/// `GET /`.
+pub(crate) async fn overview(view: View) -> Page {
+    let StatusReport { status, safety: recovery } = view.get(Command::Status).await?;
+    let query =
+        EventQuery { severity: Some(Severity::Notice), limit: LATELY, ..EventQuery::default() };
+    // Events name files, so a token that stands for a user does not get them.
+    let events: Option<EventsPage> = match view.caller.user {
+        None => Some(view.get(Command::Events { query, follow: false }).await?),
+        Some(_) => None,
+    };
+    let is_empty = status.files == 0 && status.state == VolumeState::Ok;
+    let (class, word) = if is_empty { ("plain", "Empty") } else { of_volume(status.state) };
+    let body = html! {
+        div #state data-live {
+            p.state { (badge(class, word)) }
+            h1 { (status.summary) }
+            (alarms(&status.alarms))
+            @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
+            @for warning in &recovery.warnings { p.notice { (outcome::sentence(warning)) } }
+            @if is_empty {
+                p { "Copy something into the mount, or " a href="/files" { "send files from here" } "." }
+            }
+            (facts(&status))
+            @if status.pins.total > 0 { (safety(&status)) }
+            (moves(&status.moves))
+        }
+        section #places data-live aria-labelledby="backends" {
+            h2 #backends { "Backends" }
+            (backends(&status.backends, &recovery))
+            @if status.backends.len() == 1 {
+                p { "All data is on this disk alone. " a href="/backends/add" { "Add a backend" } " for a second copy." }
+            }
+        }
+        @if let Some(events) = &events {
+            section #lately data-live aria-labelledby="events" {
+                h2 #events { "Lately" }
+                (lately(&events.events))
+            }
+        }
+    };
+    Ok(view.page("Overview", &body))
+}
+
+/// What somebody has to act on.
+pub(crate) fn alarms(all: &[Alarm]) -> Markup {
+    html! {
+        @for alarm in all {
+            div.notice.bad {
+                p { strong { (if alarm.subject == "volume" { "The volume" } else { &alarm.subject }) ": " (words(&alarm.detail)) } }
+                p { (outcome::sentence(&alarm.advice)) " " span.quiet { "It began " (ago(&alarm.since)) "." } }
+            }
+        }
+    }
+}
+
+/// A few of them by their names.
+fn named(places: &[String]) -> String {
+    let (shown, others) = places.split_at(places.len().min(3));
+    let more =
+        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    shown.join(", ") + &more
+}
+
+fn facts(status: &Status) -> Markup {
+    let checkpoint = &status.checkpoint;
+    let queue = &status.queue;
+    html! {
+        dl.facts {
+            (fact("Files", grouped(status.files)))
+            (fact("Their size", bytes(status.bytes)))
+            (fact("Waiting for copies", html! {
+                a href="/activity" { (counted(queue.pending, "content", "contents")) }
+                @if queue.paused { " " (badge("warn", "paused")) }
+                @if !queue.automatic { " " a href="/policies#kept" { (badge("warn", "mended by hand")) } }
+            }))
+            (fact("Last checkpoint", if checkpoint.sequence == 0 {
+                html! { "none yet" }
+            } else {
+                html! {
+                    (lasts(checkpoint.age_s)) " ago"
+                    small.quiet { "at " (named(&checkpoint.places)) }
+                }
+            }))
+        }
+    }
+}
+
+fn safety(status: &Status) -> Markup {
+    let pins = &status.pins;
+    html! {
+        h2 { "Contents by their copies" }
+        (shares(&[
+            ("bad", "with too few copies", pins.below_min, "/pins?state=below_min"),
+            ("warn", "with fewer than wanted", pins.below_target, "/pins?state=below_target"),
+            ("good", "as wanted", pins.at_target, "/pins?state=at_target"),
+            ("plain", "with more than wanted", pins.over_max, "/pins?state=over_max"),
+        ]))
+    }
+}
+
+/// Copies that are on their way to another place.
+pub(crate) fn moves(all: &[Move]) -> Markup {
+    html! {
+        @for one in all {
+            p {
+                (outcome::capital(&one.what)) ": "
+                (progress(&one.what, one.moved, Some(one.moved + one.left)))
+                " contents, " (bytes(one.left_bytes)) " to go."
+            }
+        }
+    }
+}
+
+fn backends(all: &[Backend], recovery: &Safety) -> Markup {
+    html! {
+        table {
+            (head(&["Name", "State", "Restores alone", "#Contents", "#Used", "#A read takes"]))
+            tbody {
+                @for backend in all {
+                    @let (class, word) = of_backend(backend);
+                    tr {
+                        th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
+                        (cell("State", html! {
+                            (badge(class, word))
+                            @if !backend.last_error.is_empty() { p.lines { (words(&backend.last_error)) } }
+                        }))
+                        (cell("Restores alone", html! {
+                            @for coverage in recovery.backends.iter().filter(|one| one.id == backend.id) { (coverage) }
+                        }))
+                        (number("Contents", grouped(backend.copies)))
+                        (number("Used", used(backend)))
+                        (number("A read takes", read_time(backend)))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Events, the newest first.
+pub(crate) fn lately(events: &[Event]) -> Markup {
+    html! {
+        @if events.is_empty() { p.quiet { "Nothing that matters happened." } }
+        ol.events {
+            @for event in events.iter().rev() {
+                @let (class, word) = of_event(event.severity);
+                li {
+                    (badge(class, word)) " "
+                    (outcome::capital(&event.kind.replace('_', " ")))
+                    @if !event.subject.is_empty() { " · " (about(event)) }
+                    " " span.quiet { (ago(&event.time)) }
+                    @if !event.detail.is_empty() { div { (detail(&event.detail)) } }
+                }
+            }
+        }
+    }
+}

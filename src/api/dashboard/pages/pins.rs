@@ -1,0 +1,299 @@
+//! Contents of files, with their copies: found, chosen, and changed many at a time.
+
+use axum::extract::Query;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::file;
+use super::overview::lately;
+use crate::api::answers::{Backend, EventsPage, Pin, PinsOf, PinsPage};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{
+    button, bytes, cell, cid, copies, counted, fact, have, head, number, pager,
+};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted};
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::Named;
+use crate::metadata::EventQuery;
+use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+use crate::protocol::socket::Command;
+use crate::types::{Timestamp, grouped, path_in_url};
+
+/// Pins of a page.
+const PAGE: u16 = 100;
+/// Events of one pin.
+const HISTORY: usize = 50;
+
+/// States by which pins are found, with their words.
+const STATES: &[(&str, &str)] = &[
+    ("", "Any state"),
+    ("below_min", "Too few copies"),
+    ("below_target", "Fewer than wanted"),
+    ("at_target", "As wanted"),
+    ("over_max", "More than wanted"),
+    ("verified", "With a verified copy"),
+    ("claimed", "With a copy not read back"),
+    ("stale", "With a copy not read back for long"),
+    ("corrupt", "With wrong bytes"),
+    ("lost", "With a copy that is gone"),
+    ("sending", "Being sent"),
+    ("queued", "Waiting to be sent"),
+    ("blocked", "Cannot be sent now"),
+    ("draining", "Leaving a backend"),
+];
+
+/// For how many days contents have been here, at least.
+const AGES: &[(&str, &str)] = &[
+    ("", "any time"),
+    ("1", "more than a day"),
+    ("7", "more than a week"),
+    ("30", "more than a month"),
+    ("365", "more than a year"),
+];
+
+/// Which pins are shown.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Asked {
+    state: String,
+    backend: String,
+    find: String,
+    sort: String,
+    /// In days.
+    older: String,
+    after: Option<String>,
+}
+
+impl Asked {
+    fn address(&self) -> String {
+        let value = |text: &str| path_in_url(text.as_bytes());
+        let (state, backend, find) = (value(&self.state), value(&self.backend), value(&self.find));
+        let (sort, older) = (value(&self.sort), value(&self.older));
+        format!("/pins?state={state}&backend={backend}&find={find}&sort={sort}&older={older}")
+    }
+
+    fn command(&self) -> Command {
+        let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+        let prefix = some(&self.find).map(|text| match text.strip_prefix('/') {
+            Some(path) => What::Path(path.as_bytes().to_vec()),
+            None => What::Cid(text),
+        });
+        let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
+        let pin = PinCommand::List {
+            state: some(&self.state),
+            backend: some(&self.backend),
+            prefix,
+            min_size: None,
+            max_size: None,
+            since_s: None,
+            until_s: some(&self.older).map(|days| {
+                let days: i64 = days.parse().unwrap_or(0);
+                now.saturating_sub(days.saturating_mul(86_400))
+            }),
+            sort: some(&self.sort),
+            limit: PAGE,
+            after: self.after.clone(),
+        };
+        Command::Pin { pin }
+    }
+}
+
+/// `GET /pins`.
+pub(crate) async fn pins(view: View, Query(asked): Query<Asked>) -> Page {
+    let page: PinsPage = view.get(asked.command()).await?;
+    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
+    let here = asked.address();
+    let next = page.next.as_ref().map(|next| format!("{here}&after={next}"));
+    let is_all = asked.state.is_empty() && asked.backend.is_empty() && asked.find.is_empty();
+    let is_all = is_all && asked.older.is_empty();
+    let body = html! {
+        h1 { "Pins" }
+        p.quiet { "A pin is the content of a file, or of several that are the same, with its copies." }
+        (search(&asked, &backends))
+        @if page.pins.is_empty() {
+            p.empty {
+                @if next.is_some() { "None among the " (grouped(page.examined)) " that were looked at. There are more: go on with the next page." }
+                @else if is_all { "There are no pins yet: each file gets one when it is written." }
+                @else { "No pin is like this. " a href="/pins" { "Show all" } }
+            }
+        } @else {
+            form #bulk method="post" action="/pins" {
+                input type="hidden" name="back" value=(here);
+                @if view.may(Role::Operator) { (tools(&view, &backends)) }
+                (table(&page.pins, view.may(Role::Operator)))
+            }
+        }
+        (pager(asked.after.as_ref().map(|_| here.as_str()), next.as_deref()))
+    };
+    Ok(view.page("Pins", &body))
+}
+
+fn search(asked: &Asked, backends: &[Backend]) -> Markup {
+    html! {
+        form.search method="get" action="/pins" role="search" {
+            label { "State " select name="state" {
+                @for (value, words) in STATES {
+                    option value=(value) selected[asked.state == *value] { (words) }
+                }
+            } }
+            label { "At " select name="backend" {
+                option value="" { "any backend" }
+                @for backend in backends {
+                    option value=(backend.id) selected[asked.backend == backend.id] { (backend.id) }
+                }
+            } }
+            label { "Below or beginning with "
+                input type="search" name="find" value=(asked.find) placeholder="/photos or bafy…"; }
+            label { "Sorted by " select name="sort" {
+                @for (value, words) in [("", "default"), ("size", "size"), ("age", "age")] {
+                    option value=(value) selected[asked.sort == value] { (words) }
+                }
+            } }
+            label { "Here for " select name="older" {
+                @for (value, words) in AGES {
+                    option value=(value) selected[asked.older == *value] { (words) }
+                }
+            } }
+            button type="submit" { "Find" }
+        }
+    }
+}
+
+/// What can be done with those that are chosen. A backend's button is also where rows are
+/// dropped.
+fn tools(view: &View, backends: &[Backend]) -> Markup {
+    html! {
+        div.bulk {
+            label hidden data-all { input type="checkbox"; " All of this page" }
+            span data-count aria-live="polite" { "With those that are chosen:" }
+            (button("replicate", "Make missing copies"))
+            (button("verify", "Read copies back"))
+            (button("retry", "Try again now"))
+            (button("cancel", "Leave for a day"))
+            @if view.may(Role::Admin) { (button("look", "Unpin: what would that do?")) }
+            fieldset.places {
+                legend { "Place a copy at" }
+                @for backend in backends.iter().filter(|backend| backend.id != "local") {
+                    button type="submit" name="to" value=(backend.id) data-drop { (backend.id) }
+                }
+                @if backends.len() < 2 { a href="/backends/add" { "Add a backend first" } }
+                span.quiet hidden data-drag { "or drag rows onto one" }
+            }
+        }
+    }
+}
+
+fn table(pins: &[Pin], can_choose: bool) -> Markup {
+    html! {
+        table {
+            (head(&["Content", "#Size", "#Files", "#Copies", "Where they are", "Missing"]))
+            tbody {
+                @for pin in pins {
+                    @let id = pin.cid.as_deref().unwrap_or_default();
+                    tr data-cid=(id) {
+                        th scope="row" {
+                            @if can_choose {
+                                input type="checkbox" name="cid" value=(id) aria-label={ "Choose " (id) };
+                                " "
+                            }
+                            a href={ "/pins/" (id) } {
+                                @if let Some(path) = &pin.path { (path) } @else { (cid(id)) }
+                            }
+                        }
+                        (number("Size", bytes(pin.size)))
+                        (number("Files", grouped(pin.files)))
+                        (number("Copies", have(pin)))
+                        (cell("Where they are", copies(&pin.copies)))
+                        (cell("Missing", &pin.missing))
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// `GET /pins/CID`.
+pub(crate) async fn pin(view: View, Named(id): Named) -> Page {
+    let pin = PinCommand::Status { of: vec![What::Cid(id.clone())] };
+    let found: PinsOf = view.get(Command::Pin { pin }).await?;
+    let pin = found.pins.first().ok_or_else(|| {
+        Problem::new(ProblemCode::NotFound, format!("{id} is no file's content in this volume"))
+    })?;
+    let query = EventQuery { subject: Some(id.clone()), limit: HISTORY, ..EventQuery::default() };
+    let events: EventsPage = view.get(Command::Events { query, follow: false }).await?;
+    let body = html! {
+        nav.way aria-label="Pins" { a href="/pins" { "All pins" } }
+        h1.whole { (id) }
+        dl.facts {
+            (fact("Size", bytes(pin.size)))
+            (fact("Copies", have(pin)))
+            (fact("In", counted(pin.files, "file", "files")))
+        }
+        @if view.may(Role::Operator) {
+            form.actions method="post" action="/pins" {
+                input type="hidden" name="cid" value=(id);
+                input type="hidden" name="back" value={ "/pins/" (id) };
+                (button("replicate", "Make missing copies"))
+                (button("verify", "Read copies back"))
+                @if view.may(Role::Admin) { (button("look", "Unpin: what would that do?")) }
+                @if view.may(Role::Admin) { (button("unpin", "Unpin")) }
+                button type="button" data-copy=(id) hidden { "Copy the CID" }
+            }
+        }
+        div #copies data-live { (file::copies(pin)) }
+        section #history data-live {
+            h2 { "History" }
+            @if events.events.is_empty() {
+                p.quiet {
+                    "Nothing was recorded of it alone. Copies that were made or read back together are one of the "
+                    a href="/events" { "events" } "."
+                }
+            } @else { (lately(&events.events)) }
+        }
+    };
+    Ok(view.page("Pins", &body))
+}
+
+/// `POST /pins`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    let of: Vec<What> = fields.all("cid").into_iter().map(What::Cid).collect();
+    if of.is_empty() {
+        let problem = Problem::new(ProblemCode::Usage, "no pin is chosen");
+        return Err(problem.hint("go back, and tick the boxes of some").into());
+    }
+    let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins"));
+    let back = back.unwrap_or("/pins").to_owned();
+    let pin = |pin| Command::Pin { pin };
+    let (role, what, command) = match (fields.some("to"), fields.one("do")) {
+        (Some(to), _) => {
+            let command = pin(PinCommand::Replicate { of, to: Some(to), wait: true });
+            (Role::Operator, "place copies", command)
+        }
+        (None, "replicate") => {
+            let command = pin(PinCommand::Replicate { of, to: None, wait: true });
+            (Role::Operator, "make missing copies", command)
+        }
+        (None, "verify") => {
+            let (backend, audit, older_s) = (None, false, None);
+            let command = pin(PinCommand::Verify { of, backend, audit, older_s, wait: true });
+            (Role::Operator, "read copies back", command)
+        }
+        (None, "retry") => {
+            (Role::Operator, "try again", Command::Queue { queue: QueueCommand::Retry { of } })
+        }
+        (None, "cancel") => (
+            Role::Operator,
+            "leave for a day",
+            Command::Queue { queue: QueueCommand::Cancel { of } },
+        ),
+        (None, doing @ ("look" | "unpin")) => {
+            let dry_run = doing == "look";
+            let what = if dry_run { "unpin (only looked at)" } else { "unpin" };
+            (Role::Admin, what, pin(PinCommand::Unpin { of, files: true, dry_run }))
+        }
+        _ => return Err(fields.unknown()),
+    };
+    view.change(role, (what, command), &back).await
+}

@@ -1,0 +1,286 @@
+//! How many copies there are to be, and where: of the volume, and policies with a name.
+
+use axum::response::IntoResponse;
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::api::answers::{Backend, Policies};
+use crate::api::auth::Role;
+use crate::api::dashboard::components::{button, cell, head};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted, outcome, settings_form};
+use crate::api::error::Problem;
+use crate::protocol::socket::Command;
+
+/// A value and what it means.
+type Choice = (&'static str, &'static str);
+
+const LEVELS: &[Choice] = &[
+    ("LOCAL_DURABILITY", "the disk of this machine"),
+    ("SINGLE", "one backend"),
+    ("QUORUM", "more than half of the copies"),
+    ("ALL", "all copies"),
+    ("TIERED", "the copies of the first tier"),
+    ("PROGRESSIVE", "the first copy"),
+];
+const WAITS: &[Choice] = &[("close", "each close and fsync"), ("fsync", "fsync alone")];
+const DEGRADED: &[Choice] =
+    &[("queue", "keep it here, send it later"), ("fail", "let the program's write fail")];
+const DOMAINS: &[Choice] =
+    &[("device", "disk"), ("host", "machine"), ("site", "building"), ("provider", "company")];
+const STRATEGIES: &[Choice] = &[
+    ("balanced", "evenly filled"),
+    ("performance", "the quickest first"),
+    ("cost", "the cheapest first"),
+    ("priority", "by their priority"),
+    ("size", "by the size of the content"),
+    ("custom", "by weights"),
+];
+
+/// The volume's policy, as its form has it.
+struct Settings {
+    numbers: [String; 3],
+    level: String,
+    wait_on: String,
+    on_degraded: String,
+    distinct: String,
+    strategy: String,
+    prefer: Vec<String>,
+    exclude: Vec<String>,
+}
+
+impl Settings {
+    /// Of what `cairn policy show` says.
+    fn of(values: &Value) -> Self {
+        let text = |name: &str| match &values[name] {
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        };
+        let ids = |name: &str| {
+            let ids = values[name].as_array().into_iter().flatten().filter_map(Value::as_str);
+            ids.map(str::to_owned).collect()
+        };
+        Self {
+            numbers: ["min", "target", "max"].map(text),
+            level: text("level"),
+            wait_on: text("wait_on"),
+            on_degraded: text("on_degraded"),
+            distinct: text("distinct"),
+            strategy: text("strategy"),
+            prefer: ids("prefer"),
+            exclude: ids("exclude"),
+        }
+    }
+
+    fn given(fields: &Fields) -> Self {
+        let text = |name: &str| fields.one(name).to_owned();
+        Self {
+            numbers: ["min", "target", "max"].map(text),
+            level: text("level"),
+            wait_on: text("wait_on"),
+            on_degraded: text("on_degraded"),
+            distinct: text("distinct"),
+            strategy: text("strategy"),
+            prefer: fields.all("prefer"),
+            exclude: fields.all("exclude"),
+        }
+    }
+
+    /// As a policy is written.
+    fn text(&self) -> String {
+        let [min, target, max] = &self.numbers;
+        let Self { level, wait_on, on_degraded, distinct, strategy, prefer, exclude, .. } = self;
+        let (prefer, exclude) = (prefer.join("/"), exclude.join("/"));
+        format!(
+            "min={min},target={target},max={max},level={level},wait_on={wait_on},\
+             on_degraded={on_degraded},distinct={distinct},strategy={strategy},\
+             prefer={prefer},exclude={exclude}"
+        )
+    }
+}
+
+/// `GET /policies`.
+pub(crate) async fn policies(view: View) -> Page {
+    let shown: Value = view.get(Command::Settings).await?;
+    Ok(page(&view, (&Settings::of(&shown["values"]), &shown), &html! {}).await?)
+}
+
+async fn page(
+    view: &View,
+    (settings, shown): (&Settings, &Value),
+    came: &Markup,
+) -> Result<Markup, Problem> {
+    let policies: Policies = view.get(Command::PolicyList).await?;
+    let backends: Vec<Backend> = view.get(Command::BackendList).await?;
+    let is_admin = view.may(Role::Admin);
+    let body = html! {
+        h1 { "Policies" }
+        (came)
+        section aria-labelledby="own" {
+            h2 #own { "Of the whole volume" }
+            @if is_admin { (form(settings, &backends)) } @else { p { code.whole { (policies.volume) } } }
+        }
+        @if is_admin {
+            section aria-labelledby="kept" {
+                h2 #kept { "How copies are kept" }
+                (settings_form::form(shown))
+            }
+        }
+        section aria-labelledby="named" {
+            h2 #named { "With a name" }
+            p.quiet { "Set one for a file or directory on its page, below " a href="/files" { "Files" } "." }
+            (named(&policies, is_admin))
+        }
+    };
+    Ok(view.page("Policies", &body))
+}
+
+fn select(name: &str, label: &str, choices: &[Choice], now: &str) -> Markup {
+    html! {
+        div {
+            label for=(name) { (label) }
+            select id=(name) name=(name) {
+                @for (value, words) in choices {
+                    option value=(value) selected[*value == now] { (words) }
+                }
+            }
+        }
+    }
+}
+
+fn choose(name: &str, legend: &str, backends: &[Backend], chosen: &[String]) -> Markup {
+    html! {
+        fieldset {
+            legend { (legend) }
+            @for backend in backends.iter().filter(|backend| backend.id != "local") {
+                label.choice {
+                    input type="checkbox" name=(name) value=(backend.id) checked[chosen.contains(&backend.id)];
+                    " " (backend.id)
+                }
+            }
+        }
+    }
+}
+
+fn form(settings: &Settings, backends: &[Backend]) -> Markup {
+    let numbers = [
+        ("min", "Fewer copies are an alarm"),
+        ("target", "Copies that are made"),
+        ("max", "More copies are given up"),
+    ];
+    html! {
+        form.grid method="post" action="/policies" {
+            @for ((name, label), value) in numbers.iter().zip(&settings.numbers) {
+                div {
+                    label for=(name) { (label) }
+                    input id=(name) name=(name) type="number" min="1" max="32" value=(value) required;
+                }
+            }
+            (select("level", "A write is done when it is on", LEVELS, &settings.level))
+            (select("wait_on", "Programs wait for that at", WAITS, &settings.wait_on))
+            (select("on_degraded", "With too few backends in reach", DEGRADED, &settings.on_degraded))
+            (select("distinct", "No two copies on the same", DOMAINS, &settings.distinct))
+            (select("strategy", "Places are chosen", STRATEGIES, &settings.strategy))
+            @if backends.len() > 1 {
+                (choose("prefer", "Use these first", backends, &settings.prefer))
+                (choose("exclude", "Never use these", backends, &settings.exclude))
+            }
+            p.actions { (button("look", "What would this change?")) (button("apply", "Apply")) }
+        }
+    }
+}
+
+fn named(policies: &Policies, is_admin: bool) -> Markup {
+    html! {
+        @for name in &policies.undefined {
+            p.notice.warn { "`" (name) "` is used and not defined: what is inherited holds. Define it below." }
+        }
+        @if policies.policies.is_empty() { p.empty { "There is none yet." } } @else {
+            table {
+                (head(&["Name", "Says", "With what it leaves out", "Change"]))
+                tbody {
+                    @for policy in &policies.policies {
+                        tr {
+                            th scope="row" { (policy.name) }
+                            (cell("Says", html! { code { (policy.text) } }))
+                            (cell("With what it leaves out", html! { code { (policy.policy) } }))
+                            (cell("", html! {
+                                @if is_admin {
+                                    form method="post" action="/policies" {
+                                        input type="hidden" name="name" value=(policy.name);
+                                        button type="submit" name="do" value="remove" aria-label={ "Remove " (policy.name) } { "Remove" }
+                                    }
+                                }
+                            }))
+                        }
+                    }
+                }
+            }
+        }
+        @if is_admin {
+            form.stack method="post" action="/policies" {
+                label for="name" { "Name" }
+                input #name name="name" placeholder="archive" required pattern="[a-z][a-z0-9._\\-]*" autocomplete="off";
+                label for="text" { "What it says" }
+                input #text name="text" placeholder="min=3,target=3,distinct=site" required autocomplete="off";
+                p { (button("define", "Define it")) }
+            }
+        }
+    }
+}
+
+/// `POST /policies`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    let name = fields.one("name").to_owned();
+    let (what, command) = match fields.one("do") {
+        "look" => {
+            view.caller.need(Role::Admin)?;
+            let settings = Settings::given(&fields);
+            let command = Command::PolicySet { path: None, text: settings.text(), dry_run: true };
+            let job = view.provider.carry_out(&view.caller, ("look at a policy", command)).await?;
+            let shown: Value = view.get(Command::Settings).await?;
+            // What was chosen stays in the form.
+            let page = page(&view, (&settings, &shown), &outcome::notice(&job)).await?;
+            return Ok(page.into_response());
+        }
+        "apply" => {
+            let text = Settings::given(&fields).text();
+            let command = Command::PolicySet { path: None, text, dry_run: false };
+            ("change the volume's policy", command)
+        }
+        "keep" => ("change settings", settings_form::given(&fields)?),
+        "define" => {
+            let text = fields.one("text").to_owned();
+            ("define a policy", Command::PolicyDefine { name, text })
+        }
+        "remove" => ("remove a policy", Command::PolicyRemove { name }),
+        _ => return Err(fields.unknown()),
+    };
+    view.change(Role::Admin, (what, command), "/policies").await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::Policy;
+
+    #[test]
+    fn what_the_form_shows_is_what_it_says_when_it_is_posted() {
+        let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
+        policy.exclude.insert("b".parse().unwrap());
+        policy.exclude.insert("c".parse().unwrap());
+        let text = Settings::of(&serde_json::to_value(&policy).unwrap()).text();
+        assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
+        let shown = serde_json::to_value(&policy).unwrap();
+        for (name, choices) in [
+            ("level", LEVELS),
+            ("wait_on", WAITS),
+            ("on_degraded", DEGRADED),
+            ("distinct", DOMAINS),
+            ("strategy", STRATEGIES),
+        ] {
+            assert!(choices.iter().any(|(value, _)| shown[name] == *value), "{name}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The API's document, to be read: every route with what it takes and answers.
+
+use axum::Extension;
+use maud::{Markup, html};
+use serde_json::Value;
+
+use crate::api::auth::Caller;
+use crate::api::dashboard::components::words;
+use crate::api::dashboard::view::layout;
+use crate::api::routes::document;
+
+fn text<'v>(value: &'v Value, key: &str) -> &'v str {
+    value[key].as_str().unwrap_or_default()
+}
+
+/// A schema in a word: its name, or its type.
+fn kind(schema: &Value) -> String {
+    if let Some(name) = schema["$ref"].as_str() {
+        return name.rsplit('/').next().unwrap_or_default().to_owned();
+    }
+    if schema["items"].is_object() {
+        return format!("list of {}", kind(&schema["items"]));
+    }
+    match &schema["type"] {
+        Value::String(name) => name.clone(),
+        Value::Array(names) => {
+            let names = names.iter().filter_map(Value::as_str).filter(|name| *name != "null");
+            names.collect::<Vec<_>>().join(" or ")
+        }
+        _ => "anything".to_owned(),
+    }
+}
+
+fn body_of(content: &Value) -> Option<String> {
+    content.as_object()?.values().next().map(|media| kind(&media["schema"]))
+}
+
+fn operation(method: &str, path: &str, operation: &Value) -> Markup {
+    let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
+    html! {
+        section {
+            h3 { code { (method.to_uppercase()) " " (path) } }
+            p { (words(text(operation, "summary"))) " " (words(text(operation, "description"))) }
+            @if !parameters.is_empty() {
+                dl {
+                    @for one in parameters {
+                        dt { code { (text(one, "name")) } " " span.quiet { (kind(&one["schema"])) } }
+                        dd { (words(text(one, "description"))) }
+                    }
+                }
+            }
+            @if let Some(body) = body_of(&operation["requestBody"]["content"]) {
+                p { "Takes " code { (body) } "." }
+            }
+            @if let Some(answer) = body_of(&operation["responses"]["200"]["content"]) {
+                p { "Answers " code { (answer) } "." }
+            }
+        }
+    }
+}
+
+/// `GET /api`.
+pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
+    let document = document();
+    let paths = document["paths"].as_object();
+    let schemas = document["components"]["schemas"].as_object();
+    let body = html! {
+        h1 { "The API" }
+        p { (words(text(&document["info"], "description"))) }
+        p { a href="/api/openapi.json" { "openapi.json" } " is the same for programs." }
+        h2 { "Requests" }
+        @for (path, item) in paths.into_iter().flatten() {
+            @for (method, one) in item.as_object().into_iter().flatten() {
+                (operation(method, path, one))
+            }
+        }
+        h2 { "Types" }
+        @for (name, schema) in schemas.into_iter().flatten() {
+            section id=(name) {
+                h3 { code { (name) } }
+                p { (words(text(schema, "description"))) }
+                dl {
+                    @for (field, of) in schema["properties"].as_object().into_iter().flatten() {
+                        dt { code { (field) } " " span.quiet { (kind(of)) } }
+                        dd { (words(text(of, "description"))) }
+                    }
+                }
+            }
+        }
+    };
+    layout("API", Some(&caller), &body)
+}

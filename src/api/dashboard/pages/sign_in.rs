@@ -1,0 +1,103 @@
+//! How a browser gets its session: by the address that `cairn open` prints, or by a token.
+
+use axum::Form;
+use axum::extract::State;
+use axum::http::header::{LOCATION, REFRESH, SET_COOKIE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::auth::SESSION;
+use crate::api::auth::middleware::session_of;
+use crate::api::dashboard::Trouble;
+use crate::api::dashboard::view::layout;
+use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::Asked;
+use crate::api::provider::Provider;
+
+type Shared = State<std::sync::Arc<Provider>>;
+
+/// Of the address that `cairn open` prints.
+#[derive(Deserialize)]
+pub(crate) struct Offered {
+    once: Option<String>,
+}
+
+/// What the form has.
+#[derive(Deserialize)]
+pub(crate) struct Given {
+    token: String,
+}
+
+fn form(trouble: Option<&str>) -> Markup {
+    let body = html! {
+        h1 { "Sign in" }
+        @if let Some(trouble) = trouble { p.bad role="alert" { (trouble) } }
+        form method="post" action="/sign-in" {
+            label for="token" { "Token" }
+            input #token name="token" type="password" autocomplete="current-password" required;
+            " "
+            button type="submit" { "Sign in" }
+        }
+        p { "On the machine of the volume, " code { "cairn open" } " prints an address that signs you in. "
+            code { "cairn token create NAME --role viewer" } " makes a token for others." }
+    };
+    layout("Sign in", None, &body)
+}
+
+fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue, Problem> {
+    let secure = if provider.site.is_secure { "; Secure" } else { "" };
+    let name = &provider.site.cookie;
+    let text =
+        format!("{name}={value}; Path=/; Max-Age={lasts_s}; HttpOnly; SameSite=Strict{secure}");
+    HeaderValue::from_str(&text)
+        .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
+}
+
+fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Trouble> {
+    let session = provider.auth.sign_in(given).map_err(Problem::from)?;
+    let Some(session) = session else { return Ok(None) };
+    let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
+    // A redirection would still count as asked for by whoever opened the address, and the
+    // browser would leave the cookie out.
+    let body = html! {
+        h1 { "Signed in" }
+        p { a href="/" { "Go on to the overview" } }
+    };
+    let on = HeaderValue::from_static("0; url=/");
+    Ok(Some(
+        ([(SET_COOKIE, cookie), (REFRESH, on)], layout("Signed in", None, &body)).into_response(),
+    ))
+}
+
+/// `GET /sign-in[?once=..]`.
+pub(crate) async fn ask(
+    State(provider): Shared,
+    Asked(offered): Asked<Offered>,
+) -> Result<Response, Trouble> {
+    let Some(once) = offered.once else { return Ok(form(None).into_response()) };
+    let text = "This address was used already, or is too old: `cairn open` prints a new one.";
+    let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
+    Ok(signed_in(&provider, &once)?.unwrap_or_else(refused))
+}
+
+/// `POST /sign-in`.
+pub(crate) async fn begin(
+    State(provider): Shared,
+    Form(given): Form<Given>,
+) -> Result<Response, Trouble> {
+    let text = "This token is not known, or has ended.";
+    let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
+    Ok(signed_in(&provider, given.token.trim())?.unwrap_or_else(refused))
+}
+
+/// `POST /sign-out`.
+pub(crate) async fn end(State(provider): Shared, headers: HeaderMap) -> Result<Response, Trouble> {
+    if let Some(session) = session_of(&headers, &provider.site.cookie) {
+        provider.auth.sign_out(session);
+    }
+    let gone = cookie(&provider, "", 0)?;
+    let to = HeaderValue::from_static("/sign-in");
+    Ok((StatusCode::SEE_OTHER, [(SET_COOKIE, gone), (LOCATION, to)]).into_response())
+}

@@ -1,0 +1,247 @@
+//! How the volume was, and when a place will be full.
+
+use std::collections::BTreeMap;
+
+use axum::extract::Query;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::api::HISTORY_POINTS;
+use crate::api::answers::{History, Status};
+use crate::api::auth::Role;
+use crate::api::dashboard::chart::{Frame, Line, slope};
+use crate::api::dashboard::components::{button, bytes, lasts};
+use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::view::View;
+use crate::api::dashboard::{Page, Posted};
+use crate::protocol::released::pins::PinCommand;
+use crate::protocol::socket::Command;
+use crate::types::{Timestamp, grouped};
+
+/// Times that can be chosen: name, words, seconds.
+const SPANS: &[(&str, &str, i64)] = &[
+    ("day", "24 hours", 86_400),
+    ("week", "7 days", 7 * 86_400),
+    ("month", "30 days", 30 * 86_400),
+    ("year", "a year", 365 * 86_400),
+];
+/// Of fewer bytes of files, what a store sets aside is most of what it takes.
+const TELLS: f64 = 100_000_000.0;
+/// What is farther away is no forecast.
+const FORESEEN: f64 = 3650.0 * 86_400.0;
+
+/// Which time.
+#[derive(Deserialize)]
+pub(crate) struct Asked {
+    #[serde(default)]
+    span: String,
+}
+
+/// A chart: its title, its metrics with their names (empty: that of the backend), and how a value
+/// is written.
+type Chart = (&'static str, &'static [(&'static str, &'static str)], fn(f64) -> String);
+
+const CHARTS: &[Chart] = &[
+    ("Size of all files", &[("file_bytes", "Files")], size),
+    ("Files", &[("files", "Files")], number),
+    ("Used at each backend", &[("backend_bytes", "")], size),
+    ("Free at each backend", &[("backend_free_bytes", "")], size),
+    (
+        "Contents that lack copies",
+        &[
+            ("below_min", "Too few copies"),
+            ("below_target", "Fewer than wanted"),
+            ("queue", "Waiting for copies"),
+        ],
+        number,
+    ),
+    ("How long a read takes", &[("backend_read_ms", "")], |value| format!("{} ms", number(value))),
+    ("Calls that failed, a minute", &[("backend_errors", "")], number),
+    ("What all copies cost a month", &[("cost", "Copies")], money),
+];
+
+#[expect(clippy::cast_sign_loss, reason = "nothing that is measured is below zero")]
+fn whole(value: f64) -> u64 {
+    value.max(0.0).round() as u64
+}
+
+fn size(value: f64) -> String {
+    bytes(whole(value))
+}
+
+/// Means of small numbers are seldom whole.
+fn number(value: f64) -> String {
+    if value < 10.0 && value.fract() != 0.0 {
+        return format!("{value:.1}");
+    }
+    grouped(whole(value))
+}
+
+fn money(value: f64) -> String {
+    if value > 0.0 && value < 0.01 { "under 0.01".to_owned() } else { format!("{value:.2}") }
+}
+
+/// `GET /trends?span=`.
+pub(crate) async fn trends(view: View, Query(asked): Query<Asked>) -> Page {
+    let chosen = SPANS.iter().find(|span| span.0 == asked.span).unwrap_or(&SPANS[0]);
+    let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
+    let command = Command::History {
+        metrics: Vec::new(),
+        from: Some(now - chosen.2),
+        to: Some(now),
+        points: HISTORY_POINTS,
+    };
+    let history: History = view.get(command).await?;
+    let status: Status = view.get(Command::Status).await?;
+    let body = html! {
+        h1 { "Trends" }
+        nav.tabs aria-label="Time" {
+            @for span in SPANS {
+                a href={ "/trends?span=" (span.0) } aria-current=[(span.0 == chosen.0).then_some("page")] { (span.1) }
+            }
+        }
+        div #trends data-live {
+            @if history.series.is_empty() {
+                p.empty { "Nothing was measured yet: the first numbers come within a minute." }
+            } @else {
+                (forecasts(&history, &status, chosen.1))
+                div.charts {
+                    @for chart in CHARTS { (drawn(&history, chart)) }
+                    @if let Some((newest, points)) = stored(&history) {
+                        @let line = Line { name: "At all places", newest, points: &points };
+                        (frame(&history).chart("Stored for each byte of files", &[line], |value| format!("{value:.2} bytes")))
+                    }
+                }
+            }
+        }
+        @if view.may(Role::Operator) {
+            h2 { "By directory" }
+            form method="post" action="/trends" {
+                p { "How many files lack copies in each, and how long ago those of the others were proven. "
+                    (button("map", "Count them")) }
+            }
+        }
+    };
+    Ok(view.page("Trends", &body))
+}
+
+/// `POST /trends`.
+pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+    if fields.one("do") != "map" {
+        return Err(fields.unknown());
+    }
+    let command = Command::Pin { pin: PinCommand::Map { path: fields.path("path") } };
+    view.change(Role::Operator, ("count files by directory", command), "/trends").await
+}
+
+/// A young volume has its first hours on all of the chart.
+fn frame(history: &History) -> Frame {
+    let first =
+        history.series.iter().filter_map(|series| series.points.first()).map(|point| point.0);
+    let from = first.min().map_or(history.from, |first| first.max(history.from));
+    Frame { from, to: history.to, step: history.step_s }
+}
+
+/// What all places take for each byte of files, now and over time: copies, less what files
+/// share.
+fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
+    let of = |metric: &'static str| history.series.iter().filter(move |one| one.metric == metric);
+    let files = of("file_bytes").next().filter(|files| files.newest >= TELLS)?;
+    let mut taken: BTreeMap<i64, f64> = BTreeMap::new();
+    for (at, bytes) in of("backend_bytes").flat_map(|place| &place.points) {
+        *taken.entry(*at).or_default() += bytes;
+    }
+    let ratio = |(at, bytes): &(i64, f64)| Some((*at, taken.get(at)? / bytes));
+    let points = files.points.iter().filter(|(_, bytes)| *bytes >= TELLS).filter_map(ratio);
+    let newest = of("backend_bytes").map(|place| place.newest).sum::<f64>() / files.newest;
+    Some((newest, points.collect()))
+}
+
+fn drawn(history: &History, (title, metrics, shown): &Chart) -> Markup {
+    let mut lines = Vec::new();
+    for (metric, name) in *metrics {
+        for series in history.series.iter().filter(|series| series.metric == *metric) {
+            let name = series.backend.as_deref().unwrap_or(name);
+            lines.push(Line { name, newest: series.newest, points: &series.points });
+        }
+    }
+    if lines.is_empty() {
+        html! {}
+    } else {
+        frame(history).chart(title, &lines, *shown)
+    }
+}
+
+/// Seconds until `left` is used up, when it shrinks by `less` a second.
+fn until(left: f64, less: f64) -> Option<f64> {
+    (less > 0.0).then(|| left / less).filter(|seconds| *seconds < FORESEEN)
+}
+
+/// When limits are reached, the nearest first.
+fn forecasts(history: &History, status: &Status, span: &str) -> Markup {
+    let mut all: Vec<(f64, String)> = Vec::new();
+    let mut is_known = false;
+    for series in &history.series {
+        let Some(growth) = slope(&series.points) else { continue };
+        let last = series.newest;
+        is_known = true;
+        let (left, what) = match (series.metric.as_str(), &series.backend) {
+            ("backend_free_bytes", Some(backend)) => {
+                (until(last, -growth), format!("{backend} is full"))
+            }
+            ("file_bytes", _) => {
+                let alarm = status.capacity.alarm_bytes;
+                let left = size_left(alarm, last);
+                (until(left, growth), format!("all files reach the alarm at {}", bytes(alarm)))
+            }
+            _ => continue,
+        };
+        all.extend(left.map(|seconds| (seconds, what)));
+    }
+    all.sort_by(|a, b| a.0.total_cmp(&b.0));
+    html! {
+        @if !is_known {
+            p.quiet { "When places will be full is said here after an hour of measurements." }
+        } @else if all.is_empty() {
+            p { "No place will be full in the next ten years if it goes on as in the last " (span) "." }
+        } @else {
+            p { "If it goes on as in the last " (span) ":" }
+            ul { @for (seconds, what) in &all { li { (what) " in about " (lasts(whole(*seconds))) } } }
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a forecast is no exact number")]
+fn size_left(limit: u64, used: f64) -> f64 {
+    (limit as f64 - used).max(0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::answers::Series;
+
+    #[test]
+    fn what_is_stored_for_a_byte_is_told_once_there_are_enough() {
+        let series = |metric: &str, newest: f64, points: &[(i64, f64)]| Series {
+            metric: metric.to_owned(),
+            unit: "bytes".to_owned(),
+            backend: None,
+            newest,
+            points: points.to_vec(),
+        };
+        let mut history = History {
+            from: 0,
+            to: 180,
+            step_s: 60,
+            series: vec![
+                series("file_bytes", 2e8, &[(0, 1e6), (60, 1e8), (120, 2e8)]),
+                series("backend_bytes", 2e8, &[(0, 8e6), (60, 1e8), (120, 2e8)]),
+                series("backend_bytes", 1e8, &[(60, 1e8), (120, 1e8)]),
+            ],
+        };
+        assert_eq!(stored(&history), Some((1.5, vec![(60, 2.0), (120, 1.5)])));
+        history.series[0].newest = 1e6;
+        assert_eq!(stored(&history), None);
+    }
+}

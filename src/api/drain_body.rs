@@ -1,0 +1,81 @@
+//! Who is refused while still sending reads no answer, but sees a connection that broke: what
+//! is left of a body that nobody takes is read for a while, and forgotten (nginx calls that
+//! `lingering_close`).
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::Request;
+use axum::http::header::EXPECT;
+use futures_util::StreamExt as _;
+use http_body::{Body as _, Frame, SizeHint};
+
+/// So much is read, and for so long.
+const MOST: usize = 32 << 20;
+const LONGEST: Duration = Duration::from_secs(5);
+
+/// A body of which the rest is read when it is dropped.
+struct Lingering {
+    body: Option<Body>,
+    /// The client sends when it is told to (`Expect: 100-continue`), which reading does.
+    waits: bool,
+}
+
+/// The same request, whose sender can read a refusal.
+pub(crate) fn lingering(request: Request) -> Request {
+    if request.body().is_end_stream() {
+        return request;
+    }
+    let waits = request.headers().contains_key(EXPECT);
+    request.map(|body| Body::new(Lingering { body: Some(body), waits }))
+}
+
+impl http_body::Body for Lingering {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        self.waits = false;
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let next = ready!(Pin::new(body).poll_frame(context));
+        if !matches!(next, Some(Ok(_))) {
+            self.body = None;
+        }
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map_or_else(SizeHint::default, Body::size_hint)
+    }
+}
+
+impl Drop for Lingering {
+    fn drop(&mut self) {
+        let left = self.body.take().filter(|body| !self.waits && !body.is_end_stream());
+        // Without a runtime the connection has ended, too.
+        let (Some(body), Ok(runtime)) = (left, tokio::runtime::Handle::try_current()) else {
+            return;
+        };
+        runtime.spawn(async move {
+            let (mut rest, mut read) = (body.into_data_stream(), 0);
+            let forget = async {
+                while let Some(Ok(piece)) = rest.next().await
+                    && read < MOST
+                {
+                    read += piece.len();
+                }
+            };
+            // Whoever sends for longer sees the connection end.
+            tokio::time::timeout(LONGEST, forget).await.unwrap_or_default();
+        });
+    }
+}

@@ -1,0 +1,121 @@
+//! Tells all who follow events that there are new ones, by one follower of the daemon's.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::metadata::EventQuery;
+use crate::protocol::socket::{Command, Handler};
+
+/// The number of the newest event, while somebody wants to know it.
+pub(crate) struct News {
+    newest: watch::Sender<u64>,
+    /// Whether the thread runs.
+    runs: Mutex<bool>,
+}
+
+impl Default for News {
+    fn default() -> Self {
+        Self { newest: watch::Sender::new(0), runs: Mutex::new(false) }
+    }
+}
+
+impl News {
+    /// Changes with each event from now on.
+    pub fn follow(self: &Arc<Self>, handler: &Arc<dyn Handler>) -> watch::Receiver<u64> {
+        let receiver = self.newest.subscribe();
+        let mut runs = self.runs.lock();
+        if !*runs {
+            *runs = true;
+            let (news, handler) = (Arc::clone(self), Arc::clone(handler));
+            tokio::task::spawn_blocking(move || news.work(handler.as_ref()));
+        }
+        receiver
+    }
+
+    /// Whether anybody listens. The end is said under the lock: who comes after it begins anew.
+    fn goes_on(&self) -> bool {
+        let mut runs = self.runs.lock();
+        *runs = self.newest.receiver_count() > 0;
+        *runs
+    }
+
+    fn work(&self, handler: &dyn Handler) {
+        let query = EventQuery { limit: 1, ..EventQuery::default() };
+        let command = Command::Events { query, follow: true };
+        let mut wanted = true;
+        let ended = handler.stream(&command, &mut |event| {
+            if let Some(number) = event.as_ref().and_then(|event| event["number"].as_u64()) {
+                self.newest.send_replace(number);
+            }
+            wanted = self.goes_on();
+            wanted
+        });
+        if !wanted {
+            return;
+        }
+        if let Some(Err(failure)) = ended {
+            tracing::debug!(%failure, "events are looked for every few seconds");
+        }
+        *self.runs.lock() = false;
+        // They look by themselves, and find that the volume is gone.
+        self.newest.send_modify(|_| ());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::protocol::socket::{Failure, ProgressReport};
+
+    /// Has one event after another, for whoever follows.
+    #[derive(Default)]
+    struct Busy(AtomicUsize);
+
+    impl Handler for Busy {
+        fn handle(
+            &self,
+            _: Command,
+            _: i32,
+            _: &mut dyn FnMut(ProgressReport),
+        ) -> Result<Value, Failure> {
+            Ok(Value::Null)
+        }
+
+        fn stream(
+            &self,
+            _: &Command,
+            item: &mut dyn FnMut(Option<Value>) -> bool,
+        ) -> Option<Result<Value, Failure>> {
+            self.0.fetch_add(1, Ordering::SeqCst);
+            let mut number = 0;
+            while item(Some(serde_json::json!({ "number": number }))) {
+                number += 1;
+            }
+            Some(Ok(Value::Null))
+        }
+    }
+
+    #[tokio::test]
+    async fn one_follower_serves_all_and_ends_with_the_last() {
+        let busy = Arc::new(Busy::default());
+        let handler = Arc::clone(&busy) as Arc<dyn Handler>;
+        let news = Arc::new(News::default());
+        for round in 1..=2 {
+            let mut all: Vec<_> = (0..50).map(|_| news.follow(&handler)).collect();
+            for one in &mut all {
+                one.changed().await.unwrap();
+            }
+            assert_eq!(busy.0.load(Ordering::SeqCst), round);
+            drop(all);
+            while *news.runs.lock() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Parts of requests, checked; what is wrong with them is a [`Problem`].
+
+use std::time::SystemTime;
+
+use axum::Json;
+use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use percent_encoding::percent_decode_str;
+use serde::de::DeserializeOwned;
+
+use super::error::{Problem, ProblemCode};
+use crate::types::Timestamp;
+
+/// The query, as a type that denies unknown fields.
+pub(crate) struct Asked<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Asked<T> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let Query(asked) = Query::from_request_parts(parts, state)
+            .await
+            .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
+        Ok(Self(asked))
+    }
+}
+
+/// What the path of the request names.
+pub(crate) struct Named(pub String);
+
+impl<S: Send + Sync> FromRequestParts<S> for Named {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
+        let Path(name) = Path::from_request_parts(parts, state)
+            .await
+            .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
+        Ok(Self(name))
+    }
+}
+
+/// The body, as a type that denies unknown fields.
+pub(crate) struct Given<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Given<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+        let Json(given) = Json::from_request(request, state).await.map_err(|error| {
+            let too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
+            let code = if too_large { ProblemCode::TooLarge } else { ProblemCode::Usage };
+            Problem::new(code, error.body_text())
+        })?;
+        Ok(Self(given))
+    }
+}
+
+/// `path=` of the query, from the volume's root: its bytes, which may be no UTF-8.
+pub(crate) struct PathAsked(pub Option<Vec<u8>>);
+
+impl<S: Send + Sync> FromRequestParts<S> for PathAsked {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Ok(Self(parts.uri.query().and_then(path_in)))
+    }
+}
+
+fn path_in(query: &str) -> Option<Vec<u8>> {
+    let path = query.split('&').find_map(|part| part.strip_prefix("path="))?;
+    Some(percent_decode_str(&path.replace('+', " ")).collect())
+}
+
+/// `2h` (ago) or a time of RFC 3339; `None` for anything else.
+#[must_use]
+pub fn time_of(text: &str) -> Option<Timestamp> {
+    if let Ok(ago) = humantime::parse_duration(text) {
+        let at = SystemTime::now().checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH);
+        return Some(Timestamp::from_system(at));
+    }
+    humantime::parse_rfc3339_weak(text).ok().map(Timestamp::from_system)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_in_a_query_keeps_its_bytes() {
+        assert_eq!(path_in("limit=1&path=/a%20b+c%ff%26"), Some(b"/a b c\xff&".to_vec()));
+        assert_eq!(path_in("path="), Some(Vec::new()));
+        assert_eq!(path_in("xpath=a"), None);
+    }
+}

@@ -1,0 +1,3 @@
+//! The arguments of the command line, as clap types. Their doc comments are the help text.
+
+pub(super) mod local_store;

@@ -1,0 +1,459 @@
+//! `cairn mount` and `cairn umount`.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command as Process, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use super::options::Options;
+use crate::api::{Command, ErrorCode, Failure};
+use crate::cli::client::{Target, mounts};
+use crate::cli::output::{Output, say};
+use crate::cli::verbs::Mount;
+use crate::cli::volume::setup::{create_options, volume_dir};
+use crate::config::{Config, LocalChange};
+use crate::daemon::{
+    Identity, Intent, Lock, MountRequest, StartOptions, Volume, VolumeMode, add_to_unmounted,
+    check_folder, check_local, run_mount_with,
+};
+use crate::fuse::MountOptions;
+use crate::runtime::Shutdown;
+use crate::telemetry::{LogFormat, init_logging};
+
+/// A daemon's log is set aside at a mount when it is longer.
+const LOG_BYTES: u64 = 16 << 20;
+/// How long a remount asks again while files are open for writing.
+const REMOUNT_PATIENCE: Duration = Duration::from_secs(1);
+/// How long an unmount waits for the daemon to end.
+const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
+
+/// Starts a line in the `ready` pipe that does not end the wait.
+const NOTICE: &str = "notice";
+/// Stands for a newline within a message in the `ready` pipe.
+const LINE_BREAK: &str = "\u{1f}";
+
+fn usage(text: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::Usage, text)
+}
+
+pub(crate) fn mount(
+    request: &Mount,
+    level: Option<&str>,
+    format: Option<LogFormat>,
+    output: &Output,
+) -> Result<(), Failure> {
+    if request.foreground {
+        super::allocator::settle();
+    }
+    let result = mount_with_options(request, level, format, output);
+    if let (Err(failure), Some(ready)) = (&result, &request.ready) {
+        // The process that waits prints it; ours goes to the log.
+        let text =
+            format!("{} {}\n", crate::cli::exit_code(failure.code), one_line(&failure.message));
+        if let Err(error) = crate::daemon::tell(ready, &text) {
+            say(format_args!("cairn: cannot notify the process that started the mount: {error}"));
+        }
+    }
+    result
+}
+
+fn mount_with_options(
+    request: &Mount,
+    level: Option<&str>,
+    format: Option<LogFormat>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let options = Options::parse(&request.options)?;
+    if options.remount {
+        return remount(request, &options);
+    }
+    let dir = volume_dir(request.volume.as_ref().or(options.volume.as_ref()))?;
+    let mountpoint = std::path::absolute(&request.mountpoint).map_err(crate::cli::failed)?;
+    let mode = VolumeMode {
+        read_only: request.read_only || options.read_only,
+        access_times: options.access_times(),
+        policy_override: options.policy.join(","),
+        ..VolumeMode::default()
+    };
+    crate::fuse::clear_dead(&mountpoint).map_err(crate::cli::failed)?;
+    check_places(&dir, &mountpoint)?;
+    let intent = match (mode.read_only, request.take_over || options.take_over) {
+        (true, _) => Intent::Follow,
+        (false, true) => Intent::TakeOver,
+        (false, false) => Intent::Own,
+    };
+    let start =
+        StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
+    prepare(&dir, request, &options, &start)?;
+    if request.ready.is_none() && !options.nonempty {
+        warn_if_not_empty(&mountpoint);
+    }
+    if !request.foreground {
+        spawn(&dir, &mountpoint, request, level, format)?;
+        let value = json!({ "mountpoint": mountpoint.display().to_string(), "volume": dir.display().to_string() });
+        if !request.quiet {
+            output.fields(&value, &["mountpoint", "volume"]);
+        }
+        return Ok(());
+    }
+    let (config, _) = Config::load(&dir).map_err(|e| usage(e.to_string()))?;
+    let filter = level.unwrap_or(&config.log.level);
+    init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
+    let kernel = MountOptions {
+        allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
+        kernel_options: options.kernel,
+        passthrough: options.passthrough,
+        ..MountOptions::default()
+    };
+    let (ready, http) = (request.ready.clone(), request.http.http);
+    let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
+    run_mount_with(&mount, &start)
+}
+
+/// Refuses an unusable mountpoint before a volume is created or taken from its owner.
+pub(crate) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
+    if crate::backends::overlaps(volume, mountpoint).map_err(crate::cli::failed)? {
+        return Err(usage(format!(
+            "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
+            volume.display(),
+            mountpoint.display()
+        )));
+    }
+    let reason = match std::fs::metadata(mountpoint) {
+        Ok(found) if found.is_dir() => return Ok(()),
+        Ok(_) => "not a directory".to_owned(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            "there is no such directory; make it with mkdir -p".to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(crate::cli::failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
+}
+
+fn warn_if_not_empty(mountpoint: &Path) {
+    if std::fs::read_dir(mountpoint).is_ok_and(|mut entries| entries.next().is_some()) {
+        say(format_args!(
+            "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
+             (-o nonempty turns this warning off)",
+            mountpoint.display()
+        ));
+    }
+}
+
+pub(crate) fn missing_volume(dir: &Path) -> Failure {
+    let text = format!(
+        "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
+         run `cairn recover`; the option `create` makes a new, empty volume",
+        dir.display()
+    );
+    Failure::new(ErrorCode::NotFound, text)
+}
+
+/// The folder of the volume that is mounted at `mountpoint`.
+pub(crate) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf, Failure> {
+    let found = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
+    found.map(|mount| mount.volume).ok_or_else(|| {
+        Failure::new(ErrorCode::NotFound, format!("{} is not a cairn mount", mountpoint.display()))
+    })
+}
+
+/// Mounts an existing volume read-only, in the background.
+pub(crate) fn mount_read_only(
+    volume: PathBuf,
+    mountpoint: PathBuf,
+    output: &Output,
+) -> Result<(), Failure> {
+    let volume = Some(volume);
+    let request =
+        Mount { mountpoint, volume, read_only: true, must_exist: true, ..Mount::default() };
+    mount(&request, Some("error"), None, output)
+}
+
+/// The daemon sends one line per message through the `ready` pipe.
+fn one_line(text: &str) -> String {
+    text.replace('\n', LINE_BREAK)
+}
+
+/// Shows notices to the user, through the `ready` pipe if this process is the daemon.
+fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
+    Arc::new(move |notice| {
+        let Some(ready) = &ready else { return say(format_args!("cairn: {notice}")) };
+        tracing::warn!("{notice}");
+        if let Err(error) = crate::daemon::tell(ready, &format!("{NOTICE} {}\n", one_line(notice)))
+        {
+            tracing::warn!(%error, "cannot notify the process that started the mount");
+        }
+    })
+}
+
+/// `-o remount`: flags of the kernel's mount, and times of access, which the daemon
+/// keeps. The policy of a mount is neither.
+fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
+    if !options.policy.is_empty() {
+        return Err(usage(
+            "level=, min= and the like cannot change while mounted: use `cairn policy set`, or unmount and mount again",
+        ));
+    }
+    let mountpoint = std::path::absolute(&request.mountpoint).map_err(crate::cli::failed)?;
+    let kernel = MountOptions {
+        read_only: request.read_only || options.read_only,
+        kernel_options: options.kernel.clone(),
+        ..MountOptions::default()
+    };
+    let tell = || {
+        let dir = mounted_volume(&mountpoint)?;
+        let (read_only, access_times) = (kernel.read_only, options.access_times());
+        let command = Command::Remount { read_only, access_times };
+        let gone = || crate::cli::failed(format!("{}: no daemon answers", mountpoint.display()));
+        crate::api::connect(&dir, &command, &mut |_| {}).ok_or_else(gone)?
+    };
+    // It may refuse to write: it is asked first then, and told last of the reverse.
+    if !kernel.read_only {
+        tell()?;
+    }
+    let (start, pause) = (Instant::now(), Shutdown::default());
+    loop {
+        match crate::fuse::remount(&mountpoint, &kernel) {
+            Ok(()) if kernel.read_only => return tell().map(drop),
+            Ok(()) => return Ok(()),
+            // The kernel counts a file as open until we have heard of its close.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::ResourceBusy
+                    && start.elapsed() < REMOUNT_PATIENCE
+                    && !pause.wait(Duration::from_millis(20)) => {}
+            Err(error) => {
+                let text = format!("{}: remount: {error}", mountpoint.display());
+                return Err(crate::cli::failed(text));
+            }
+        }
+    }
+}
+
+/// Makes the volume when there is none; adds backends that it does not have.
+fn prepare(
+    dir: &Path,
+    request: &Mount,
+    options: &Options,
+    start: &StartOptions,
+) -> Result<(), Failure> {
+    if request.ready.is_some() {
+        return Ok(());
+    }
+    if !Identity::exists(dir) {
+        if request.must_exist && !options.create {
+            return Err(missing_volume(dir));
+        }
+        check_folder(dir)?;
+        let local = request.local.change();
+        let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
+        crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
+        Volume::create(dir, &options)?;
+        say(format_args!("cairn: created a new, empty volume in {}", dir.display()));
+        return Ok(());
+    }
+    let target = Target::of_volume(Some(dir.to_owned()))?;
+    if Lock::is_held(target.volume()) {
+        // Refused, or free when a mount that is ending has ended.
+        drop(Lock::take(dir)?);
+    }
+    let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+    let mut new = Vec::new();
+    for url in &request.backends {
+        let spec =
+            crate::backends::BackendSpec::parse(url, &[]).map_err(|e| usage(e.to_string()))?;
+        match config.backends.iter().find(|known| known.is_same_backend(&spec)) {
+            Some(known) if known.url == spec.url => {}
+            Some(known) => (start.notify)(&format!(
+                "{} is the volume's backend \"{}\"; its settings stay",
+                spec.url, known.id
+            )),
+            None => new.push(url),
+        }
+    }
+    if !new.is_empty() {
+        add_to_unmounted(dir, &new, start)?;
+    }
+    let change = request.local.change();
+    if change != LocalChange::default() {
+        let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
+        check_local(&change, config.store.role, config.backends.len())?;
+        Config::set_local(dir, &change).map_err(crate::cli::failed)?;
+    }
+    Ok(())
+}
+
+fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
+    move |error| crate::cli::failed(format!("cannot {action} {}: {error}", path.display()))
+}
+
+fn open_log(path: &Path) -> std::io::Result<File> {
+    if std::fs::metadata(path).is_ok_and(|meta| meta.len() > LOG_BYTES) {
+        std::fs::rename(path, path.with_extension("log.1"))?;
+    }
+    File::options().create(true).append(true).open(path)
+}
+
+/// The FIFO through which the daemon reports: its directory, its path and its reading end.
+fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
+    let dir = tempfile::tempdir()?;
+    let path = dir.path().join("ready");
+    rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, 0o600.into(), 0)?;
+    // Opened for both ways: reading does not end before the daemon has written.
+    let reader = File::options().read(true).write(true).open(&path)?;
+    Ok((dir, path, reader))
+}
+
+/// Starts the daemon and waits until it says that the mount answers.
+fn spawn(
+    dir: &Path,
+    mountpoint: &Path,
+    request: &Mount,
+    level: Option<&str>,
+    format: Option<LogFormat>,
+) -> Result<(), Failure> {
+    let log_path = dir.join("daemon.log");
+    let log = open_log(&log_path).map_err(cannot("open the log", &log_path))?;
+    let temporary = std::env::temp_dir();
+    let (_pipe_dir, ready, reader) =
+        ready_pipe().map_err(cannot("create a pipe in the temporary directory", &temporary))?;
+    let binary =
+        std::env::current_exe().map_err(cannot("find this program in", Path::new("/proc")))?;
+    let mut command = Process::new(&binary);
+    // The program may lie there as `mount.cairn`, and goes by its name.
+    command.arg0("cairn").arg("mount").arg(mountpoint);
+    command.arg("--volume").arg(dir).arg("--foreground").arg("--ready").arg(&ready);
+    if request.read_only {
+        command.arg("--read-only");
+    }
+    if request.take_over {
+        command.arg("--take-over");
+    }
+    for option in &request.options {
+        command.arg("-o").arg(option);
+    }
+    if let Some(address) = request.http.http {
+        command.arg("--http").arg(address.to_string());
+    }
+    if let Some(level) = level {
+        command.arg("--log-level").arg(level);
+    }
+    if let Some(format) = format {
+        command.arg("--log-format").arg(if format == LogFormat::Json { "json" } else { "text" });
+    }
+    command
+        .envs(super::allocator::settings())
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(log)
+        .process_group(0);
+    let mut child = command.spawn().map_err(cannot("start the daemon", &binary))?;
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
+        for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
+            match line.strip_prefix(NOTICE) {
+                Some(notice) => say(format_args!("cairn:{notice}")),
+                None => return sender.send(line),
+            }
+        }
+        Ok(())
+    });
+    let mut ended = None;
+    loop {
+        if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {
+            if text == "ok" {
+                return Ok(());
+            }
+            let (code, message) = text.split_once(' ').unwrap_or(("1", &text));
+            let code = match code {
+                "2" => ErrorCode::Usage,
+                "3" => ErrorCode::NotFound,
+                "4" => ErrorCode::Degraded,
+                "5" => ErrorCode::Busy,
+                "6" => ErrorCode::Damaged,
+                _ => ErrorCode::Failed,
+            };
+            return Err(Failure::new(code, message));
+        }
+        // What a daemon wrote before it ended is in the pipe: one more look.
+        if let Some(status) = ended {
+            if let Err(error) = crate::fuse::clear_dead(mountpoint) {
+                say(format_args!("cairn: cannot remove the dead mount: {error}"));
+            }
+            let text = format!(
+                "the daemon ended ({status}) before the mount answered; see {}",
+                log_path.display()
+            );
+            return Err(crate::cli::failed(text));
+        }
+        ended = child.try_wait().map_err(crate::cli::failed)?;
+    }
+}
+
+pub(crate) fn umount(
+    target: Option<PathBuf>,
+    volume: Option<PathBuf>,
+    timeout_s: Option<u64>,
+    force: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let dir = match (&target, volume) {
+        (Some(path), None) => {
+            let absolute = std::path::absolute(path).map_err(crate::cli::failed)?;
+            let found = mounts().into_iter().find(|mount| mount.mountpoint == absolute);
+            let canonical = || absolute.canonicalize().ok();
+            let found = found.or_else(|| {
+                let path = canonical()?;
+                mounts().into_iter().find(|mount| mount.mountpoint == path)
+            });
+            found
+                .ok_or_else(|| {
+                    Failure::new(
+                        ErrorCode::NotFound,
+                        format!("{} is not a cairn mount", path.display()),
+                    )
+                })?
+                .volume
+        }
+        (_, volume) => volume_dir(volume.as_ref())?,
+    };
+    Identity::load(&dir)?;
+    let mut bar = output.progress();
+    let command = Command::Umount { force, timeout_s };
+    let answer = crate::api::connect(&dir, &command, &mut |report| bar.show(&report));
+    bar.clear();
+    let value = if let Some(answer) = answer {
+        answer?
+    } else {
+        // The daemon is dead: its mount, if any, only needs to be detached.
+        let dead = mounts().into_iter().find(|mount| mount.volume == dir);
+        let Some(dead) = dead else {
+            return Err(Failure::new(
+                ErrorCode::NotFound,
+                format!("the volume {} is not mounted", dir.display()),
+            ));
+        };
+        crate::fuse::unmount(&dead.mountpoint, true).map_err(crate::cli::failed)?;
+        json!({ "mountpoint": dead.mountpoint.display().to_string(), "pending": 0, "checkpoint": null })
+    };
+    let (start, pause) = (Instant::now(), Shutdown::default());
+    while Lock::is_held(&dir) {
+        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(Duration::from_millis(20)) {
+            return Err(Failure::new(
+                ErrorCode::Busy,
+                "it is unmounted, but the daemon still writes; see daemon.log in the volume",
+            ));
+        }
+    }
+    output.fields(&value, &["mountpoint", "pending", "checkpoint"]);
+    if let Some(note) = value["note"].as_str() {
+        output.note(note);
+    }
+    Ok(())
+}

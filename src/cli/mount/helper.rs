@@ -1,0 +1,223 @@
+//! The program as `mount.cairn` or `mount.fuse.cairn`: the interface for external helpers of
+//! mount(8), translated to a `cairn mount` command line.
+
+use std::ffi::{OsStr, OsString};
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::command::{check_places, missing_volume, mounted_volume};
+use super::options::{Options, split};
+use crate::api::{ErrorCode, Failure};
+use crate::cli::output::say;
+use crate::daemon::Identity;
+
+const USAGE: &str =
+    "usage: mount.cairn VOLUME MOUNTPOINT [-sfnvrw] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
+
+fn usage(problem: impl std::fmt::Display) -> Failure {
+    Failure::new(ErrorCode::Usage, format!("{problem}\n{USAGE}"))
+}
+
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Call {
+    paths: Vec<PathBuf>,
+    options: Vec<String>,
+    namespace: Option<OsString>,
+    sloppy: bool,
+    fake: bool,
+    verbose: bool,
+    help: bool,
+}
+
+impl Call {
+    /// Parses as getopt(3) does. An unknown flag is only a warning, which clap cannot express:
+    /// a newer mount(8) must not make the boot fail.
+    fn parse(words: &[OsString]) -> Result<Self, Failure> {
+        let (mut call, mut words) = (Self::default(), words.iter());
+        while let Some(word) = words.next() {
+            match word.as_bytes() {
+                b"--" => call.paths.extend(words.by_ref().map(PathBuf::from)),
+                b"--help" => call.help = true,
+                [b'-', b'-', ..] => ignore_flag(word.display()),
+                [b'-', flags @ ..] if !flags.is_empty() => call.take_flags(flags, &mut words)?,
+                _ => call.paths.push(word.into()),
+            }
+        }
+        Ok(call)
+    }
+
+    fn take_flags(
+        &mut self,
+        mut flags: &[u8],
+        words: &mut std::slice::Iter<'_, OsString>,
+    ) -> Result<(), Failure> {
+        while let [flag, rest @ ..] = flags {
+            match flag {
+                b's' => self.sloppy = true,
+                b'f' => self.fake = true,
+                b'v' => self.verbose = true,
+                b'h' => self.help = true,
+                b'r' => self.options.push("ro".into()),
+                b'w' => self.options.push("rw".into()),
+                // There is no mtab to leave out.
+                b'n' => {}
+                b'o' | b'N' | b't' => {
+                    let attached = Some(OsStr::from_bytes(rest)).filter(|rest| !rest.is_empty());
+                    let value = attached.or_else(|| words.next().map(OsString::as_os_str));
+                    let missing = || usage(format!("-{} needs a value", char::from(*flag)));
+                    return self.take_value(*flag, value.ok_or_else(missing)?);
+                }
+                _ => ignore_flag(format!("-{}", flag.escape_ascii())),
+            }
+            flags = rest;
+        }
+        Ok(())
+    }
+
+    fn take_value(&mut self, flag: u8, value: &OsStr) -> Result<(), Failure> {
+        match flag {
+            b'o' => {
+                let list = value.to_str().ok_or_else(|| usage("the options are not UTF-8"))?;
+                self.options.extend(split(list).map(str::to_owned));
+            }
+            b'N' => self.namespace = Some(value.to_owned()),
+            // The type has already selected this helper.
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn ignore_flag(flag: impl std::fmt::Display) {
+    say(format_args!("cairn: warning: ignoring the unknown flag {flag}"));
+}
+
+/// Enters a mount namespace, given as a process id or a file. The daemon then runs inside it.
+/// The process must have only one thread.
+fn enter_namespace(namespace: &OsStr) -> Result<(), Failure> {
+    let path = match namespace.to_str().and_then(|text| text.parse::<u32>().ok()) {
+        Some(pid) => PathBuf::from(format!("/proc/{pid}/ns/mnt")),
+        None => namespace.into(),
+    };
+    let entered = std::fs::File::open(&path).and_then(|file| {
+        Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount))?)
+    });
+    entered.map_err(|error| {
+        crate::cli::failed(format!(
+            "cannot enter the mount namespace {}: {error}\n\
+             hint: -N needs root, and the id of a running process or its namespace file",
+            path.display()
+        ))
+    })
+}
+
+/// Acts on the helper's flags. Returns the command line that mounts, or `None` if nothing is to
+/// be mounted.
+pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Failure> {
+    let mut call = Call::parse(words)?;
+    if call.help {
+        return Ok(Some(["cairn", "mount", "--help"].map(OsString::from).to_vec()));
+    }
+    let [volume, mountpoint] = call.paths.as_slice() else {
+        return Err(usage("expected a volume folder and a mountpoint"));
+    };
+    // Entering a namespace changes the working directory.
+    let absolute = |path: &Path| std::path::absolute(path).map_err(usage);
+    let (volume, mountpoint) = (absolute(volume)?, absolute(mountpoint)?);
+    if call.sloppy {
+        call.options.retain(|word| {
+            let supported = Options::default().set(word).is_ok();
+            if !supported {
+                say(format_args!("cairn: warning: ignoring the unsupported option `{word}`"));
+            }
+            supported
+        });
+    }
+    let options = Options::parse(&call.options)?;
+    if let Some(namespace) = &call.namespace {
+        enter_namespace(namespace)?;
+    }
+    if !options.remount && !options.create && !Identity::exists(&volume) {
+        if !options.nofail {
+            return Err(missing_volume(&volume));
+        }
+        say(format_args!(
+            "cairn: warning: {} is not mounted, because {} is not a cairn volume (nofail)",
+            mountpoint.display(),
+            volume.display()
+        ));
+        return Ok(None);
+    }
+    if call.fake {
+        check_only(&volume, &mountpoint, &options)?;
+        if call.verbose {
+            let (volume, mountpoint) = (volume.display(), mountpoint.display());
+            say(format_args!("cairn: would mount {volume} on {mountpoint}"));
+        }
+        return Ok(None);
+    }
+    let mut line = ["cairn", "mount", "--must-exist"].map(OsString::from).to_vec();
+    line.extend((!call.verbose).then(|| OsString::from("--quiet")));
+    line.extend([mountpoint.into_os_string(), "--volume".into(), volume.into()]);
+    line.extend(call.options.iter().flat_map(|word| ["-o", word].map(OsString::from)));
+    Ok(Some(line))
+}
+
+/// `-f`: the checks of a mount that change nothing.
+fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<(), Failure> {
+    if options.remount {
+        return mounted_volume(mountpoint).map(drop);
+    }
+    check_places(volume, mountpoint)?;
+    if Identity::exists(volume) {
+        Identity::load(volume)?;
+        let invalid = |text: String| Failure::new(ErrorCode::Usage, text);
+        let (config, _) =
+            crate::config::Config::load(volume).map_err(|e| invalid(e.to_string()))?;
+        let policy = config.policy().overridden_by(&options.policy.join(","));
+        policy.map_err(|e| invalid(e.to_string()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &str) -> Vec<OsString> {
+        line.split(' ').map(Into::into).collect()
+    }
+
+    #[test]
+    fn mount_8_calls_are_understood() {
+        let line = translate(&words("/srv/volume /mnt -sn -o rw,noatime,create")).unwrap();
+        let expected = "cairn mount --must-exist --quiet /mnt --volume /srv/volume \
+                        -o rw -o noatime -o create";
+        assert_eq!(line, Some(words(expected)));
+    }
+
+    #[test]
+    fn flags_combine_and_take_values() {
+        let expected = Call {
+            paths: vec!["v".into(), "-m".into()],
+            options: ["ro", "noatime", "sync"].map(Into::into).to_vec(),
+            namespace: Some("7".into()),
+            sloppy: true,
+            fake: true,
+            verbose: true,
+            help: false,
+        };
+        for line in [
+            "v -s -f -n -v -o ro,noatime -o sync -N 7 -t fuse.cairn -- -m",
+            "-sfnvronoatime,sync -N7 -tcairn -- v -m",
+            "-sfo ro,noatime,sync -vN 7 v -- -m",
+        ] {
+            assert_eq!(Call::parse(&words(line)).unwrap(), expected, "{line}");
+        }
+        assert!(Call::parse(&words("v m -N")).unwrap_err().message.contains("-N needs a value"));
+    }
+}

@@ -1,0 +1,160 @@
+//! The `-o` options of a mount. As in mount(8), the last of two conflicting options wins.
+
+use std::path::PathBuf;
+
+use crate::api::{ErrorCode, Failure};
+use crate::types::AccessTimes;
+
+/// Flags of the kernel's mount, each with the option that clears it.
+const KERNEL_FLAGS: [(&str, &str); 8] = [
+    ("noatime", "atime"),
+    ("nodiratime", "diratime"),
+    ("nosuid", "suid"),
+    ("nodev", "dev"),
+    ("noexec", "exec"),
+    ("nosymfollow", "symfollow"),
+    ("sync", "async"),
+    ("dirsync", "nodirsync"),
+];
+
+/// Options for mount(8) and systemd. mount(8) itself adds the flags that `user` implies.
+const FOR_OTHERS: &str = "defaults auto noauto user nouser users nousers owner noowner group \
+                          nogroup _netdev comment helper uhelper silent loud";
+/// Options that name the default, or change nothing on FUSE.
+const WITHOUT_EFFECT: &str = "relatime norelatime nostrictatime lazytime nolazytime mand nomand \
+                              iversion noiversion default_permissions";
+/// Options that mount(8) copies from /proc/mounts for a remount.
+const FROM_MOUNT_TABLE: &str = "user_id group_id seclabel";
+
+/// The parsed options.
+#[expect(clippy::struct_excessive_bools, reason = "each is an option")]
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub policy: Vec<String>,
+    pub kernel: Vec<String>,
+    pub read_only: bool,
+    pub remount: bool,
+    pub create: bool,
+    pub take_over: bool,
+    pub passthrough: bool,
+    pub nofail: bool,
+    pub nonempty: bool,
+    pub allow_other: Option<bool>,
+    pub volume: Option<PathBuf>,
+}
+
+/// Splits a list at the commas that are not between double quotes.
+pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
+    let mut quoted = false;
+    let separates = move |character: char| {
+        quoted ^= character == '"';
+        character == ',' && !quoted
+    };
+    list.split(separates).map(str::trim).filter(|word| !word.is_empty())
+}
+
+fn is_ignored(key: &str) -> bool {
+    let mut known =
+        [FOR_OTHERS, WITHOUT_EFFECT, FROM_MOUNT_TABLE].into_iter().flat_map(str::split_whitespace);
+    key.starts_with("x-") || key.starts_with("X-") || known.any(|known| known == key)
+}
+
+impl Options {
+    pub fn parse(lists: &[String]) -> Result<Self, Failure> {
+        let mut options = Self::default();
+        for word in lists.iter().flat_map(|list| split(list)) {
+            options.set(word).map_err(|text| Failure::new(ErrorCode::Usage, text))?;
+        }
+        Ok(options)
+    }
+
+    /// Applies one option, or says why it is not supported.
+    pub fn set(&mut self, word: &str) -> Result<(), String> {
+        // An open quote would hide the options after it, such as `ro`.
+        if !word.matches('"').count().is_multiple_of(2) {
+            return Err(format!("the mount option `{word}` has an unclosed quote"));
+        }
+        let (key, value) =
+            word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
+        if let Some((flag, _)) = KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off) {
+            self.kernel.retain(|known| known != flag);
+            self.kernel.extend((word == *flag).then(|| word.to_owned()));
+            return Ok(());
+        }
+        match (key, value) {
+            ("level" | "wait_on" | "on_degraded" | "min" | "target" | "max", Some(_)) => {
+                self.policy.push(word.to_owned());
+            }
+            ("volume", Some(dir)) => self.volume = Some(dir.into()),
+            ("remount", None) => self.remount = true,
+            ("create", None) => self.create = true,
+            ("take_over", None) => self.take_over = true,
+            ("nofail", _) => self.nofail = true,
+            ("nonempty", None) => self.nonempty = true,
+            ("ro", None) => self.read_only = true,
+            ("rw", None) => self.read_only = false,
+            ("allow_other", None) => self.allow_other = Some(true),
+            ("passthrough", Some("unverified")) => self.passthrough = true,
+            ("passthrough", _) => {
+                return Err("with passthrough a byte that the disk has changed reaches the reader until a scrub finds it: say passthrough=unverified if that is right".into());
+            }
+            ("strictatime", None) => {
+                return Err("`strictatime` cannot be kept: reads of cached pages do not reach the daemon; leave it out for relatime, or say noatime".into());
+            }
+            _ if is_ignored(key) => {}
+            _ => {
+                return Err(format!(
+                    "`{word}` is not a mount option; known: level=, wait_on=, on_degraded=, min=, target=, max=, volume=, create, take_over, passthrough=unverified, ro, rw, allow_other, nofail, nonempty, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn access_times(&self) -> AccessTimes {
+        let has = |word| self.kernel.iter().any(|known| known == word);
+        match (has("noatime"), has("nodiratime")) {
+            (true, _) => AccessTimes::None,
+            (false, true) => AccessTimes::NotDirectories,
+            (false, false) => AccessTimes::All,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(list: &str) -> Result<Options, Failure> {
+        Options::parse(&[list.into()])
+    }
+
+    #[test]
+    fn options_are_sorted_out_and_unknown_ones_refused() {
+        let options = Options::parse(&[
+            "defaults,_netdev,ro,noatime,level=ALL".into(),
+            "x-systemd.automount".into(),
+        ])
+        .unwrap();
+        assert_eq!(
+            (options.read_only, options.kernel, options.policy),
+            (true, vec!["noatime".to_owned()], vec!["level=ALL".to_owned()])
+        );
+        assert!(parse("strictatime").unwrap_err().message.contains("relatime"));
+        assert!(parse("colour=red").unwrap_err().message.contains("wait_on="));
+    }
+
+    #[test]
+    fn last_option_wins() {
+        for (on, off) in KERNEL_FLAGS {
+            assert_eq!(parse(&format!("{on},{off}")).unwrap(), Options::default());
+            assert_eq!(parse(&format!("{on},{off},{on},{on}")).unwrap().kernel, [on]);
+        }
+    }
+
+    #[test]
+    fn quoted_commas_do_not_split() {
+        assert_eq!(parse(r#"comment="a,ro",x-b="c,d",sync"#).unwrap(), parse("sync").unwrap());
+        assert!(parse(r#"comment="a,ro"#).unwrap_err().message.contains("unclosed quote"));
+    }
+}

@@ -1,0 +1,80 @@
+//! `cairn history`.
+
+use clap::Args;
+use serde_json::Value;
+
+use super::events::time;
+use crate::api::{Command, Failure, HISTORY_POINTS};
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::cli::verbs::MountOrVolume;
+use crate::types::ByteSize;
+
+/// Which numbers, of which time.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn history ~/data --since 7d\n  cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\nBy the minute for a day, by the quarter of an hour for a fortnight, by half a day for two years."
+)]
+pub(crate) struct HistoryArguments {
+    #[command(flatten)]
+    pub target: MountOrVolume,
+    /// Only these; a wrong one is answered with all that there are.
+    #[arg(long = "metric", value_name = "METRIC,...", value_delimiter = ',')]
+    pub metrics: Vec<String>,
+    /// Not before: 2h (ago), or 2026-11-22T08:00:00Z; left out: a day before --until.
+    #[arg(long, value_name = "TIME")]
+    pub since: Option<String>,
+    /// Not after.
+    #[arg(long, value_name = "TIME")]
+    pub until: Option<String>,
+}
+
+#[expect(clippy::cast_sign_loss, reason = "nothing that is measured is below zero")]
+fn shown(value: f64, unit: &str) -> String {
+    match unit {
+        "bytes" => ByteSize(value.max(0.0) as u64).to_string(),
+        "count" if value.fract() == 0.0 => value.to_string(),
+        _ => format!("{value:.2}"),
+    }
+}
+
+/// A series in a line: how it began and ended, the least and the most.
+fn line(series: &Value) -> String {
+    let text = |name: &str| series[name].as_str().unwrap_or("-");
+    let values = series["points"].as_array().into_iter().flatten();
+    let values: Vec<f64> = values.filter_map(|point| point[1].as_f64()).collect();
+    let shown = |value: Option<f64>| value.map_or_else(String::new, |v| shown(v, text("unit")));
+    let least = values.iter().copied().reduce(f64::min);
+    let most = values.iter().copied().reduce(f64::max);
+    format!(
+        "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
+        text("metric"),
+        text("backend"),
+        shown(values.first().copied()),
+        shown(series["newest"].as_f64()),
+        shown(least),
+        shown(most),
+    )
+}
+
+pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<(), Failure> {
+    let HistoryArguments { target, metrics, since, until } = arguments;
+    let at = |flag, text: Option<String>| {
+        text.map(|text| time(flag, &text).map(|at| at.seconds)).transpose()
+    };
+    let (from, to) = (at("since", since)?, at("until", until)?);
+    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+    let command = Command::History { metrics, from, to, points: HISTORY_POINTS };
+    let value = target.send(&command, output)?;
+    let series = value["series"].as_array().map_or(&[][..], Vec::as_slice);
+    let mut lines = vec![format!(
+        "{:18} {:16} {:>12} {:>12} {:>12} {:>12}",
+        "metric", "backend", "at first", "now", "least", "most"
+    )];
+    lines.extend(series.iter().map(line));
+    output.lines(&value, &lines);
+    if series.is_empty() {
+        output.note("nothing was measured then: a mount measures every minute");
+    }
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! `cairn conflict`.
+
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use clap::{Subcommand, ValueEnum};
+
+use crate::api::answers::{ConflictSummary, Safety};
+use crate::api::{Command, ErrorCode, Failure};
+use crate::cli::client::Target;
+use crate::cli::failed;
+use crate::cli::output::Output;
+use crate::cli::verbs::MountOrVolume;
+use crate::daemon::{Comparison, ConflictRequest, Difference, Lock, keep_theirs};
+use crate::types::{ByteSize, counted, grouped};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConflictVerb {
+    /// List the unresolved conflicts.
+    #[command(alias = "list")]
+    Ls {
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
+    /// List what differs between the two sides, or mount the other side to copy files from it.
+    #[command(
+        after_help = "Examples:\n  cairn conflict show ~/data\n  cairn conflict show ~/data --mount ~/theirs\n  cp -a ~/theirs/report.txt ~/data/ && cairn umount ~/theirs"
+    )]
+    Show {
+        #[command(flatten)]
+        target: MountOrVolume,
+        /// The conflict, if there are several.
+        #[arg(long)]
+        id: Option<String>,
+        /// Compare only this path, from the root of the volume.
+        #[arg(long, conflicts_with = "mount")]
+        path: Option<PathBuf>,
+        /// List at most this many differences.
+        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        limit: u32,
+        /// Mount the other side read-only at this directory.
+        #[arg(long, value_name = "DIR")]
+        mount: Option<PathBuf>,
+    },
+    /// Keep one side. Garbage collection later deletes what only the other side has.
+    #[command(
+        after_help = "Examples:\n  cairn conflict resolve ~/data --keep mine\n  cairn conflict resolve --volume ~/volume --keep theirs     (unmount first)"
+    )]
+    Resolve {
+        #[command(flatten)]
+        target: MountOrVolume,
+        /// The conflict, if there are several.
+        #[arg(long)]
+        id: Option<String>,
+        /// The side to keep.
+        #[arg(long)]
+        keep: Side,
+    },
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Side {
+    /// The files that this volume folder shows.
+    Mine,
+    /// The other side, which replaces them.
+    Theirs,
+}
+
+pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failure> {
+    let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
+    match verb {
+        ConflictVerb::Ls { target } => {
+            let mut status = find(target)?.send(&Command::Status, output)?;
+            let safety: Safety = serde_json::from_value(status["safety"].take()).map_err(failed)?;
+            let mut lines: Vec<String> = safety.conflicts.iter().map(describe).collect();
+            if lines.is_empty() {
+                lines.push("The volume has no conflict.".to_owned());
+            }
+            output.lines(&serde_json::json!({ "conflicts": safety.conflicts }), &lines);
+        }
+        ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
+            let answer = find(target)?.conflict(&ConflictRequest::Checkout { id })?;
+            let volume = serde_json::from_value(answer["volume"].clone()).map_err(failed)?;
+            crate::cli::mount::command::mount_read_only(volume, mountpoint, output)?;
+        }
+        ConflictVerb::Show { target, id, path, limit, .. } => {
+            let path = path.unwrap_or_default().into_os_string().into_vec();
+            let request = ConflictRequest::Compare { id, path, limit: limit as usize };
+            let answer = find(target)?.conflict(&request)?;
+            let comparison = serde_json::from_value(answer.clone()).map_err(failed)?;
+            output.lines(&answer, &differences(&comparison));
+        }
+        ConflictVerb::Resolve { target, id, keep } => {
+            let target = find(target)?;
+            let answer = match keep {
+                Side::Mine => target.conflict(&ConflictRequest::Discard { id })?,
+                Side::Theirs if Lock::is_held(target.volume()) => {
+                    let text = format!(
+                        "cannot replace the files of a mounted volume\nhint: unmount it, then run \
+                         this command with --volume {}",
+                        target.volume().display()
+                    );
+                    return Err(Failure::new(ErrorCode::Busy, text));
+                }
+                Side::Theirs => keep_theirs(target.volume(), id.as_ref())?,
+            };
+            output.fields(&answer, &["id", "kept"]);
+        }
+    }
+    Ok(())
+}
+
+/// One line about the other side of a conflict.
+pub(crate) fn describe(conflict: &ConflictSummary) -> String {
+    format!(
+        "{}  last written {}, {}, {}{}",
+        conflict.id,
+        conflict.written,
+        counted(conflict.files, "file", "files"),
+        ByteSize(conflict.bytes),
+        if conflict.readable { "" } else { ", damaged" }
+    )
+}
+
+fn differences(comparison: &Comparison) -> Vec<String> {
+    let word = |difference| match difference {
+        Difference::OnlyMine => "only mine",
+        Difference::OnlyTheirs => "only theirs",
+        Difference::Content => "content",
+        Difference::Attributes => "attributes",
+    };
+    let listed = comparison.differences.iter();
+    let mut lines: Vec<String> =
+        listed.map(|one| format!("{:12} {}", word(one.difference), one.path)).collect();
+    match comparison.total - lines.len() as u64 {
+        0 if lines.is_empty() => lines.push("Names, contents, owners and modes are equal.".into()),
+        0 => {}
+        more => lines.push(format!("and {} more; use --path or --limit", grouped(more))),
+    }
+    lines
+}

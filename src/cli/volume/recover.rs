@@ -1,0 +1,144 @@
+//! `cairn recover`, and the warning before a new volume is created where one could be recovered.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::setup::volume_dir;
+use crate::api::{Command, ErrorCode, Failure};
+use crate::cli::client::Target;
+use crate::cli::output::{Output, say};
+use crate::cli::verbs::Recover;
+use crate::config::LocalRole;
+use crate::daemon::{RecoverOptions, Recovery, existing_volumes};
+use crate::replication::{NamedFiles, Unsent};
+use crate::types::{BackendId, counted, grouped, printable};
+
+pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {
+    let usage = |text: &str| Failure::new(ErrorCode::Usage, text);
+    let dir = volume_dir(request.volume.as_ref())?;
+    let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
+    let volume_id = volume_id.map_err(|error| usage(&format!("--volume-id: {error}")))?;
+    let local = request.local.change();
+    if request.full && local.role == Some(LocalRole::Cache) {
+        return Err(usage(
+            "--full brings all contents here, which a cache does not keep: leave one of the two out",
+        ));
+    }
+    let options = RecoverOptions { from: request.from.clone(), volume_id, local };
+    let recovery = crate::daemon::recover(&dir, &options)?;
+    let Recovery { recovered, unreadable, settings, .. } = &recovery;
+    let Unsent { earlier, missing } = &recovered.unsent;
+    let readable = recovered.manifest.files.saturating_sub(unreadable.files);
+    let unreachable: Vec<_> = recovery.unreachable.iter().map(|spec| &spec.id).collect();
+    let mut value = json!({
+        "volume": recovered.manifest.volume, "dir": dir.display().to_string(),
+        "checkpoint": recovered.manifest.sequence, "cid": recovered.cid.to_string(),
+        "rows": recovered.rows, "files": recovered.manifest.files,
+        "bytes": recovered.manifest.bytes, "skipped": recovered.skipped,
+        "earlier": { "files": earlier.count, "paths": earlier.paths },
+        "missing": { "files": missing.count, "paths": missing.paths },
+        "readable_files": readable, "unreadable": unreadable, "unreachable_backends": unreachable,
+        "settings": settings, "conflicts": recovery.conflicts,
+    });
+    let fetched = request.full.then(|| Target::of_volume(Some(dir))?.send(&Command::Fetch, output));
+    if let Some(Ok(fetched)) = &fetched {
+        value["fetched"] = fetched.clone();
+    }
+    if !matches!(fetched, Some(Err(_))) {
+        output.fields(&value, &["volume", "dir", "checkpoint", "cid", "rows", "files", "bytes"]);
+    }
+    report(&recovery, readable);
+    fetched.transpose().map(drop)
+}
+
+/// Says what is not as it was. The last line is the number of readable files.
+fn report(recovery: &Recovery, readable: u64) {
+    let Recovery { recovered, unreadable, unreachable, settings, conflicts } = recovery;
+    for skipped in &recovered.skipped {
+        say(format_args!("cairn: passed over an incomplete checkpoint: {skipped}"));
+    }
+    for spec in unreachable {
+        say(format_args!(
+            "cairn: backend \"{}\" is unreachable and may have newer changes: {}",
+            spec.id,
+            printable(&spec.url)
+        ));
+    }
+    if !settings.restored.is_empty() {
+        say(format_args!("cairn: restored settings: {}", settings.restored.join(", ")));
+    }
+    for item in &settings.not_restored {
+        say(format_args!("cairn: not restored: {item}"));
+    }
+    if *conflicts > 0 {
+        let count = counted(*conflicts as u64, "conflict", "conflicts");
+        say(format_args!("cairn: the volume has {count}; see `cairn conflict ls`"));
+    }
+    let NamedFiles { count, paths } = &recovered.unsent.earlier;
+    if *count > 0 {
+        say(format_args!(
+            "cairn: files that have the content before their last one, which only the lost disk had: {count}"
+        ));
+        list(paths.iter().map(|path| printable(path)), *count);
+    }
+    if unreadable.files > 0 {
+        let count = counted(unreadable.files, "file", "files");
+        say(format_args!("cairn: {count} cannot be read from the reachable backends:"));
+        let lines = unreadable.first.iter().map(|file| {
+            let ids: Vec<&str> = file.backends.iter().map(BackendId::as_str).collect();
+            let holders = if ids.is_empty() { "no known backend".into() } else { ids.join(", ") };
+            format!("{}  (on {holders})", file.path)
+        });
+        list(lines, unreadable.files);
+        for (id, files) in &unreadable.by_backend {
+            say(format_args!("cairn: attach backend \"{id}\" to read {} of them", grouped(*files)));
+        }
+    }
+    let total = grouped(recovered.manifest.files);
+    say(format_args!("cairn: readable files: {} of {total}", grouped(readable)));
+}
+
+fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {
+    let more = total - lines.len() as u64;
+    lines.for_each(|line| say(format_args!("  {line}")));
+    if more > 0 {
+        say(format_args!("  and {} more", grouped(more)));
+    }
+}
+
+/// Warns if `backends` already hold a volume. With `ask`, a user at a terminal must confirm.
+pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<(), Failure> {
+    let existing = existing_volumes(backends)?;
+    for (url, volume) in &existing {
+        say(format_args!(
+            "cairn: WARNING: a backend already holds another volume, and a new one starts empty.\n  \
+             backend: {}\n  \
+             volume:  {volume}\n\
+             Garbage collection stops on a backend that two volumes share. If the volume's disk is \
+             not mounted, mount it. If it is lost, recover the volume into an empty folder:\n  \
+             cairn recover --from {} --volume-id {} --volume {}",
+            printable(url),
+            shell_word(url),
+            volume.id,
+            shell_word(&dir.to_string_lossy()),
+        ));
+    }
+    let (stdin, stderr) = (std::io::stdin(), std::io::stderr());
+    if existing.is_empty() || !ask || !stdin.is_terminal() || !stderr.is_terminal() {
+        return Ok(());
+    }
+    say("Create a new, empty volume anyway? [y/N]");
+    let mut answer = String::new();
+    stdin.read_line(&mut answer).map_err(crate::cli::failed)?;
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(crate::cli::failed("no volume was created"))
+}
+
+/// Quotes text for a POSIX shell.
+fn shell_word(text: &str) -> String {
+    format!("'{}'", printable(text).replace('\'', r"'\''"))
+}

@@ -1,0 +1,171 @@
+//! `cairn init`, `config` and `backend test`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::json;
+
+use crate::api::{Command, ErrorCode, Failure};
+use crate::backends::public_warning;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::cli::verbs::Init;
+use crate::config::{Config, LocalChange, LocalRole, Settings};
+use crate::content::Profile;
+use crate::daemon::{CreateOptions, Identity, Volume, default_volume, hook_name, test_backend};
+use crate::replication::Policy;
+
+fn usage(error: impl std::fmt::Display) -> Failure {
+    Failure::new(ErrorCode::Usage, error.to_string())
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigVerb {
+    /// Effective values with their origins.
+    Show,
+    /// Where the file is.
+    Path,
+    /// Change values of the file. What says how copies are kept holds at once, the rest at the
+    /// next mount.
+    #[command(
+        after_help = "Examples:\n  cairn config set replication.grace_s=3600 --volume ~/volume\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
+    )]
+    Set {
+        /// As `cairn config show` names them.
+        #[arg(required = true, value_name = "SECTION.KEY=VALUE")]
+        values: Vec<String>,
+    },
+}
+
+pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf, Failure> {
+    std::path::absolute(volume.cloned().unwrap_or_else(default_volume)).map_err(crate::cli::failed)
+}
+
+pub(crate) fn create_options(
+    backends: &[String],
+    policy: &str,
+    profile: &str,
+    local: LocalChange,
+) -> Result<CreateOptions, Failure> {
+    let policy: Policy = policy.parse().map_err(usage)?;
+    let profile: Profile = profile.parse().map_err(usage)?;
+    Ok(CreateOptions { backends: backends.to_vec(), policy, profile, local })
+}
+
+pub(crate) fn init(request: &Init, output: &Output) -> Result<(), Failure> {
+    let dir = volume_dir(request.volume.as_ref())?;
+    let local = request.local.change();
+    let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
+    if !Identity::exists(&dir) {
+        super::recover::warn_of_existing(&dir, &request.backends, false)?;
+    }
+    let identity = Volume::create(&dir, &options)?;
+    let (config, _) = Config::load(&dir).map_err(usage)?;
+    for warning in config.backends.iter().filter_map(public_warning) {
+        output.note(&format!("warning: {warning}"));
+    }
+    let value = json!({ "volume": identity.id, "dir": dir.display().to_string(), "profile": identity.profile });
+    output.fields(&value, &["volume", "dir", "profile"]);
+    let (min, backends) = (usize::from(options.policy.min), options.backends.len());
+    if local.role == Some(LocalRole::Cache) && backends < min {
+        output.note(&format!(
+            "The policy asks for at least {min} copies, and a cache is none: with {backends} backends nothing reaches that, and nothing leaves the cache. Add backends (`cairn backend add`), or set a lower min (`cairn policy set`)."
+        ));
+    }
+    Ok(())
+}
+
+pub(crate) fn config(
+    verb: ConfigVerb,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<(), Failure> {
+    match verb {
+        ConfigVerb::Show => config_show(volume, output),
+        ConfigVerb::Path => config_path(volume, output),
+        ConfigVerb::Set { values } => config_set(&values, volume, output),
+    }
+}
+
+fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let mut values = BTreeMap::new();
+    for text in given {
+        let (key, value) = text.split_once('=').ok_or_else(|| {
+            usage(format!("`{text}`: write SECTION.KEY=VALUE, as replication.grace_s=3600"))
+        })?;
+        values.insert(key.trim().to_owned(), value.trim().to_owned());
+    }
+    let command = Command::Set { values: values.clone(), policy: String::new() };
+    let answer = Target::of_volume(volume)?.send(&command, output)?;
+    let later = answer["at_next_mount"].as_array().map_or(&[][..], Vec::as_slice);
+    let line = |(key, value): (&String, &String)| {
+        let when = if later.contains(&json!(key)) { "from the next mount on" } else { "now" };
+        format!("{key} = {value}  # {when}")
+    };
+    output.lines(&answer, &values.iter().map(line).collect::<Vec<_>>());
+    Ok(())
+}
+
+fn config_path(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let dir = volume_dir(volume.as_ref())?;
+    Identity::load(&dir)?;
+    let path = Config::path(&dir).display().to_string();
+    output.text(&json!({ "path": path }), "path");
+    Ok(())
+}
+
+fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
+    let dir = volume_dir(volume.as_ref())?;
+    Identity::load(&dir)?;
+    let (settings, origins) = Settings::load(&dir).map_err(usage)?;
+    let values = serde_json::to_value(&settings).map_err(crate::cli::failed)?;
+    let config = settings.config;
+    let (mut rows, mut lines) = (Vec::new(), Vec::new());
+    for (key, origin) in &origins {
+        let value = key
+            .split_once('.')
+            .map(|(section, key)| values[section][key].clone())
+            .unwrap_or_default();
+        lines.push(format!("{key} = {value}  # {origin}"));
+        rows.push(json!({ "key": key, "value": value, "origin": origin }));
+    }
+    let mut from_file = |line: &str, key: String, value: serde_json::Value| {
+        lines.push(format!("{line}  # file"));
+        rows.push(json!({ "key": key, "value": value, "origin": "file" }));
+    };
+    for (name, text) in &config.policies {
+        from_file(
+            &format!("policies.{name} = \"{text}\""),
+            format!("policies.{name}"),
+            json!(text),
+        );
+    }
+    for (number, hook) in (1..).zip(&config.hooks) {
+        // The URL's path and the headers may be secrets: its name has neither.
+        let (name, on) = (hook_name(hook), &hook.on);
+        let alarms: Vec<&str> = on.iter().map(|kind| kind.as_str()).collect();
+        let value = json!({
+            "name": name, "on": on, "interval_s": hook.interval_s, "deadline_s": hook.deadline_s,
+        });
+        let line = format!("hook {number} = {name}, on {}", alarms.join(", "));
+        from_file(&line, format!("hooks.{number}"), value);
+    }
+    for backend in &config.backends {
+        let line = format!("backend {} = \"{}\"", backend.id, backend.url);
+        from_file(&line, format!("backends.{}", backend.id), json!(backend.url));
+    }
+    output.lines(&json!(rows), &lines);
+    Ok(())
+}
+
+pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(), Failure> {
+    let value = test_backend(url, make)?;
+    let steps = value["steps"].as_array().map_or(&[][..], Vec::as_slice);
+    let line = |step: &serde_json::Value| {
+        let ms = step["ms"].as_f64().unwrap_or_default();
+        format!("{:10} ok  {ms:9.3} ms", step["step"].as_str().unwrap_or_default())
+    };
+    output.lines(&value, &steps.iter().map(line).collect::<Vec<_>>());
+    Ok(())
+}

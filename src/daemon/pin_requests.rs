@@ -1,0 +1,608 @@
+//! Requests of others to keep content (`/psa`). A Kubo of the volume gets it from them, and it
+//! becomes a file or directory in `pinned/`, with the copies that the policy asks for.
+//!
+//! `pin-requests.json` has them. One is carried out at a time; what a crash cuts off begins anew.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::handler::{Commands, info, of_vfs, sync};
+use crate::admin::backup::transfer::import;
+use crate::admin::files::names::{Place, Through};
+use crate::admin::files::upload::place_of;
+use crate::api::{
+    ErrorCode, Failure, NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter,
+    RequestState, WantedPin,
+};
+use crate::backends::{Retriever, retriever};
+use crate::metadata::MetadataError;
+use crate::runtime::{Bridge, replace_file};
+use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
+use crate::vfs::VfsError;
+use crate::volume::open::{Volume, failed};
+
+/// The newest format of the file.
+const FORMAT: u32 = 1;
+/// Requests that are kept: the file is written anew with each change.
+const MOST: usize = 10_000;
+/// Where what they bring lies.
+const FOLDER: &str = "pinned";
+/// The longest name of a request, in bytes, as the API has it.
+const NAME: usize = 255;
+/// For so long the addresses of our Kubo are not asked for again.
+const KNOWN: Duration = Duration::from_mins(5);
+/// To ask for them.
+const ASKING: Duration = Duration::from_secs(5);
+/// Whoever sends a tree may take so long.
+const FETCHING: Duration = Duration::from_hours(24 * 7);
+/// After what failed here, and not at who sends.
+const AGAIN: Duration = Duration::from_mins(1);
+/// Between two looks whether a request still holds.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// A request, as it is kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Kept {
+    id: String,
+    state: RequestState,
+    /// Nanoseconds since 1970; no two have the same.
+    created: i64,
+    pin: WantedPin,
+    /// What it has become, from the volume's root.
+    path: Option<String>,
+    /// Why it failed.
+    details: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Book {
+    format: u32,
+    requests: Vec<Kept>,
+}
+
+/// All of a volume.
+pub(crate) struct Requests {
+    path: PathBuf,
+    /// `None` before it is asked for anything.
+    all: Mutex<Option<Vec<Kept>>>,
+    came: Condvar,
+    /// Whether somebody carries them out.
+    begun: AtomicBool,
+    addresses: Mutex<Option<(Instant, Vec<String>)>>,
+}
+
+fn usage(text: impl Into<String>) -> Failure {
+    Failure::new(ErrorCode::Usage, text)
+}
+
+fn none(id: &str) -> Failure {
+    Failure::new(ErrorCode::NotFound, format!("there is no request {}", id.escape_debug()))
+}
+
+fn read(path: &Path) -> Result<Vec<Kept>, Failure> {
+    #[derive(Deserialize)]
+    struct Head {
+        format: u32,
+    }
+    let text = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        text => text.map_err(failed)?,
+    };
+    let damaged = |error: serde_json::Error| {
+        let text = format!(
+            "{} is damaged ({error}): remove it; what was pinned stays in {FOLDER}/",
+            path.display()
+        );
+        Failure::new(ErrorCode::Damaged, text)
+    };
+    let Head { format } = serde_json::from_slice(&text).map_err(damaged)?;
+    if format > FORMAT {
+        let text = format!("{} has format {format}: use a newer cairn", path.display());
+        return Err(failed(text));
+    }
+    let Book { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
+    for request in &mut requests {
+        // Who carried it out has died.
+        if request.state == RequestState::Pinning {
+            request.state = RequestState::Queued;
+        }
+    }
+    Ok(requests)
+}
+
+fn is_called(name: &str, wanted: &str, matching: NameMatch) -> bool {
+    match matching {
+        NameMatch::Exact => name == wanted,
+        NameMatch::Iexact => name.to_lowercase() == wanted.to_lowercase(),
+        NameMatch::Partial => name.contains(wanted),
+        NameMatch::Ipartial => name.to_lowercase().contains(&wanted.to_lowercase()),
+    }
+}
+
+fn is_same(one: &str, other: &str) -> bool {
+    match (one.parse::<Cid>(), other.parse::<Cid>()) {
+        (Ok(one), Ok(other)) => one.hash() == other.hash(),
+        _ => false,
+    }
+}
+
+impl Kept {
+    fn is_in(&self, filter: &RequestFilter) -> bool {
+        let name = self.pin.name.as_deref().unwrap_or_default();
+        let meta = self.pin.meta.as_ref();
+        (filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same(cid, &self.pin.cid)))
+            && filter.name.as_ref().is_none_or(|wanted| is_called(name, wanted, filter.matching))
+            && filter.states.contains(&self.state)
+            && filter.before.is_none_or(|before| self.created < before)
+            && filter.after.is_none_or(|after| self.created > after)
+            && filter.meta.iter().all(|(key, value)| meta.and_then(|m| m.get(key)) == Some(value))
+    }
+
+    /// A name for a directory, of which a request has any.
+    fn file_name(&self) -> String {
+        let name = self.pin.name.as_deref().unwrap_or_default().trim();
+        let name: String =
+            name.chars().map(|c| if c == '/' || c.is_control() { '_' } else { c }).collect();
+        // Room for what tells two of one name apart.
+        let end = name.floor_char_boundary(200);
+        match &name[..end] {
+            "" | "." | ".." => self.pin.cid.clone(),
+            name => name.to_owned(),
+        }
+    }
+}
+
+impl Requests {
+    pub fn new(volume: &Path) -> Self {
+        let path = volume.join("pin-requests.json");
+        let (all, addresses) = (Mutex::default(), Mutex::default());
+        Self { path, all, came: Condvar::new(), begun: AtomicBool::default(), addresses }
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&[Kept]) -> T) -> Result<T, Failure> {
+        let mut all = self.all.lock();
+        if all.is_none() {
+            *all = Some(read(&self.path)?);
+        }
+        Ok(work(all.get_or_insert_default()))
+    }
+
+    /// Changes them, here and on the disk, or neither.
+    fn change<T>(
+        &self,
+        work: impl FnOnce(&mut Vec<Kept>) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut all = self.all.lock();
+        let mut requests = match all.take() {
+            Some(requests) => requests,
+            None => read(&self.path)?,
+        };
+        let before = requests.clone();
+        let changed = work(&mut requests).and_then(|value| {
+            let text = serde_json::to_vec(&Book { format: FORMAT, requests: requests.clone() });
+            replace_file(&self.path, &text.map_err(failed)?, 0o600).map_err(failed)?;
+            Ok(value)
+        });
+        *all = Some(if changed.is_ok() { requests } else { before });
+        changed
+    }
+
+    fn set(&self, id: &str, change: impl FnOnce(&mut Kept)) -> Result<(), Failure> {
+        self.change(|all| {
+            let request = all.iter_mut().find(|request| request.id == id);
+            request.map(change).ok_or_else(|| none(id))
+        })
+    }
+
+    /// The Kubo that fetches.
+    fn retriever(volume: &Volume) -> Result<Retriever, Failure> {
+        for spec in volume.registry.specs() {
+            if let Some(kubo) = retriever(&spec).map_err(failed)? {
+                return Ok(kubo);
+            }
+        }
+        Err(usage(
+            "the volume has no Kubo that could fetch it: `cairn backend add ipfs://HOST:5001`",
+        ))
+    }
+
+    /// Where who asks finds it.
+    fn delegates(&self, volume: &Volume) -> Vec<String> {
+        let mut known = self.addresses.lock();
+        if let Some((_, all)) = known.as_ref().filter(|(since, _)| since.elapsed() < KNOWN) {
+            return all.clone();
+        }
+        let asked = Self::retriever(volume).and_then(|kubo| {
+            volume.bridge.wait(ASKING, kubo.addresses()).map_err(failed)?.map_err(failed)
+        });
+        match asked {
+            Ok(all) => known.insert((Instant::now(), all)).1.clone(),
+            Err(error) => {
+                tracing::debug!(%error, "the Kubo that fetches does not tell its addresses");
+                Vec::new()
+            }
+        }
+    }
+
+    fn shown(volume: &Volume, request: &Kept, delegates: &[String]) -> PinRequest {
+        let mut state = request.state;
+        let mut details = request.details.clone();
+        // What cannot be found out changes nothing.
+        let is_gone = |path: &String| matches!(unchanged(volume, request, path), Ok(None));
+        if state == RequestState::Pinned && request.path.as_ref().is_some_and(is_gone) {
+            state = RequestState::Failed;
+            details = "it was removed, renamed or changed in the volume".into();
+        }
+        let path = request.path.iter().map(|path| ("path".to_owned(), path.clone()));
+        let why = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
+        let created = Timestamp::from_nanos(request.created).to_system();
+        PinRequest {
+            requestid: request.id.clone(),
+            status: state,
+            created: humantime::format_rfc3339_nanos(created).to_string(),
+            pin: request.pin.clone(),
+            delegates: delegates.to_vec(),
+            info: path.chain(why).collect(),
+        }
+    }
+
+    /// All of them, or none.
+    fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<Kept>, Failure> {
+        if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
+            return Err(usage(format!("`{}` is no CID", pin.cid.escape_debug())));
+        }
+        if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > NAME) {
+            return Err(usage(format!("a name has at most {NAME} bytes")));
+        }
+        // Said at once, and not by a request that fails.
+        Self::retriever(volume)?;
+        let now = volume.clock.now().as_nanos();
+        let added = self.change(|all| {
+            if all.len() + pins.len() > MOST {
+                let text = format!("there are {MOST} requests: end some of them");
+                return Err(Failure::new(ErrorCode::Busy, text));
+            }
+            let last = all.iter().map(|request| request.created).max().unwrap_or_default();
+            let requests = pins.into_iter().zip(now.max(last + 1)..).map(|(pin, created)| Kept {
+                id: Uuid::new_v4().to_string(),
+                state: RequestState::Queued,
+                created,
+                pin,
+                path: None,
+                details: String::new(),
+            });
+            let added: Vec<Kept> = requests.collect();
+            all.extend_from_slice(&added);
+            Ok(added)
+        })?;
+        self.came.notify_all();
+        Ok(added)
+    }
+
+    fn remove(&self, volume: &Volume, through: &Through, id: &str) -> Result<(), Failure> {
+        let request = self.change(|all| {
+            let at = all.iter().position(|request| request.id == id).ok_or_else(|| none(id))?;
+            Ok(all.remove(at))
+        })?;
+        let Some(path) = &request.path else { return Ok(()) };
+        let _turn = through.turn();
+        // What somebody has changed since is theirs.
+        let Some((place, kind)) = unchanged(volume, &request, path)? else { return Ok(()) };
+        through.remove_all(volume, &place, kind)
+    }
+
+    /// Answers what is asked about them.
+    pub fn carry_out(
+        &self,
+        volume: &Volume,
+        through: &Through,
+        command: RequestCommand,
+    ) -> Result<Value, Failure> {
+        match command {
+            RequestCommand::List { filter } => {
+                let mut found = self.with(|all| {
+                    let found = all.iter().filter(|request| request.is_in(&filter)).cloned();
+                    found.collect::<Vec<Kept>>()
+                })?;
+                found.sort_by_key(|request| std::cmp::Reverse(request.created));
+                let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
+                let count = found.len() as u64;
+                let shown = found.iter().take(filter.limit);
+                let results = shown.map(|one| Self::shown(volume, one, &delegates)).collect();
+                serde_json::to_value(PinRequests { count, results }).map_err(failed)
+            }
+            RequestCommand::Get { id } => {
+                let found = self.with(|all| all.iter().find(|one| one.id == id).cloned())?;
+                let found = found.ok_or_else(|| none(&id))?;
+                let shown = Self::shown(volume, &found, &self.delegates(volume));
+                serde_json::to_value(shown).map_err(failed)
+            }
+            RequestCommand::Add { pin, replaces } => {
+                if let Some(id) = &replaces
+                    && !self.with(|all| all.iter().any(|one| one.id == *id))?
+                {
+                    return Err(none(id));
+                }
+                let added = self.add(volume, vec![pin])?;
+                if let Some(id) = replaces {
+                    // Blocks that both have are still here: a collection waits for a day.
+                    self.remove(volume, through, &id)?;
+                }
+                let delegates = self.delegates(volume);
+                let shown = added.first().map(|one| Self::shown(volume, one, &delegates));
+                serde_json::to_value(shown).map_err(failed)
+            }
+            RequestCommand::AddAll { cids } => {
+                let wanted = |cid| WantedPin { cid, name: None, origins: None, meta: None };
+                let added = self.add(volume, cids.into_iter().map(wanted).collect())?;
+                let delegates = self.delegates(volume);
+                let shown = added.iter().map(|one| Self::shown(volume, one, &delegates));
+                let (count, results) = (added.len() as u64, shown.collect());
+                serde_json::to_value(PinRequests { count, results }).map_err(failed)
+            }
+            RequestCommand::Remove { id } => {
+                self.remove(volume, through, &id).map(|()| Value::Null)
+            }
+        }
+    }
+
+    /// The oldest that waits, which is now under way.
+    fn next(&self) -> Result<Option<Kept>, Failure> {
+        let waits = |request: &&Kept| request.state == RequestState::Queued;
+        let next =
+            self.with(|all| all.iter().filter(waits).min_by_key(|one| one.created).cloned())?;
+        if let Some(next) = &next {
+            self.set(&next.id, |request| request.state = RequestState::Pinning)?;
+        }
+        Ok(next)
+    }
+
+    fn holds(&self, id: &str) -> bool {
+        self.with(|all| all.iter().any(|request| request.id == id)).unwrap_or(false)
+    }
+}
+
+/// What stands at a path, if anything does.
+fn there(volume: &Volume, path: &str) -> Result<Option<(Place, FileKind)>, Failure> {
+    let place = match place_of(volume, path.as_bytes()) {
+        // Nor is its folder there.
+        Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
+        place => place?,
+    };
+    match volume.vfs.lookup(place.parent, &place.name) {
+        Ok((_, row)) => Ok(Some((place, row.kind))),
+        Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(None),
+        Err(error) => Err(of_vfs(error, &place.what)),
+    }
+}
+
+/// The same, if it is still what the request asked for.
+fn unchanged(
+    volume: &Volume,
+    request: &Kept,
+    path: &str,
+) -> Result<Option<(Place, FileKind)>, Failure> {
+    let Some(found) = there(volume, path)? else { return Ok(None) };
+    let now = info(volume, path.as_bytes())?;
+    let is_it = is_same(now["cid"].as_str().unwrap_or_default(), &request.pin.cid);
+    Ok(is_it.then_some(found))
+}
+
+/// A path for it that does not exist, in a folder that does.
+fn free_path(volume: &Volume, request: &Kept) -> Result<String, Failure> {
+    let folder = Name::new(FOLDER).map_err(failed)?;
+    match volume.vfs.lookup(Ino::ROOT, &folder) {
+        Err(VfsError::Metadata(MetadataError::NotFound)) => {
+            let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+            let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
+            let made =
+                volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
+            // Another may have been faster meanwhile.
+            if !matches!(made, Err(VfsError::Metadata(MetadataError::Exists))) {
+                made.map_err(|e| of_vfs(e, FOLDER))?;
+            }
+        }
+        found => found.map(drop).map_err(|e| of_vfs(e, FOLDER))?,
+    }
+    let name = request.file_name();
+    let path = format!("{FOLDER}/{name}");
+    Ok(if there(volume, &path)?.is_none() { path } else { format!("{path} ({})", request.id) })
+}
+
+/// Has the archive come, while the request holds and the volume is mounted.
+fn fetch(commands: &Commands, request: &Kept) -> Result<Option<File>, Failure> {
+    // The volume is not held: an unmount waits for no peer.
+    let (kubo, dir) = {
+        let volume = commands.volume()?;
+        (Requests::retriever(&volume)?, volume.dir.clone())
+    };
+    let archive = tempfile::tempfile_in(dir).map_err(failed)?;
+    let root: Cid = request.pin.cid.parse().map_err(failed)?;
+    let origins = request.pin.origins.clone().unwrap_or_default();
+    let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
+    let ends = async {
+        while commands.volume.lock().is_some() && commands.requests.holds(&request.id) {
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    let comes = async {
+        tokio::select! {
+            came = kubo.archive(&root, &origins, &mut to) => Some(came),
+            () = ends => None,
+        }
+    };
+    let bridge = Bridge::start(1).map_err(failed)?;
+    match bridge.wait(FETCHING, comes).map_err(failed)? {
+        None => Ok(None),
+        Some(came) => came.map(|()| Some(archive)).map_err(failed),
+    }
+}
+
+/// Brings what is asked for into the tree; its path. `None`: nobody wants it any more.
+fn bring(commands: &Commands, request: &Kept) -> Result<Option<String>, Failure> {
+    if let Some(path) = &request.path
+        && unchanged(&*commands.volume()?, request, path)?.is_some()
+    {
+        // A crash came before that was recorded.
+        return Ok(Some(path.clone()));
+    }
+    let Some(mut archive) = fetch(commands, request)? else { return Ok(None) };
+    archive.rewind().map_err(failed)?;
+    let volume = commands.volume()?;
+    let path = free_path(&volume, request)?;
+    commands.requests.set(&request.id, |kept| kept.path = Some(path.clone()))?;
+    import(&volume, path.as_bytes(), archive, &mut |_| {})?;
+    let cid = info(&volume, path.as_bytes())?["cid"].as_str().unwrap_or_default().to_owned();
+    if !is_same(&cid, &request.pin.cid) {
+        if let Some((place, kind)) = there(&volume, &path)? {
+            commands.through.remove_all(&volume, &place, kind)?;
+        }
+        let text = format!("its directories are laid out otherwise than here, where it is {cid}");
+        return Err(failed(text));
+    }
+    // Fewer copies than the policy asks for are made later, and are no reason to fail.
+    if let Err(error) = sync(&volume, path.as_bytes(), &mut |_| {}) {
+        tracing::warn!(path, %error, "what was pinned waits for copies");
+    }
+    Ok(Some(path))
+}
+
+fn carry_out(commands: &Commands, request: &Kept) -> Result<(), Failure> {
+    let (requests, brought) = (&commands.requests, bring(commands, request));
+    // After an unmount it begins anew with the next mount.
+    let Ok(volume) = commands.volume() else { return Ok(()) };
+    if !requests.holds(&request.id) {
+        // It was ended meanwhile: so is what it brought.
+        if let Ok(Some(path)) = brought
+            && let Some((place, kind)) = unchanged(&volume, request, &path)?
+        {
+            return commands.through.remove_all(&volume, &place, kind);
+        }
+        return Ok(());
+    }
+    requests.set(&request.id, |kept| match brought {
+        Ok(path) => {
+            kept.state = RequestState::Pinned;
+            kept.path = path;
+        }
+        Err(failure) => {
+            tracing::warn!(cid = kept.pin.cid, %failure, "a pin that was asked for fails");
+            kept.state = RequestState::Failed;
+            kept.path = None;
+            kept.details = failure.message;
+        }
+    })
+}
+
+/// Carries them out until the volume is unmounted. Who comes second finds it begun.
+pub(crate) fn start(commands: &Arc<Commands>) -> std::io::Result<()> {
+    if commands.requests.begun.swap(true, Ordering::AcqRel) {
+        return Ok(());
+    }
+    let commands = Arc::downgrade(commands);
+    let work = move || {
+        while let Some(commands) = Weak::upgrade(&commands) {
+            if commands.volume.lock().is_none() {
+                return;
+            }
+            let done = match commands.requests.next() {
+                Ok(Some(request)) => carry_out(&commands, &request),
+                Ok(None) => {
+                    let mut all = commands.requests.all.lock();
+                    commands.requests.came.wait_for(&mut all, LOOK);
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            };
+            if let Err(error) = done {
+                tracing::error!(%error, "requests to pin wait");
+                // A disk that is full may have room later.
+                let mut all = commands.requests.all.lock();
+                commands.requests.came.wait_for(&mut all, AGAIN);
+            }
+        }
+    };
+    std::thread::Builder::new().name("cairn-requests".into()).spawn(work).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CID: &str = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
+
+    #[test]
+    fn requests_of_older_versions_are_read_and_what_was_under_way_begins_anew() {
+        let golden =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pin-requests-1.json");
+        let all = read(Path::new(golden)).unwrap();
+        let states: Vec<RequestState> = all.iter().map(|request| request.state).collect();
+        assert_eq!(states, [RequestState::Pinned, RequestState::Queued, RequestState::Failed]);
+        assert_eq!(all[0].path.as_deref(), Some("pinned/a"));
+        assert_eq!(all[1].pin.origins.as_ref().unwrap().len(), 1);
+        let dir = tempfile::tempdir().unwrap();
+        let newer = dir.path().join("newer.json");
+        fs::write(&newer, r#"{"format":2,"requests":[{}]}"#).unwrap();
+        assert!(read(&newer).is_err_and(|error| error.message.contains("newer cairn")));
+    }
+
+    #[test]
+    fn they_are_found_by_what_the_api_filters_by_and_named_as_files_can_be() {
+        let pin = WantedPin {
+            cid: CID.into(),
+            name: Some("Some/Name".into()),
+            origins: None,
+            meta: Some([("a".to_owned(), "b".to_owned())].into()),
+        };
+        let (id, details) = ("x".to_owned(), String::new());
+        let mut request =
+            Kept { id, state: RequestState::Pinned, created: 5, pin, path: None, details };
+        let filter = |change: fn(&mut RequestFilter)| {
+            let mut filter =
+                RequestFilter { states: vec![RequestState::Pinned], ..RequestFilter::default() };
+            change(&mut filter);
+            filter
+        };
+        for change in [
+            (|_| {}) as fn(&mut RequestFilter),
+            |f| f.cids = vec![CID.into()],
+            |f| f.name = Some("Some/Name".into()),
+            |f| (f.name, f.matching) = (Some("some/name".into()), NameMatch::Iexact),
+            |f| (f.name, f.matching) = (Some("/Na".into()), NameMatch::Partial),
+            |f| (f.name, f.matching) = (Some("/na".into()), NameMatch::Ipartial),
+            |f| (f.before, f.after) = (Some(6), Some(4)),
+            |f| f.meta = [("a".to_owned(), "b".to_owned())].into(),
+        ] {
+            assert!(request.is_in(&filter(change)), "{:?}", filter(change));
+        }
+        for change in [
+            (|f: &mut RequestFilter| f.states = vec![RequestState::Queued])
+                as fn(&mut RequestFilter),
+            |f| f.cids = vec!["bafkqaaa".into()],
+            |f| f.name = Some("some/name".into()),
+            |f| f.before = Some(5),
+            |f| f.after = Some(5),
+            |f| f.meta = [("a".to_owned(), "c".to_owned())].into(),
+        ] {
+            assert!(!request.is_in(&filter(change)), "{:?}", filter(change));
+        }
+        assert_eq!(request.file_name(), "Some_Name");
+        for (name, wanted) in
+            [("..", CID), ("", CID), ("é".repeat(120).as_str(), &*"é".repeat(100))]
+        {
+            request.pin.name = Some(name.to_owned());
+            assert_eq!(request.file_name(), wanted);
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The requests and responses of every operation, and the control socket that carries them.
+
+pub(crate) mod events;
+pub(crate) mod files;
+pub(crate) mod history;
+pub(crate) mod info;
+pub(crate) mod pin_requests;
+pub(crate) mod pins;
+pub(crate) mod policy;
+pub(crate) mod released;
+pub(crate) mod safety;
+pub(crate) mod socket;
+pub(crate) mod status;

@@ -1,0 +1,103 @@
+//! Detects two URLs that lead to one backend, and merges such duplicates.
+//!
+//! A backend is identified by the id in its marker. A copy of a backend has the same id, so equal
+//! ids are confirmed: by the directory's inode, or by writing a name through one URL and looking
+//! for it through the other.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::open::failed;
+use crate::api::Failure;
+use crate::backends::{Backend, BackendError, BackendSpec, has_flag};
+use crate::config::Config;
+use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
+use crate::replication::machine::plus;
+use crate::runtime::Bridge;
+use crate::types::{BackendId, Timestamp, cid};
+
+const PROBE_DEADLINE: Duration = Duration::from_secs(15);
+
+/// A backend that is open.
+pub(crate) type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
+
+/// Whether two backends are the same storage; `None` if they share a marker id and neither could
+/// be written to.
+pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
+    let foreign_layout = has_flag(&a.0.url, "as_is") || has_flag(&b.0.url, "as_is");
+    if foreign_layout || a.1.id() != b.1.id() {
+        return Some(false);
+    }
+    if a.0.is_same_place(b.0) || is_same_directory(a.0, b.0) {
+        return Some(true);
+    }
+    if a.1.id().is_none() {
+        return Some(false);
+    }
+    let (writer, reader) =
+        [(a.1, b.1), (b.1, a.1)].into_iter().find(|(one, _)| !one.capabilities().read_only)?;
+    match bridge.wait(PROBE_DEADLINE, shows_writes_of(writer, reader)) {
+        Ok(Ok(same)) => Some(same),
+        outcome => {
+            tracing::warn!(?outcome, first = %a.0.id, second = %b.0.id, "cannot compare two backends");
+            None
+        }
+    }
+}
+
+fn is_same_directory(a: &BackendSpec, b: &BackendSpec) -> bool {
+    let inode = |spec: &BackendSpec| {
+        let metadata = std::fs::metadata(spec.path()?).ok()?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    inode(a).is_some_and(|first| Some(first) == inode(b))
+}
+
+async fn shows_writes_of(
+    writer: &Arc<dyn Backend>,
+    reader: &Arc<dyn Backend>,
+) -> Result<bool, BackendError> {
+    let name = format!("alias-check-{}", uuid::Uuid::new_v4().simple());
+    writer.put_name(&name, &cid::of_raw(name.as_bytes())).await?;
+    let listed = reader.names(&name).await;
+    writer.delete_name(&name).await?;
+    Ok(!listed?.is_empty())
+}
+
+/// Moves the replica records of `duplicate` to `keeper` and removes it from the settings. Nothing
+/// is deleted on the backend. All its copies become suspect, because garbage collection under one
+/// name may have deleted what the other counted on. A crash only repeats the merge.
+pub(crate) fn merge(
+    (dir, namespace): (&Path, &Namespace),
+    duplicate: &BackendId,
+    keeper: &BackendId,
+    now: Timestamp,
+) -> Result<String, Failure> {
+    let moved = namespace.update_all_contents(&mut |_, record, _| {
+        let copy = record.good_copies().find(|copy| copy.backend == *duplicate).cloned();
+        record.copies.retain(|copy| copy.backend != *duplicate);
+        let copy = copy.map(|copy| CopyRecord { backend: keeper.clone(), ..copy });
+        Namespace::merge_copies(&mut record.copies, copy.as_slice());
+    });
+    moved.map_err(failed)?;
+    let records = namespace.backend_records().map_err(failed)?;
+    let record = records.into_iter().find(|(id, _)| id == keeper).map(|(_, record)| record);
+    let newest = namespace.stats().newest.get(keeper).copied().unwrap_or_default();
+    let trusted_since = now.max(plus(newest, Duration::from_nanos(1)));
+    let record = BackendRecord { trusted_since, ..record.unwrap_or_default() };
+    namespace.set_backend_record(keeper, Some(&record)).map_err(failed)?;
+    namespace.set_backend_record(duplicate, None).map_err(failed)?;
+    let notice = format!(
+        "backends \"{keeper}\" and \"{duplicate}\" are the same storage and were merged into \
+         \"{keeper}\"; nothing was deleted, and its copies will be verified"
+    );
+    let event = EventRecord::new(now, EventKind::BackendRemoved, duplicate.as_str());
+    namespace.append_event(&event.detail(&notice)).map_err(failed)?;
+    namespace.engine().persist().map_err(failed)?;
+    let (mut config, _) = Config::load(dir).map_err(failed)?;
+    config.backends.retain(|spec| spec.id != *duplicate);
+    Config::set_backends(dir, &config.backends).map_err(failed)?;
+    Ok(notice)
+}

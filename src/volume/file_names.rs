@@ -1,0 +1,75 @@
+//! Puts file paths beside the CIDs in events and alarms.
+
+use std::collections::HashMap;
+
+use crate::metadata::{EventRecord, PathFinder};
+use crate::replication::{Alarm, AlarmKind};
+use crate::types::Cid;
+
+/// Files that an alarm about many of them names.
+const EXAMPLES: usize = 3;
+
+fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric());
+    words.filter(|word| word.len() >= 46).filter_map(|word| word.parse().ok())
+}
+
+/// A message is still useful without paths, so a failed lookup is only logged.
+fn find(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Cid, String> {
+    finder.paths(roots).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot find the paths of files");
+        HashMap::new()
+    })
+}
+
+/// Rewrites each event's detail to name the files that it is about.
+pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord]) {
+    let mentioned = events.iter().flat_map(|e| cids_in(&e.subject).chain(cids_in(&e.detail)));
+    let paths = find(finder, mentioned);
+    for event in events {
+        let listed: Vec<Cid> = cids_in(&event.detail).collect();
+        let named = |cid: &Cid| paths.get(cid).map(|path| (cid.to_string(), path));
+        for (cid, path) in listed.iter().filter_map(named) {
+            event.detail = event.detail.replacen(&cid, &format!("{path} ({cid})"), 1);
+        }
+        let subject = cids_in(&event.subject).next().filter(|cid| !listed.contains(cid));
+        if let Some(path) = subject.and_then(|cid| paths.get(&cid)) {
+            let colon = if event.detail.is_empty() { "" } else { ": " };
+            event.detail = format!("{path}{colon}{}", event.detail);
+        }
+    }
+}
+
+/// Rewrites each alarm's detail to name files. Returns the paths for each alarm.
+pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<Vec<String>> {
+    let is_about_many = |alarm: &Alarm| {
+        matches!(
+            (alarm.kind, alarm.subject.as_str()),
+            (AlarmKind::BelowMin, "volume") | (AlarmKind::Corrupt, "unreadable_files")
+        )
+    };
+    let roots_of = |alarm: &Alarm| {
+        if !is_about_many(alarm) {
+            return cids_in(&alarm.subject).collect();
+        }
+        finder.riskiest(EXAMPLES).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot list the files at risk");
+            Vec::new()
+        })
+    };
+    let roots: Vec<Vec<Cid>> = alarms.iter().map(roots_of).collect();
+    let paths = find(finder, roots.iter().flatten().copied());
+    let name = |(alarm, roots): (&mut Alarm, Vec<Cid>)| {
+        let named: Vec<String> = roots.iter().filter_map(|root| paths.get(root).cloned()).collect();
+        if !named.is_empty() {
+            let (detail, files) = (&alarm.detail, named.join(", "));
+            alarm.detail = if is_about_many(alarm) {
+                format!("{detail} (most at risk: {files})")
+            } else {
+                format!("{files}: {detail}")
+            };
+        }
+        named
+    };
+    alarms.iter_mut().zip(roots).map(name).collect()
+}

@@ -1,0 +1,321 @@
+//! Replaces a volume folder's metadata with a checkpoint, and keeps its block store.
+//!
+//! This serves a fast-forward, a switch to the other side of a conflict, and the repair of damaged
+//! metadata. The new files are built in `rebuild/`. The file `rebuild/ready` is the commit point:
+//! without it the next open discards them, and with it the next open moves them into place.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::identity::{Identity, Lock};
+use super::open::failed;
+use super::recovery::{new_namespace, note_backends};
+use crate::api::{ErrorCode, Failure};
+use crate::config::Config;
+use crate::content::{Profile, inline_block};
+use crate::metadata::{ContentRecord, CopyState, EventKind, EventRecord, Namespace, Note};
+use crate::replication::{
+    BackendNote, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey, is_damage,
+    load_checkpoint_events, load_head, newest_local_head, recover_events,
+};
+use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
+use crate::store::{BlockIndex, copy_index, reindex};
+use crate::vfs::EngineIndex;
+
+const STAGE: &str = "rebuild";
+/// Holds the name of the folder that keeps the old metadata, or nothing to discard it.
+const READY: &str = "ready";
+
+/// The result of an attempt to fast-forward.
+pub(crate) enum Outcome {
+    /// [`finish`] completes it.
+    Staged,
+    /// The head must be treated as a conflict, for this reason.
+    Refused(String),
+}
+
+/// The tree that is replaced, and its history.
+type Old<'a> = (&'a Namespace, &'a LocalHistory);
+
+fn remove_all(path: &Path) -> std::io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+fn index_of(namespace: &Namespace) -> EngineIndex {
+    EngineIndex { engine: Arc::clone(namespace.engine()) }
+}
+
+/// Completes or discards a staged rebuild. The metadata must be closed.
+pub(crate) fn finish(dir: &Path) -> Result<(), Failure> {
+    let stage = dir.join(STAGE);
+    let swap = || {
+        let keep = match fs::read_to_string(stage.join(READY)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return remove_all(&stage),
+            keep => keep?,
+        };
+        let old = if keep.is_empty() { stage.join("old") } else { dir.join(&keep) };
+        fs::create_dir_all(&old)?;
+        for name in ["meta", "checkpoints", "events"] {
+            if stage.join(name).exists() {
+                rename_if_present(&dir.join(name), &old.join(name))?;
+                failpoint::reach("rebuild.moved");
+                fs::rename(stage.join(name), dir.join(name))?;
+            }
+        }
+        rename_if_present(&Config::path(&stage), &Config::path(dir))?;
+        // The new tree knows none of the staged files, and would delete them.
+        rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
+        // Blocks that the old tree condemned get a new grace period.
+        remove_all(&dir.join("collect"))?;
+        File::open(dir)?.sync_all()?;
+        fs::remove_file(stage.join(READY))?;
+        File::open(&stage)?.sync_all()?;
+        remove_all(&stage)
+    };
+    swap().map_err(|error| failed(format!("{}: {error}", stage.display())))
+}
+
+fn rename_if_present(from: &Path, to: &Path) -> std::io::Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        renamed => renamed,
+    }
+}
+
+/// New metadata under construction.
+struct Stage {
+    dir: PathBuf,
+    namespace: Namespace,
+}
+
+impl Stage {
+    fn create(volume: &Path) -> Result<Self, Failure> {
+        let dir = volume.join(STAGE);
+        remove_all(&dir).and_then(|()| fs::create_dir(&dir)).map_err(failed)?;
+        Ok(Self { namespace: new_namespace(&dir)?, dir })
+    }
+
+    fn commit(self, event: &str, keep_old_as: &str) -> Result<(), Failure> {
+        let event = EventRecord::new(SystemClock.now(), EventKind::Recover, "volume").detail(event);
+        self.namespace.append_event(&event).map_err(failed)?;
+        self.namespace.engine().persist().map_err(failed)?;
+        let Self { dir, namespace } = self;
+        drop(namespace);
+        File::open(&dir).and_then(sync_filesystem).map_err(failed)?;
+        failpoint::reach("rebuild.staged");
+        replace_file(&dir.join(READY), keep_old_as.as_bytes(), 0o600).map_err(failed)
+    }
+
+    fn discard(self) -> Result<(), Failure> {
+        drop(self.namespace);
+        remove_all(&self.dir).map_err(failed)
+    }
+
+    /// Loads another folder's head, and carries over what belongs to this folder.
+    fn adopt(
+        &self,
+        (old, history): Old<'_>,
+        head: &Head,
+        survey: &Survey,
+    ) -> Result<Recovered, ReplicationError> {
+        let (new, checkpoints) = (&self.namespace, self.dir.join("checkpoints"));
+        // Before the contents, whose counters depend on which copies are trusted.
+        for (id, record) in old.backend_records()? {
+            new.set_backend_record(&id, Some(&record))?;
+        }
+        let loaded = load_head(head, (new, &checkpoints), false)?;
+        copy_index(&index_of(old), &index_of(new))?;
+        let mut failure = None;
+        new.update_all_contents(&mut |root, record, _| match old.content(root) {
+            Ok(before) => {
+                let before = before.iter().flat_map(ContentRecord::good_copies);
+                let local: Vec<_> = before.filter(|c| c.backend.is_local()).cloned().collect();
+                Namespace::merge_copies(&mut record.copies, &local);
+            }
+            Err(error) => failure = Some(error),
+        })?;
+        failure.map_or(Ok(()), Err)?;
+        let recovered = loaded.check(new, survey)?;
+        match survey.backends.first() {
+            Some(one) => {
+                let places = (checkpoints.as_path(), &*self.dir.join("events"));
+                recover_events(&one.backend, &head.manifest, places, new, &survey.bridge)?;
+            }
+            None => fs::create_dir(self.dir.join("events"))?,
+        }
+        let mut merged = LocalHistory::of(&head.manifest);
+        merged.merge(&history.vector);
+        merged.store(new)?;
+        new.note_checkpoint(merged.highest())?;
+        new.set_queue_paused(old.is_queue_paused()?)?;
+        new.note_cache(old.is_cache_noted()?)?;
+        if let Some(spending) = old.stored_spending()? {
+            new.store_spending(&spending)?;
+        }
+        if let Some(session) = old.read_note::<String>(&Note::LastSession)? {
+            new.write_note(&Note::LastSession, &session)?;
+        }
+        Ok(recovered)
+    }
+
+    /// Takes the policies from the head, and the backends that it added or removed. URLs and all
+    /// other settings stay those of this machine.
+    fn adopt_settings(
+        &self,
+        (volume, old): (&Path, &Namespace),
+        recovered: &Recovered,
+        survey: &Survey,
+    ) -> Result<(), Failure> {
+        let (config, _) = Config::load(volume).map_err(failed)?;
+        fs::copy(Config::path(volume), Config::path(&self.dir)).map_err(failed)?;
+        Config::set_policy(&self.dir, &recovered.policy).map_err(failed)?;
+        for name in config.policies.keys().chain(recovered.definitions.keys()) {
+            let text = recovered.definitions.get(name).map(String::as_str);
+            Config::set_definition(&self.dir, name, text).map_err(failed)?;
+        }
+        let before = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
+        let had =
+            |id: &str| before.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
+        let mut specs = config.backends;
+        specs.retain(|spec| {
+            recovered.manifest.backends.contains_key(spec.id.as_str()) || !had(spec.id.as_str())
+        });
+        for spec in &recovered.backends {
+            if specs.iter().all(|known| known.id != spec.id) {
+                specs.push(spec.clone());
+            }
+        }
+        Config::set_backends(&self.dir, &specs).map_err(failed)?;
+        let mut markers = std::collections::BTreeMap::new();
+        for spec in &specs {
+            let marker = BackendNote::load(old, &spec.id).map_err(failed)?.marker;
+            markers.extend(marker.map(|marker| (spec.id.clone(), marker)));
+        }
+        note_backends(&self.namespace, &specs, survey, (&recovered.manifest, &markers))
+    }
+
+    /// Counts the contents that only this disk has and that the new tree does not use.
+    fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
+        let (mut stranded, mut failure) = (0, None);
+        old.each_content(&mut |root, record| {
+            if record.refs > 0 && !record.is_elsewhere() && inline_block(root).is_none() {
+                match self.namespace.content(root) {
+                    Ok(new) => stranded += u64::from(new.is_none_or(|new| new.refs == 0)),
+                    Err(error) => failure = Some(error),
+                }
+            }
+            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(failure.map_or(Ok(stranded), Err)?)
+    }
+}
+
+/// Makes the downloaded files and their directories durable.
+fn sync_filesystem(dir: File) -> std::io::Result<()> {
+    Ok(rustix::fs::syncfs(dir)?)
+}
+
+/// Stages `head`, which contains all of this folder's changes, as the new metadata.
+pub(crate) fn fast_forward(
+    dir: &Path,
+    old: Old<'_>,
+    head: &Head,
+    survey: &Survey,
+) -> Result<Outcome, Failure> {
+    let stage = Stage::create(dir)?;
+    let downloaded = head.download(&survey.sources_of(head), &stage.dir.join("checkpoints"));
+    let recovered = match downloaded.and_then(|()| stage.adopt(old, head, survey)) {
+        Ok(recovered) => recovered,
+        Err(error) if is_damage(&error) => {
+            return stage.discard().map(|()| Outcome::Refused(error.to_string()));
+        }
+        Err(error) => {
+            stage.discard()?;
+            return Err(failed(format!(
+                "cannot load the newer checkpoint from the backends: {error}"
+            )));
+        }
+    };
+    let stranded = stage.stranded(old.0).map_err(failed)?;
+    if stranded > 0 {
+        let files = crate::types::counted(stranded, "file", "files");
+        let reason = format!("it would drop {files} that only this disk has");
+        return stage.discard().map(|()| Outcome::Refused(reason));
+    }
+    stage.adopt_settings((dir, old.0), &recovered, survey)?;
+    stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
+    Ok(Outcome::Staged)
+}
+
+/// Stages the other side of a conflict as the new metadata. This side becomes its ancestor.
+pub(crate) fn switch(
+    dir: &Path,
+    old: Old<'_>,
+    conflict: &Conflict,
+    survey: &Survey,
+) -> Result<(), Failure> {
+    let stage = Stage::create(dir)?;
+    crate::admin::conflict::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
+    let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
+    stage.adopt_settings((dir, old.0), &recovered, survey)?;
+    stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")
+}
+
+/// Rebuilds damaged metadata from the folder's own newest checkpoint and block store, without a
+/// backend. Returns a description of what was done.
+///
+/// # Errors
+/// `Busy` if the volume is in use; `Damaged` if it has no intact checkpoint.
+pub(crate) fn repair_metadata(dir: &Path) -> Result<String, Failure> {
+    let identity = Identity::load(dir)?;
+    let _lock = Lock::take(dir)?;
+    finish(dir)?;
+    let checkpoints = dir.join("checkpoints");
+    let unrepairable = |reason: String| {
+        let text = format!(
+            "cannot rebuild the metadata: {reason}\nhint: run `cairn recover --from BACKEND` into a new folder"
+        );
+        Failure::new(ErrorCode::Damaged, text)
+    };
+    let head = newest_local_head(&checkpoints).map_err(|error| unrepairable(error.to_string()))?;
+    let head = head.ok_or_else(|| unrepairable("the folder has no intact checkpoint".into()))?;
+    let profile: Profile = identity.profile.parse().map_err(failed)?;
+    let stage = Stage::create(dir)?;
+    let rebuilt = (|| {
+        let new = &stage.namespace;
+        load_head(&head, (new, &checkpoints), true)?;
+        load_checkpoint_events(&head.manifest, &checkpoints, 0, new)?;
+        let index = index_of(new);
+        reindex(&dir.join("store"), u64::from(profile.chunk_size), &index)?;
+        let mut failure = None;
+        new.update_all_contents(&mut |root, record, _| match index.get(root) {
+            Ok(None) if inline_block(root).is_none() => {
+                let local = record.copies.iter_mut().filter(|copy| copy.backend.is_local());
+                local.for_each(|copy| copy.state = CopyState::Lost);
+            }
+            Ok(_) => {}
+            Err(error) => failure = Some(error),
+        })?;
+        Ok::<_, ReplicationError>(failure.map_or(Ok(()), Err)?)
+    })();
+    if let Err(error) = rebuilt {
+        stage.discard()?;
+        return Err(unrepairable(error.to_string()));
+    }
+    let kept = format!("damaged-{}", SystemClock.now().as_nanos() / 1_000_000);
+    let done = format!(
+        "rebuilt the metadata from checkpoint {} of {}; changes after that time are lost, and the \
+         damaged files are in {}",
+        head.manifest.sequence,
+        humantime::format_rfc3339_seconds(head.manifest.created.to_system()),
+        dir.join(&kept).display()
+    );
+    stage.commit(&done, &kept)?;
+    finish(dir).map(|()| done)
+}

@@ -1,0 +1,325 @@
+//! `cairn recover`: builds a volume folder from what the backends hold, and writes to none of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::identity::{Identity, Lock};
+use super::open::{
+    PLACES, RecoverOptions, Volume, VolumeMode, check_local, failed, prepare_folder, reach, usage,
+    write_settings,
+};
+use super::saved_settings::{RestoredSettings, SavedSettings};
+use super::startup::{Intent, StartOptions};
+use crate::api::{ErrorCode, Failure};
+use crate::backends::{Backend, BackendSpec};
+use crate::config::{Config, LocalChange, LocalRole};
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{
+    BackendRecord, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError, Namespace,
+};
+use crate::replication::{
+    BackendNote, LocalHistory, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
+    VolumeSummary, choose_volume, load_newest, recover_events, unreadable, volumes_on_backend,
+};
+use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
+use crate::types::{BackendId, Timestamp};
+
+/// How long a backend other than the named one may take to show its checkpoints.
+pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
+/// A newer head may name more backends, which may have a newer head still.
+const DISCOVERY_ROUNDS: usize = 8;
+const ENGINE_CACHE: u64 = 64 << 20;
+
+/// Everything that a recovery found.
+pub(crate) struct Recovery {
+    pub recovered: Recovered,
+    pub unreadable: Unreadable,
+    /// Backends that could not be asked. They may have a newer checkpoint.
+    pub unreachable: Vec<BackendSpec>,
+    pub settings: RestoredSettings,
+    /// Diverged heads that were not loaded.
+    pub conflicts: usize,
+}
+
+/// An empty tree in `dir/meta`.
+pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace, Failure> {
+    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
+    Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
+}
+
+/// Opens backends read-only, and leaves out those that cannot be reached.
+pub(crate) fn open_readers(
+    specs: &[BackendSpec],
+    dir: &Path,
+) -> Vec<(BackendId, Arc<dyn Backend>)> {
+    let open = |spec: &BackendSpec| {
+        let opened = reach(&spec.read_only(), dir, None, false);
+        match opened.and_then(|opened| opened.map_err(failed)) {
+            Ok(backend) => Some((spec.id.clone(), backend)),
+            Err(error) => {
+                tracing::debug!(%error, backend = %spec.id, "the backend is unreachable");
+                None
+            }
+        }
+    };
+    in_parallel(specs, open).into_iter().flatten().collect()
+}
+
+/// The volumes that already have checkpoints at these URLs. Backends that do not exist yet or do
+/// not answer have none.
+///
+/// # Errors
+/// `Usage` for an invalid URL.
+pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>, Failure> {
+    let scratch = tempfile::tempdir().map_err(failed)?;
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let specs = super::open::parse_backends(urls, &[])?;
+    let mut found: Vec<(String, VolumeSummary)> = Vec::new();
+    for (id, backend) in open_readers(&specs, scratch.path()) {
+        let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());
+        let volumes = volumes_on_backend(&backend, &bridge).unwrap_or_else(|error| {
+            tracing::warn!(%error, backend = %id, "cannot check the backend for other volumes");
+            Vec::new()
+        });
+        for volume in volumes {
+            if found.iter().all(|(_, known)| known.id != volume.id) {
+                found.push((url.clone().unwrap_or_default(), volume));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Records what each backend looked like when `manifest` was loaded. One that was not surveyed is
+/// expected to have that head, so its copies become suspect if it comes back with an older one.
+pub(crate) fn note_backends(
+    namespace: &Namespace,
+    specs: &[BackendSpec],
+    survey: &Survey,
+    (manifest, markers): (&Manifest, &BTreeMap<BackendId, Uuid>),
+) -> Result<(), Failure> {
+    let history = LocalHistory::of(manifest);
+    for spec in specs {
+        let note = match survey.backends.iter().find(|one| one.id == spec.id) {
+            Some(one) => {
+                let head = one.heads.newest.as_ref().map(|head| head.manifest.as_ref());
+                BackendNote {
+                    marker: one.backend.id(),
+                    head: head.map(Version::of),
+                    covers: head.map_or(0, |head| history.covered_by(head)),
+                    ..BackendNote::default()
+                }
+            }
+            None => BackendNote {
+                marker: markers.get(&spec.id).copied(),
+                head: Some(Version::of(manifest)),
+                unchecked: true,
+                ..BackendNote::default()
+            },
+        };
+        note.store(namespace, &spec.id).map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// Makes a volume in `dir` from the newest complete checkpoint on its backends.
+///
+/// # Errors
+/// `Usage` for an occupied folder; `NotFound` if there is no complete checkpoint.
+pub(crate) fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovery, Failure> {
+    check_local(&options.local, LocalRole::Replica, 1)?;
+    prepare_folder(dir)?;
+    let lock = Lock::take(dir)?;
+    let loaded = load(dir, options);
+    if loaded.is_err() {
+        for left in ["meta", "checkpoints", "events", PLACES] {
+            match std::fs::remove_dir_all(dir.join(left)) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(failed(error));
+                }
+                _ => {}
+            }
+        }
+    }
+    let (mut recovery, specs, saved) = loaded?;
+    let recovered = &recovery.recovered;
+    write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
+    recovery.settings = SavedSettings::restore(saved.as_ref(), dir);
+    recovery.conflicts = complete_folder(dir, lock, recovered, &options.local)?;
+    Ok(recovery)
+}
+
+/// Gives a loaded folder its identity, and plans its copies. Returns the number of conflicts.
+pub(crate) fn complete_folder(
+    dir: &Path,
+    lock: Lock,
+    recovered: &Recovered,
+    local: &LocalChange,
+) -> Result<usize, Failure> {
+    Config::set_local(dir, local).map_err(failed)?;
+    failpoint::reach("recover.settled");
+    let manifest = &recovered.manifest;
+    Identity::new(manifest.volume, manifest.profile.clone(), SystemClock.now()).store(dir)?;
+    failpoint::reach("recover.identified");
+    drop(lock);
+    let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
+    // Downloading the contents is left to the mount.
+    volume.replicator.stop();
+    volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
+    failpoint::reach("recover.replanned");
+    // What the recovery itself changed is not worth a conflict if the original volume moves on.
+    volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
+    let conflicts = volume.checkpointer.conflicts().len();
+    volume.close().map(|()| conflicts)
+}
+
+fn load(
+    dir: &Path,
+    options: &RecoverOptions,
+) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>), Failure> {
+    let not_found =
+        |error: &dyn std::fmt::Display| Failure::new(ErrorCode::NotFound, error.to_string());
+    let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
+    let backend = reach(&named.read_only(), dir, None, false)?.map_err(failed)?;
+    let bridge = Bridge::start(2).map_err(failed)?;
+    let source = RecoverSource { backend, volume: options.volume_id };
+    let volume = choose_volume(&source, &bridge).map_err(|error| not_found(&error))?;
+    let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
+    let first = first.map_err(|error| not_found(&error))?;
+    let mut survey = Survey { volume, bridge, backends: vec![first] };
+    let addresses = discover(&mut survey, &named, dir);
+    let saved = SavedSettings::latest(survey.owners());
+    let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
+
+    let (namespace, checkpoints) = (new_namespace(dir)?, dir.join("checkpoints"));
+    let loaded = load_newest(&survey, &namespace, &checkpoints, &source.backend.location());
+    let loaded = loaded.map_err(|error| not_found(&error))?;
+    let answers_at = |spec: &BackendSpec| {
+        let index = addresses.iter().position(|address| address.is_same_place(spec))?;
+        survey.backends.get(index)
+    };
+    let by_marker = |spec: &BackendSpec| {
+        let marker =
+            answers_at(spec).map_or(markers.get(&spec.id).copied(), |one| one.backend.id());
+        let is_source = marker.is_some() && marker == source.backend.id();
+        is_source.then(|| answers_at(spec).is_some())
+    };
+    let specs = loaded.recovered.backends.clone();
+    let backends = KnownBackends::with_source(&options.from, &named, specs, &by_marker)?;
+    let renamed = backends.specs.iter().filter_map(|spec| {
+        answers_at(spec).map(|one| Surveyed { id: spec.id.clone(), ..one.clone() })
+    });
+    let survey = Survey { backends: renamed.collect(), ..survey.clone() };
+    backends.forget_dropped(&namespace).map_err(failed)?;
+    let recovered = loaded.check(&namespace, &survey).map_err(failed)?;
+    backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
+    note_backends(&namespace, &backends.specs, &survey, (&recovered.manifest, &markers))?;
+
+    let places = (checkpoints.as_path(), &*dir.join("events"));
+    recover_events(&source.backend, &recovered.manifest, places, &namespace, &survey.bridge)
+        .map_err(failed)?;
+    let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
+    namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
+    let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
+    let unreadable = unreadable(&namespace, &reachable).map_err(failed)?;
+    namespace.save_coverage().and_then(|()| namespace.engine().persist()).map_err(failed)?;
+    let mut unreachable = backends.specs.clone();
+    unreachable.retain(|spec| !reachable.contains(&spec.id));
+    let settings = RestoredSettings::default();
+    let recovery = Recovery { recovered, unreadable, unreachable, settings, conflicts: 0 };
+    Ok((recovery, backends.specs, saved))
+}
+
+/// Adds the backends that the best head names to `survey`, which starts with `named` alone.
+/// Returns the address of each surveyed backend, in the same order.
+fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<BackendSpec> {
+    let (mut addresses, mut tried) = (vec![named.clone()], vec![named.clone()]);
+    for _ in 0..DISCOVERY_ROUNDS {
+        let Some(best) = survey.heads().into_iter().next() else { break };
+        let mut new = Vec::new();
+        for (id, url) in &best.manifest.backends {
+            let Ok(id) = id.parse() else { continue };
+            let spec = BackendSpec { id, url: url.clone() }.without_auth();
+            if !tried.iter().any(|known| known.is_same_place(&spec)) {
+                tried.push(spec.clone());
+                new.push(spec);
+            }
+        }
+        if new.is_empty() {
+            break;
+        }
+        // Pack indexes are cached by id, and an id may be that of the named backend.
+        let opened = open_readers(&new, &dir.join(PLACES).join(format!(".{}", tried.len())));
+        for one in Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends {
+            addresses.extend(new.iter().find(|spec| spec.id == one.id).cloned());
+            survey.backends.push(one);
+        }
+    }
+    addresses
+}
+
+/// The backends of a recovered volume.
+struct KnownBackends {
+    specs: Vec<BackendSpec>,
+    /// The backend that is at another address than the checkpoint says.
+    moved: Option<BackendId>,
+    /// Backends that the checkpoint lists at that new address: other names for it.
+    dropped: Vec<BackendId>,
+}
+
+impl KnownBackends {
+    /// Finds the backend that the user named among the checkpoint's `specs`: by the id in the URL,
+    /// by its address, or by its marker. Otherwise it is added.
+    ///
+    /// `by_marker` is `Some` for a backend with the named one's marker id, and says whether it
+    /// still answers at its old address.
+    fn with_source(
+        url: &str,
+        named: &BackendSpec,
+        mut specs: Vec<BackendSpec>,
+        by_marker: &dyn Fn(&BackendSpec) -> Option<bool>,
+    ) -> Result<Self, Failure> {
+        let (mut moved, mut dropped) = (None, Vec::new());
+        let given = BackendSpec::given_id(url).map_err(usage)?;
+        let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
+        let by_address = || specs.iter().position(|known| known.is_same_place(named));
+        let relocated = || specs.iter().position(|known| by_marker(known) == Some(false));
+        if let Some(known) = by_id.or_else(by_address).or_else(relocated).map(|n| &mut specs[n]) {
+            if known.is_same_place(named) {
+                *known = known.with_auth_of(named);
+            } else {
+                let id = known.id.clone();
+                *known = known.moved_to(named);
+                let twins = specs.iter().filter(|twin| twin.is_same_place(named) && twin.id != id);
+                dropped.extend(twins.map(|twin| twin.id.clone()));
+                specs.retain(|spec| !dropped.contains(&spec.id));
+                moved = Some(id);
+            }
+        } else if specs.iter().all(|known| by_marker(known).is_none()) {
+            let taken: Vec<_> = specs.iter().map(|known| known.id.clone()).collect();
+            let added = BackendSpec::parse(url, &taken).map_err(usage)?;
+            let known = taken.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            tracing::warn!(
+                backend = %added.id, %known,
+                "the volume does not know this backend, so it is added; if it is a known one at a \
+                 new address, recover into a new folder with id=ID in the URL"
+            );
+            specs.push(added);
+        }
+        Ok(Self { specs, moved, dropped })
+    }
+
+    fn forget_dropped(&self, namespace: &Namespace) -> Result<(), MetadataError> {
+        self.dropped.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
+    }
+
+    /// A backend at a new address may be an incomplete copy, so its copies are verified.
+    fn distrust_moved(&self, namespace: &Namespace, now: Timestamp) -> Result<(), MetadataError> {
+        let record = BackendRecord { trusted_since: now, ..BackendRecord::default() };
+        self.moved.iter().try_for_each(|id| namespace.set_backend_record(id, Some(&record)))
+    }
+}

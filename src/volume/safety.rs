@@ -1,0 +1,264 @@
+//! Decides whether everything that was acknowledged could be recovered if this machine vanished,
+//! and raises the alarms for what stands in the way.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::open::Volume;
+use crate::api::answers::{
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
+    UnreplicatedChanges,
+};
+use crate::backends::public_warning;
+use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
+use crate::replication::machine::{Candidate, Places};
+use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
+use crate::types::{BackendId, counted};
+use crate::vfs::Vfs;
+
+/// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
+///
+/// They use the existing alarm kinds, so hooks that are already configured receive them.
+const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
+    (
+        ConditionKind::Fenced,
+        AlarmKind::BelowMin,
+        false,
+        "unmount; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
+    ),
+    (
+        ConditionKind::Conflict,
+        AlarmKind::Corrupt,
+        false,
+        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve`",
+    ),
+    (
+        ConditionKind::UnreadableFiles,
+        AlarmKind::Corrupt,
+        true,
+        "attach the backends that have them; `cairn pin ls --state below_min` lists the files",
+    ),
+    (
+        ConditionKind::CheckpointNotReplicated,
+        AlarmKind::BelowMin,
+        true,
+        "bring a backend back, or add one on another disk (`cairn backend add`)",
+    ),
+];
+
+/// Queue entries that one `cairn status` reads.
+const BACKLOG_SAMPLE: usize = 512;
+
+/// Measures the head of the replication queue.
+pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError> {
+    let namespace = &volume.namespace;
+    let queued = namespace.stats().queued;
+    if queued == 0 {
+        return Ok(None);
+    }
+    let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
+    let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
+    let mut backlog = Backlog { bytes: 0, oldest_s: 0, partial: queued > BACKLOG_SAMPLE as u64 };
+    let now = volume.clock.now().seconds;
+    for pin in &page.pins {
+        let since = namespace.queue_row(&pin.root)?.map_or(now, |row| row.since.seconds);
+        backlog.bytes =
+            backlog.bytes.saturating_add(pin.record.size.saturating_sub(pin.record.holes));
+        backlog.oldest_s = backlog.oldest_s.max(now.saturating_sub(since).try_into().unwrap_or(0));
+    }
+    Ok(Some(backlog))
+}
+
+/// What to do about an alarm.
+pub(crate) fn advice(alarm: &Alarm) -> &'static str {
+    let condition = ALARMS
+        .iter()
+        .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
+    condition.map_or(alarm.kind.advice(), |(.., advice)| advice)
+}
+
+pub(crate) struct Assessor {
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    checkpointer: Arc<Checkpointer>,
+    vfs: Arc<Vfs>,
+}
+
+impl Assessor {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            namespace: Arc::clone(&volume.namespace),
+            registry: Arc::clone(&volume.registry),
+            checkpointer: Arc::clone(&volume.checkpointer),
+            vfs: Arc::clone(&volume.vfs),
+        }
+    }
+
+    pub fn assess(&self) -> Safety {
+        let (stats, coverage) = (self.namespace.stats(), self.namespace.coverage());
+        let places = self.registry.fleet().read().places();
+        let metadata = self.checkpointer.metadata_state();
+        let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
+        let conflicts: Vec<_> = self.checkpointer.conflicts().iter().map(summary).collect();
+        let mut conditions = Vec::new();
+        let mut add = |kind, detail: String| conditions.push(Condition { kind, detail });
+        let files = |count| counted(count, "file has", "files have");
+
+        if let Some(reason) = self.registry.fence_reason() {
+            add(ConditionKind::Fenced, format!("This mount accepts no writes: {reason}."));
+        }
+        if !conflicts.is_empty() {
+            let count = counted(conflicts.len() as u64, "conflict is", "conflicts are");
+            let detail = format!("Another copy of this volume has diverged; {count} unresolved.");
+            add(ConditionKind::Conflict, detail);
+        }
+        let unreadable = coverage.files(|holders| is_unreadable(holders, &places));
+        if unreadable > 0 {
+            let detail = format!("{} no reachable copy.", files(unreadable));
+            add(ConditionKind::UnreadableFiles, detail);
+        }
+        let is_empty = stats.files == 0 && stats.directories <= 1;
+        let has_remote = places.all.iter().any(|one| is_remote(one, &places));
+        let fenced = self.registry.is_fenced();
+        if has_remote && !is_empty && !fenced && !metadata.holders.iter().any(protects) {
+            let detail = "No backend has the latest acknowledged changes.".to_owned();
+            add(ConditionKind::CheckpointNotReplicated, detail);
+        }
+        let local_only = coverage
+            .files(|holders| !holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id)));
+        if local_only > 0 && !fenced {
+            let detail = format!("{} no trusted copy outside this disk.", files(local_only));
+            add(ConditionKind::LocalOnlyFiles, detail);
+        } else if !has_remote && !is_empty {
+            let detail = "The volume has no backend outside this disk.".to_owned();
+            add(ConditionKind::LocalOnlyFiles, detail);
+        }
+        let open = self.vfs.uncommitted();
+        let local_syncs = metadata.local_syncs || open.acknowledged || self.has_stranded_bytes();
+        if local_syncs && has_remote && !is_empty {
+            let detail = "Some synced changes are only on this disk so far.".to_owned();
+            add(ConditionKind::LocalSyncs, detail);
+        }
+        if open.overdue > 0 {
+            let detail =
+                format!("{} changes that are overdue for replication.", files(open.overdue));
+            add(ConditionKind::OpenFilesOverdue, detail);
+        }
+        let oldest_s = open.oldest.as_secs();
+        let unreplicated = UnreplicatedChanges { files: open.files, bytes: open.bytes, oldest_s };
+        if let Some(id) = metadata.ahead.first() {
+            let detail = format!("Backend \"{id}\" has newer changes; the next mount loads them.");
+            add(ConditionKind::Behind, detail);
+        }
+        if let Some(id) = metadata.unchecked.first() {
+            add(ConditionKind::BackendUnchecked, format!("Backend \"{id}\" is being checked."));
+        }
+
+        let total_files = stats.files.max(coverage.files(|_| true));
+        let cover = |backend: &Candidate| {
+            let has = |holders: &Holders| {
+                holders.copies.iter().any(|copy| copy.trusted && copy.id == backend.id)
+            };
+            let lacks = coverage.files(|holders| !has(holders));
+            let checkpoint = is_empty || (!local_syncs && metadata.holders.contains(&backend.id));
+            BackendCoverage {
+                id: backend.id.to_string(),
+                complete: lacks == 0 && checkpoint && !backend.given_up,
+                files: if backend.given_up { 0 } else { total_files - lacks },
+                total_files,
+                checkpoint,
+            }
+        };
+        let backends = places.all.iter().filter(|one| !one.id.is_local()).map(cover).collect();
+        let (mut warnings, mut public_backends) = (warnings(&places), Vec::new());
+        for spec in self.registry.specs() {
+            if let Some(warning) = public_warning(&spec) {
+                warnings.push(warning);
+                public_backends.push(spec.id.to_string());
+            }
+        }
+        Safety {
+            conditions,
+            backends,
+            conflicts,
+            warnings,
+            public_backends,
+            unreplicated,
+            backlog: None,
+        }
+    }
+
+    fn has_stranded_bytes(&self) -> bool {
+        self.vfs.has_stranded_bytes().unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the staged files");
+            true
+        })
+    }
+
+    /// Raises and clears the alarms of the conditions.
+    pub fn observe(&self, events: &Events, delay: Duration) {
+        let conditions = self.assess().conditions;
+        for (condition, kind, delayed, _) in ALARMS {
+            let cause = conditions.iter().find(|one| one.kind == condition);
+            let cause = cause.map(|one| one.detail.trim_end_matches('.'));
+            let delay = if delayed { delay } else { Duration::ZERO };
+            events.observe(kind, condition.as_str(), cause, delay);
+        }
+    }
+}
+
+/// Whether a backend is on another device than the volume folder.
+fn is_remote(backend: &Candidate, places: &Places) -> bool {
+    let local = places.get(&BackendId::local());
+    backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
+}
+
+fn protects(backend: &Candidate, places: &Places) -> bool {
+    is_remote(backend, places) && !backend.given_up
+}
+
+fn is_unreadable(holders: &Holders, places: &Places) -> bool {
+    if holders.copies.is_empty() {
+        // A cache holds new files without a replica record.
+        return holders.all_bad || !places.is_local_cache();
+    }
+    !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
+}
+
+/// Weaknesses of the configuration, as sentences.
+pub(crate) fn warnings(places: &Places) -> Vec<String> {
+    let shares_disk =
+        |one: &&Candidate| !one.id.is_local() && one.durable && !is_remote(one, places);
+    let warn = |backend: &Candidate| {
+        format!(
+            "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
+            backend.id
+        )
+    };
+    places.all.iter().filter(shares_disk).map(warn).collect()
+}
+
+/// The volume folder is created with mode 0700, which is all that protects the files in it.
+pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
+    let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
+    is_open.then(|| {
+        format!(
+            "other users can enter the volume folder and read every file's content there; run `chmod 700 {}`",
+            dir.display()
+        )
+    })
+}
+
+fn summary(conflict: &Conflict) -> ConflictSummary {
+    let manifest = &conflict.head.manifest;
+    ConflictSummary {
+        id: conflict.id.clone(),
+        cid: conflict.head.cid.to_string(),
+        written: humantime::format_rfc3339_seconds(manifest.created.to_system()).to_string(),
+        files: manifest.files,
+        bytes: manifest.bytes,
+        readable: conflict.is_complete(),
+    }
+}

@@ -1,0 +1,321 @@
+//! Everything that must be settled before a volume's background work starts: which backends it
+//! has, whether this session may own it, and whether its metadata must be fast-forwarded.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::aliases;
+use super::identity::Identity;
+use super::open::{VolumeMode, failed, reach, usage};
+use super::rebuild::{self, Outcome};
+use super::saved_settings::SavedSettings;
+use crate::admin::conflict;
+use crate::api::{ErrorCode, Failure};
+use crate::backends::{Backend, BackendError, BackendSpec, wrap};
+use crate::config::{Config, MemoryPlan};
+use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
+use crate::replication::{
+    BackendNote, Conflicts, Description, Events, Head, Host, LocalHistory, OwnerRecord, Ownership,
+    Registry, Relation, ReplicationError, Session, Survey, Takeover, alias_error,
+};
+use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
+use crate::types::BackendId;
+
+/// A backend that takes longer is compared in the background.
+const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
+/// Sequences that a new owner skips, so that a manifest which the fenced owner still has in flight
+/// cannot replace one of its own.
+const TAKEOVER_GAP: u64 = 1000;
+
+/// What a session wants from the volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// Own it, unless another owner is running.
+    Own,
+    /// Own it, and fence a running owner.
+    TakeOver,
+    /// Read its newest state, and write to no backend.
+    Follow,
+    /// Read this folder's state as it is, and write to no backend.
+    Inspect,
+}
+
+impl Intent {
+    pub fn writes(self) -> bool {
+        matches!(self, Self::Own | Self::TakeOver)
+    }
+}
+
+/// How a session starts.
+#[derive(Clone)]
+pub(crate) struct StartOptions {
+    pub intent: Intent,
+    /// Replace the local tree with the other side of this conflict.
+    pub switch_to: Option<String>,
+    /// Receives warnings and progress for the user.
+    pub notify: Arc<dyn Fn(&str) + Send + Sync>,
+}
+
+impl StartOptions {
+    /// Logs its notices.
+    pub fn new(intent: Intent) -> Self {
+        Self { intent, switch_to: None, notify: Arc::new(|notice| tracing::warn!("{notice}")) }
+    }
+
+    pub fn of(mode: &VolumeMode) -> Self {
+        Self::new(if mode.read_only { Intent::Follow } else { Intent::Own })
+    }
+}
+
+/// A configured backend, and the result of opening it.
+pub(crate) struct Attached {
+    pub spec: BackendSpec,
+    pub record: BackendRecord,
+    pub opened: Result<Arc<dyn Backend>, BackendError>,
+}
+
+/// A volume that is ready for its background work.
+pub(crate) struct Started {
+    pub namespace: Arc<Namespace>,
+    pub backends: Vec<Attached>,
+    pub session: Session,
+    /// Some backend that opened did not answer the survey.
+    pub slow: bool,
+}
+
+/// The caller holds the folder's lock.
+pub(crate) struct Startup<'s> {
+    pub dir: &'s Path,
+    pub identity: &'s Identity,
+    pub mode: &'s VolumeMode,
+    pub options: &'s StartOptions,
+    pub memory: &'s MemoryPlan,
+    pub bridge: &'s Bridge,
+}
+
+impl Startup<'_> {
+    /// May change `cairn.toml`: read it again afterwards.
+    pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started, Failure> {
+        let mut namespace = self.open_namespace()?;
+        let checkpoints = self.dir.join("checkpoints");
+        let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
+            |error| match error {
+                ReplicationError::Behind { .. } => {
+                    Failure::new(ErrorCode::Damaged, error.to_string())
+                }
+                ReplicationError::Metadata(error) => unusable(self.dir, &error),
+                other => failed(other),
+            },
+        )?;
+        let mut backends = self.attach_backends(&namespace)?;
+        let mut session = self.session(config, registry, &namespace)?;
+        let reachable: Vec<_> = backends
+            .iter()
+            .filter_map(|one| Some((one.spec.id.clone(), one.opened.as_ref().ok()?.clone())))
+            .collect();
+        if self.options.intent == Intent::Inspect {
+            return Ok(Started { namespace, backends, session, slow: false });
+        }
+        let mut survey = Survey::run(self.identity.id, &reachable, self.bridge, SURVEY_DEADLINE);
+        if self.options.intent.writes() {
+            self.take_ownership(&mut survey, &mut session, &namespace)?;
+        }
+        let slow = survey.backends.len() < reachable.len();
+        let conflicts =
+            Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
+        let rebuilt = match &self.options.switch_to {
+            Some(id) => {
+                let conflict = conflict::find(&conflicts.list(), Some(id))?;
+                rebuild::switch(self.dir, (&namespace, &history), &conflict, &survey)?;
+                true
+            }
+            None => self.fast_forward((&namespace, &history), &conflicts, &survey)?,
+        };
+        if rebuilt {
+            drop((namespace, backends, reachable, survey));
+            rebuild::finish(self.dir)?;
+            namespace = self.open_namespace()?;
+            backends = self.attach_backends(&namespace)?;
+        }
+        Ok(Started { namespace, backends, session, slow })
+    }
+
+    fn open_namespace(&self) -> Result<Arc<Namespace>, Failure> {
+        let (meta, memory) = (self.dir.join("meta"), self.memory);
+        let engine = EmbeddedEngine::open_sized(&meta, memory.engine_cache, memory.memtable());
+        let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| unusable(self.dir, &e))?);
+        let namespace = Namespace::open(engine, SystemClock.now());
+        Ok(Arc::new(namespace.map_err(|e| unusable(self.dir, &e))?))
+    }
+
+    fn session(
+        &self,
+        config: &Config,
+        registry: &Arc<Registry>,
+        namespace: &Namespace,
+    ) -> Result<Session, Failure> {
+        let description = Description {
+            host: Host::current(),
+            folder: self.dir.display().to_string(),
+            settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(registry)),
+        };
+        let recheck = Duration::from_secs(config.replication.probe_interval_s.max(1));
+        let take_over = self.options.intent == Intent::TakeOver;
+        let ownership = Ownership::new(self.identity.id, description, recheck, take_over);
+        Ok(Session {
+            ownership: Arc::new(ownership.map_err(failed)?),
+            previous: namespace.read_note(&Note::LastSession).map_err(failed)?,
+            recheck,
+            floor: 0,
+            events: Events::default(),
+        })
+    }
+
+    /// Opens the configured backends, and merges those that are one.
+    fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>, Failure> {
+        let (config, _) = Config::load(self.dir).map_err(usage)?;
+        let records = || -> Result<BTreeMap<BackendId, BackendRecord>, Failure> {
+            Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
+        };
+        let (known, deadline) =
+            (records()?, Duration::from_secs(config.replication.call_deadline_s));
+        let attach = |spec: &BackendSpec| {
+            let record = known.get(&spec.id).cloned().unwrap_or_default();
+            let writes = self.options.intent.writes() && !record.read_only;
+            let as_opened = if writes { spec.clone() } else { spec.read_only() };
+            let opened = reach(&as_opened, self.dir, self.mode.mountpoint.as_deref(), false)?;
+            let opened = opened.map(|backend| wrap::standard(backend, deadline, &spec.settings()));
+            let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
+            let marker = opened.as_ref().ok().and_then(|backend| backend.id());
+            let as_expected = expected.map(|expected| Some(expected) == marker);
+            Ok((Attached { spec: spec.clone(), record, opened }, as_expected))
+        };
+        let mut all: Vec<(Attached, Option<bool>)> =
+            in_parallel(&config.backends, attach).into_iter().collect::<Result<_, Failure>>()?;
+        // Of two aliases, the one that comes first here is kept.
+        all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
+        let mut kept: Vec<Attached> = Vec::new();
+        for (mut one, as_expected) in all {
+            let twin = one.opened.as_ref().ok().and_then(|backend| {
+                kept.iter().find_map(|other| {
+                    let first = (&other.spec, other.opened.as_ref().ok()?);
+                    let same = aliases::is_alias(first, (&one.spec, backend), self.bridge);
+                    // Two that were told apart before are taken to be copies.
+                    let apart =
+                        same == Some(false) || (same.is_none() && as_expected == Some(true));
+                    (!apart).then(|| (other.spec.id.clone(), same))
+                })
+            });
+            match twin {
+                Some((keeper, Some(true))) if as_expected != Some(false) => {
+                    let volume = (self.dir, namespace);
+                    let notice = aliases::merge(volume, &one.spec.id, &keeper, SystemClock.now())?;
+                    (self.options.notify)(&notice);
+                    continue;
+                }
+                Some((keeper, _)) => one.opened = Err(alias_error(&keeper)),
+                None => {}
+            }
+            if let Err(error) = &one.opened {
+                tracing::warn!(backend = %one.spec.id, %error, "a backend is unreachable");
+            }
+            kept.push(one);
+        }
+        let mut records = records()?;
+        for one in &mut kept {
+            one.record = records.remove(&one.spec.id).unwrap_or_default();
+        }
+        Ok(kept)
+    }
+
+    fn take_ownership(
+        &self,
+        survey: &mut Survey,
+        session: &mut Session,
+        namespace: &Namespace,
+    ) -> Result<(), Failure> {
+        let mut own: Vec<String> = session.previous.iter().cloned().collect();
+        for one in &survey.backends {
+            own.extend(BackendNote::load(namespace, &one.id).map_err(failed)?.claim);
+        }
+        let once = std::sync::Once::new();
+        let waiting = |owner: &OwnerRecord, patience: Duration| {
+            once.call_once(|| {
+                (self.options.notify)(&format!(
+                    "the volume was not unmounted on {owner}; waiting up to {} s for it to answer \
+                     (--take-over does not wait)",
+                    patience.as_secs()
+                ));
+            });
+        };
+        match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
+            Ok(Takeover::Unowned) => Ok(()),
+            Ok(Takeover::Taken) => {
+                let highest = survey.backends.iter().map(|one| one.heads.highest()).max();
+                session.floor = highest.unwrap_or(0) + TAKEOVER_GAP;
+                Ok(())
+            }
+            Ok(Takeover::Refused(owner)) => {
+                let written = survey.heads().first().map(|head| head.manifest.created);
+                let active = written.unwrap_or_default().max(owner.updated).to_system();
+                let text = format!(
+                    "the volume is in use on {owner}, last active {}\n\
+                     hint: unmount it there, mount it here with --read-only, or use --take-over to \
+                     stop that mount's writes",
+                    humantime::format_rfc3339_seconds(active)
+                );
+                Err(Failure::new(ErrorCode::Busy, text))
+            }
+            Err(error) => Err(Failure::new(ErrorCode::Busy, error.to_string())),
+        }
+    }
+
+    /// Stages a fast-forward to the best head that is ahead; returns whether there is one.
+    fn fast_forward(
+        &self,
+        (namespace, history): (&Namespace, &LocalHistory),
+        conflicts: &Conflicts,
+        survey: &Survey,
+    ) -> Result<bool, Failure> {
+        let dirty = history.is_dirty(namespace).map_err(failed)?;
+        let is_ahead = |head: &Head| {
+            history.relation(&head.manifest, dirty) == Relation::Ahead
+                && !conflicts.contain(&head.manifest)
+        };
+        for head in survey.heads().into_iter().filter(is_ahead) {
+            if conflicts.contain(&head.manifest) {
+                continue;
+            }
+            match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {
+                Outcome::Staged => {
+                    let (sequence, written) = (head.manifest.sequence, head.manifest.created);
+                    (self.options.notify)(&format!(
+                        "this folder was behind its backends; loaded checkpoint {sequence} of {}",
+                        humantime::format_rfc3339_seconds(written.to_system())
+                    ));
+                    return Ok(true);
+                }
+                Outcome::Refused(reason) => {
+                    (self.options.notify)(&format!("cannot load the newer checkpoint: {reason}"));
+                    conflicts.add(&head, &survey.sources_of(&head)).map_err(failed)?;
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Why the metadata cannot be used.
+pub(crate) fn unusable(volume: &Path, error: &MetadataError) -> Failure {
+    let text = format!("{}: {error}", volume.join("meta").display());
+    match error {
+        MetadataError::Unopenable(_) => Failure::new(ErrorCode::Damaged, text),
+        MetadataError::Damaged { .. } => Failure::new(
+            ErrorCode::Damaged,
+            format!("{text} with --repair, or `cairn recover --from` a backend into a new folder"),
+        ),
+        _ => Failure::new(ErrorCode::Failed, text),
+    }
+}

@@ -1,0 +1,99 @@
+//! Decides when a served volume is idle; `runtime::Activity` puts its threads to sleep then.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::metadata::Namespace;
+use crate::replication::Replicator;
+use crate::replication::machine::apart;
+use crate::runtime::{Activity, Clock};
+use crate::types::Timestamp;
+use crate::vfs::Vfs;
+use crate::volume::open::Volume;
+
+/// How long a volume must have had no activity to be idle.
+const IDLE_AFTER: Duration = Duration::from_secs(15);
+
+/// Watches the counters that reveal work which nobody has reported.
+pub(crate) struct IdleDetector {
+    timer: IdleTimer,
+    clock: Arc<dyn Clock>,
+    vfs: Weak<Vfs>,
+    namespace: Arc<Namespace>,
+    replicator: Arc<Replicator>,
+    writes: u64,
+    commits: u64,
+}
+
+impl IdleDetector {
+    pub fn new(volume: &Volume) -> Self {
+        let activity = volume.registry.activity().clone();
+        Self {
+            timer: IdleTimer { activity, last_active: volume.clock.now() },
+            clock: Arc::clone(&volume.clock),
+            vfs: Arc::downgrade(&volume.vfs),
+            namespace: Arc::clone(&volume.namespace),
+            replicator: Arc::clone(&volume.replicator),
+            writes: 0,
+            commits: 0,
+        }
+    }
+
+    /// Call this about once a second. Reads counters only.
+    pub fn poll(&mut self) {
+        let activity = &self.timer.activity;
+        let writes = self.vfs.upgrade().map_or(self.writes, |vfs| vfs.changes());
+        if std::mem::replace(&mut self.writes, writes) != writes {
+            activity.note();
+        }
+        // Checkpoints and periodic scans cause these too, so they must not count as activity.
+        let commits = self.namespace.commits();
+        if std::mem::replace(&mut self.commits, commits) != commits
+            || !self.replicator.machine().is_swept()
+            || self.replicator.machine().proofs_waiting() > 0
+        {
+            activity.nudge();
+        }
+        self.timer.tick(self.clock.now());
+    }
+}
+
+struct IdleTimer {
+    activity: Activity,
+    last_active: Timestamp,
+}
+
+impl IdleTimer {
+    fn tick(&mut self, now: Timestamp) {
+        if self.activity.take_noted() {
+            self.last_active = now;
+        } else if !self.activity.is_idle() && apart(self.last_active, now) >= IDLE_AFTER {
+            self.activity.enter_idle();
+            tracing::debug!("the volume is idle");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::ManualClock;
+
+    #[test]
+    fn activity_restarts_the_timer() {
+        let (clock, activity) = (ManualClock::default(), Activity::default());
+        let mut timer = IdleTimer { activity: activity.clone(), last_active: clock.now() };
+        let mut idle_after = |time| {
+            clock.advance(time);
+            timer.tick(clock.now());
+            activity.is_idle()
+        };
+        assert!(!idle_after(IDLE_AFTER / 2));
+        activity.note();
+        assert!(!idle_after(IDLE_AFTER / 2));
+        assert!(!idle_after(IDLE_AFTER / 2));
+        assert!(idle_after(IDLE_AFTER / 2));
+        activity.note();
+        assert!(!idle_after(IDLE_AFTER));
+    }
+}
