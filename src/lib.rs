@@ -5,7 +5,7 @@
 //! and all, from what lies on the backends. `src/docs/design.md` has the
 //! architecture; `tests/tidy.rs` holds the direction of the imports below.
 
-pub(crate) mod admin;
+mod admin;
 pub mod api;
 pub mod archive;
 pub mod backends;
@@ -16,11 +16,11 @@ pub mod daemon;
 pub mod fuse;
 pub mod metadata;
 pub mod node;
-pub(crate) mod protocol;
+mod protocol;
 pub mod replication;
 pub mod runtime;
 pub mod store;
 pub mod telemetry;
 pub mod types;
 pub mod vfs;
-pub(crate) mod volume;
+mod volume;

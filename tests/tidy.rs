@@ -18,8 +18,10 @@ use cairnfs::types::cid::sha256;
 const LAYERS: &[&[&str]] = &[
     &["cli"],
     &["daemon"],
-    &["config"],
     &["fuse", "api"],
+    &["admin"],
+    &["volume"],
+    &["config", "protocol"],
     &["vfs", "archive"],
     &["replication", "node"],
     &["metadata", "store", "backends"],

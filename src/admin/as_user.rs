@@ -5,11 +5,16 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use super::files::access::{denied, find_as, principal};
-use crate::api::{Access, AsUser, Command, ErrorCode, Failure, PinCommand, What};
-use crate::daemon::handler::names;
 use crate::metadata::Principal;
+use crate::protocol::auth::Access;
+use crate::protocol::auth::AsUser;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::pins::What;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::PinCommand;
 use crate::types::{FileKind, Ino};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::names;
+use crate::volume::open::Volume;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;
 

@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure};
 use crate::config::{LocalChange, LocalRole};
-use crate::daemon::handler::{event, names};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
+use crate::protocol::conflict::{Comparison, ConflictRequest, Difference, DifferingPath};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
+use crate::volume::conflicts::{copy_checkpoint, find};
 use crate::volume::identity::Lock;
-use crate::volume::open::{Volume, VolumeMode, failed, prepare_folder, usage, write_settings};
+use crate::volume::lookup::names;
+use crate::volume::open::{Volume, VolumeMode, event, prepare_folder, write_settings};
 use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, new_namespace, open_readers};
 use crate::volume::startup::{Intent, StartOptions};
 
@@ -22,56 +24,6 @@ use crate::volume::startup::{Intent, StartOptions};
 const BROWSE: &str = "browse";
 const BROWSE_CACHE: ByteSize = ByteSize(1 << 30);
 const PAGE: usize = 1024;
-
-/// A request about a conflict. `id` may be left out if there is only one.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-pub(crate) enum ConflictRequest {
-    /// Lists the first `limit` differences at or below `path`.
-    Compare { id: Option<String>, path: Vec<u8>, limit: usize },
-    /// Builds a volume folder with the other side, for a read-only mount.
-    Checkout { id: Option<String> },
-    /// Keeps this side.
-    Discard { id: Option<String> },
-}
-
-/// How a path differs between the two sides.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Difference {
-    OnlyMine,
-    OnlyTheirs,
-    Content,
-    Attributes,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct DifferingPath {
-    pub difference: Difference,
-    /// A directory that only one side has ends in `/`, and stands for everything in it.
-    pub path: String,
-}
-
-/// The response to [`ConflictRequest::Compare`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Comparison {
-    pub id: String,
-    pub total: u64,
-    pub differences: Vec<DifferingPath>,
-}
-
-pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict, Failure> {
-    let ids = || all.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", ");
-    match (all, id) {
-        ([], _) => Err(Failure::new(ErrorCode::NotFound, "the volume has no conflict")),
-        ([only], None) => Ok(only.clone()),
-        (_, None) => Err(usage(format!("there are several conflicts; name one: {}", ids()))),
-        (_, Some(id)) => all.iter().find(|one| one.id == *id).cloned().ok_or_else(|| {
-            let text = format!("there is no conflict `{id}`; the volume has: {}", ids());
-            Failure::new(ErrorCode::NotFound, text)
-        }),
-    }
-}
 
 pub(crate) fn handle(volume: &Volume, request: ConflictRequest) -> Result<Value, Failure> {
     let conflict = |id: Option<String>| find(&volume.checkpointer.conflicts(), id.as_ref());
@@ -114,24 +66,6 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Value, Fail
     volume.close()?;
     published.map_err(failed)?;
     Ok(json!({ "id": id, "kept": "theirs" }))
-}
-
-/// Copies the other side's checkpoint files into a checkpoint folder.
-pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<(), Failure> {
-    if !conflict.is_complete() {
-        let text = format!(
-            "the checkpoint of conflict {} is damaged on the backends, so it can only be discarded \
-             with `--keep mine`",
-            conflict.id
-        );
-        return Err(Failure::new(ErrorCode::Damaged, text));
-    }
-    for name in conflict.head.manifest.files().map(Manifest::local_name) {
-        let path = to.join(&name);
-        fs::create_dir_all(path.parent().unwrap_or(to)).map_err(failed)?;
-        fs::copy(conflict.dir.join(&name), &path).map_err(failed)?;
-    }
-    Ok(())
 }
 
 fn remove_checkout(volume: &Path, id: &str) -> Result<(), Failure> {
@@ -213,7 +147,7 @@ fn resolve(tree: &Namespace, names: &[Name]) -> Result<Option<Ino>, MetadataErro
 struct Walk<'w> {
     mine: &'w Namespace,
     theirs: &'w Namespace,
-    limit: usize,
+    pub(crate) limit: usize,
     found: Comparison,
 }
 

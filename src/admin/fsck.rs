@@ -4,13 +4,14 @@ use std::fs::File;
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::content::{Profile, import_file};
 use crate::metadata::checkpoint::{Manifest, load_checkpoint};
 use crate::metadata::{ContentRecord, MetadataError, check_event_file};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
-use crate::volume::open::{Volume, failed};
+use crate::volume::open::Volume;
 use crate::volume::workers::local_gc::Collector;
 
 /// Problems that are listed; the others are counted.

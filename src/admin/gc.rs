@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::Link;
-use crate::daemon::handler::{known_backend, names, of_vfs};
 use crate::metadata::{ContentRecord, CopyState, EventKind, NewNode, SetAttributes};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::{
     BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
 };
@@ -19,116 +19,12 @@ use crate::runtime::{Clock, Shutdown};
 use crate::store::CollectReport;
 use crate::types::{BackendId, ByteSize, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{known_backend, names, of_vfs};
+use crate::volume::open::Volume;
+use crate::volume::workers::backend_gc::{tell, times};
 use crate::volume::workers::local_gc::Collector;
-
-/// How often it is asked whether a pass is due.
-const LOOK: Duration = Duration::from_secs(1);
-/// After the start, and after a pass that has to come again: others are proven then.
-const SOON: Duration = Duration::from_mins(10);
-/// After a pass that failed.
-const LATER: Duration = Duration::from_hours(1);
 /// Rows of the metadata that one page of the trash looks at.
 const LOOKED_AT: usize = 10_000;
-
-/// Between two passes, and from a block's death to its end; `None`: only by hand.
-fn times(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
-    let by_itself = config.automatic && config.collect_interval_s > 0;
-    let seconds = Duration::from_secs;
-    by_itself.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
-}
-
-struct Schedule {
-    collector: Arc<BackendCollector>,
-    registry: Arc<Registry>,
-    events: Events,
-    clock: Arc<dyn Clock>,
-    shutdown: Shutdown,
-    upkeep: Arc<RwLock<Upkeep>>,
-}
-
-/// Starts the thread that collects on backends by itself.
-pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
-    let schedule = Schedule {
-        collector: Arc::clone(&volume.collector),
-        registry: Arc::clone(&volume.registry),
-        events: volume.events.clone(),
-        clock: Arc::clone(&volume.clock),
-        shutdown: volume.shutdown.clone(),
-        upkeep: Arc::clone(&volume.upkeep),
-    };
-    std::thread::Builder::new().name("cairn-gc".into()).spawn(move || schedule.work()).map(drop)
-}
-
-impl Schedule {
-    fn work(self) {
-        let mut due: HashMap<BackendId, Instant> = HashMap::new();
-        let mut said: HashMap<BackendId, String> = HashMap::new();
-        let mut before = Duration::ZERO;
-        while !self.registry.activity().pause(&self.shutdown, LOOK) {
-            let Some((interval, grace)) = times(&self.upkeep.read().replication) else { continue };
-            if interval != before {
-                // What is due by the new one may be so long since.
-                due.clear();
-                before = interval;
-            }
-            let specs = self.registry.specs().into_iter();
-            let ids: Vec<BackendId> =
-                specs.filter(|spec| spec.settings().collect).map(|spec| spec.id).collect();
-            due.retain(|id, _| ids.contains(id));
-            for id in ids {
-                let first = || Instant::now() + self.first(&id, interval);
-                if *due.entry(id.clone()).or_insert_with(first) > Instant::now()
-                    || self.registry.get(&id).is_none()
-                {
-                    continue;
-                }
-                let rest = match self.collector.collect(&id, CollectMode::Delete(grace)) {
-                    Ok(report) => {
-                        said.remove(&id);
-                        tell(&self.events, &id, &report);
-                        let again = report.more || report.waiting_copies > 0;
-                        if again { SOON.min(interval) } else { interval }
-                    }
-                    Err(ReplicationError::ShuttingDown) => return,
-                    Err(error) => {
-                        let why = error.to_string();
-                        tracing::warn!(backend = %id, error = %why, "nothing more is collected");
-                        if said.insert(id.clone(), why.clone()).as_ref() != Some(&why) {
-                            self.events.emit_at(
-                                EventKind::CollectionAborted,
-                                &id,
-                                id.as_str(),
-                                &why,
-                            );
-                        }
-                        LATER.min(interval)
-                    }
-                };
-                due.insert(id, Instant::now() + rest);
-            }
-        }
-    }
-
-    /// Until the first pass by this interval: when it is over since the last one.
-    fn first(&self, id: &BackendId, interval: Duration) -> Duration {
-        let Some(last_s) = self.collector.last_pass_s(id) else { return SOON.min(interval) };
-        let since = self.clock.now().seconds.saturating_sub(last_s);
-        let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-        interval.saturating_sub(since).max(SOON.min(interval))
-    }
-}
-
-/// Says what a pass did.
-fn tell(events: &Events, id: &BackendId, report: &Collected) {
-    if report.deleted_blocks == 0 {
-        return;
-    }
-    let (blocks, bytes) = (report.deleted_blocks, ByteSize(report.deleted_bytes));
-    let detail = format!("{blocks} blocks, {bytes}, that nothing needed any more");
-    events.emit_at(EventKind::BlockCollected, id, id.as_str(), &detail);
-    tracing::info!(backend = %id, blocks, %bytes, "collected");
-}
 
 /// `cairn gc`.
 pub(crate) fn gc(
@@ -212,7 +108,7 @@ fn there(volume: &Volume, id: &BackendId, (run, no_grace): (bool, bool)) -> Resu
     Ok(value)
 }
 
-fn entry(cid: &Cid, record: &ContentRecord) -> Value {
+pub(crate) fn entry(cid: &Cid, record: &ContentRecord) -> Value {
     let at: Vec<&BackendId> = record.good_copies().map(|copy| &copy.backend).collect();
     json!({
         "cid": cid.to_string(), "size": record.size, "copies": at,

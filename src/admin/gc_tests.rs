@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::fsck::fsck;
 use crate::content::Profile;
-use crate::daemon::{CreateOptions, Volume, VolumeMode};
 use crate::metadata::{EventKind, NewNode};
 use crate::replication::EventFiles;
 use crate::store::IndexChange;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
+use crate::volume::open::{CreateOptions, Volume, VolumeMode};
 use crate::volume::workers::local_gc::Collector;
 
 struct World {

@@ -3,6 +3,7 @@
 pub(crate) mod as_user;
 pub(crate) mod backend;
 pub(crate) mod backup;
+pub(crate) mod checkpoint;
 pub(crate) mod conflict;
 pub(crate) mod files;
 pub(crate) mod fsck;

@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure};
-use crate::daemon::handler::{event, of_vfs, resolve};
 use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::printable_path;
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::open::{Volume, event};
 
 /// Part of a limit in percent, rounded up: 100 is reached at the limit only.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {

@@ -6,41 +6,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::policy::rules;
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::config::{Config, ConfigError, ReplicationConfig, Upkeep};
-use crate::daemon::handler::event;
 use crate::metadata::EventKind;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MachineOptions;
-use crate::volume::open::{Volume, failed};
-
-/// Contents of a day's sample at most.
-const SAMPLE_MOST: u64 = 4096;
-
-/// After this copies at a place that is away stop counting: never by themselves where the user
-/// asks for that.
-pub(crate) fn grace(config: &ReplicationConfig) -> Duration {
-    if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
-}
-
-/// The core's times.
-///
-/// # Errors
-/// What to write.
-pub(crate) fn tell(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<(), String> {
-    let config = &upkeep.replication;
-    let samples = config.sample_contents.min(SAMPLE_MOST) as usize;
-    let scrub = Duration::from_hours(24 * config.scrub_days);
-    options.cost_ceiling = upkeep.capacity.ceiling()?;
-    options.probe_interval = Duration::from_secs(config.probe_interval_s);
-    options.retry_interval = Duration::from_secs(config.retry_interval_s);
-    options.check_interval = Duration::from_secs(config.check_interval_s);
-    options.proof_age = Duration::from_secs(config.proof_age_s);
-    options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
-    options.scrub_bytes_per_second = config.scrub_bytes_per_second.0;
-    (options.sample_contents, options.scrub_period) =
-        if config.automatic { (samples, scrub) } else { (0, Duration::MAX) };
-    Ok(())
-}
+use crate::volume::open::{Volume, event};
+use crate::volume::settings::{grace, tell};
 
 /// The volume's policy, and how copies are kept.
 pub(crate) fn show(volume: &Volume) -> Value {

@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 
 use super::backup::transfer::make_new;
 use super::files::tree::each_file;
-use crate::api::{ErrorCode, Failure, ProgressReport, SnapshotCommand};
-use crate::daemon::handler::{event, names, of_vfs, resolve};
 use crate::metadata::{EventKind, MetadataError, SnapshotNote, TreeCounts};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::types::{Ino, Name, printable};
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{names, of_vfs, resolve};
+use crate::volume::open::{Volume, event};
 use crate::volume::spool::Spool;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);

@@ -8,8 +8,8 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure};
 use crate::metadata::checkpoint::{IsOver, SqlError, answer};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::open::Volume;
 
 /// How often who waits for its turn is looked after.

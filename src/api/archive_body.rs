@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 
 /// Bytes of a piece, and pieces that wait for a slow reader.
 const PIECE: usize = 128 << 10;

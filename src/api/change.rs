@@ -13,7 +13,7 @@ use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
 use super::jobs::Changed;
 use super::provider::Provider;
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 

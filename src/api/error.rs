@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::protocol::socket::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure};
 
 /// Who is told to come back later comes back after so many seconds.
 const LATER_S: u64 = 5;

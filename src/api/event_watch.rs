@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::metadata::EventQuery;
-use crate::protocol::socket::{Command, Handler};
+use crate::protocol::handler::Handler;
+use crate::protocol::released::command::Command;
 
 /// The number of the newest event, while somebody wants to know it.
 pub(crate) struct News {
@@ -71,7 +72,8 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::protocol::socket::{Failure, ProgressReport};
+    use crate::protocol::failure::Failure;
+    use crate::protocol::handler::ProgressReport;
 
     /// Has one event after another, for whoever follows.
     #[derive(Default)]

@@ -14,10 +14,11 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tower::ServiceExt as _;
 
-use super::{
-    Auth, Command, ErrorCode, Failure, Files, Handler, ProgressReport, Provider, Role, Site,
-    router, routes,
-};
+use super::auth::Role;
+use super::{Auth, Files, Provider, Site, router, routes};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Handler, ProgressReport};
+use crate::protocol::released::command::Command;
 use crate::runtime::SystemClock;
 
 /// A volume that has nothing.

@@ -16,7 +16,9 @@ use utoipa::ToSchema;
 
 use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
-use crate::protocol::socket::{Command, Failure, Handler, ProgressReport};
+use crate::protocol::failure::Failure;
+use crate::protocol::handler::{Handler, ProgressReport};
+use crate::protocol::released::command::Command;
 use crate::types::cid::sha256;
 use crate::types::{Timestamp, hex};
 

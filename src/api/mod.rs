@@ -11,7 +11,7 @@
 
 pub mod answers;
 mod archive_body;
-pub(crate) mod auth;
+mod auth;
 mod change;
 mod dashboard;
 mod drain_body;
@@ -21,6 +21,7 @@ mod extract;
 #[cfg(test)]
 mod fuzz;
 mod jobs;
+mod limits;
 mod provider;
 mod receive;
 mod response_cache;
@@ -33,29 +34,26 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::from_fn_with_state;
 
-pub(crate) use self::auth::user_tokens::AsUser;
 pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
 pub use self::error::{Problem, ProblemCode};
 pub use self::extract::time_of;
 pub use self::jobs::{Job, JobProgress, JobState};
 pub use self::provider::{Files, Provider, Site};
+pub(crate) use crate::protocol::auth::AsUser;
+pub use crate::protocol::failure::{ErrorCode, Failure};
+pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};
 pub use crate::protocol::pin_requests::{
-    NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
+    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
-pub use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
+pub use crate::protocol::pins::What;
+pub use crate::protocol::released::command::Command;
+pub use crate::protocol::released::pin_requests::RequestCommand;
+pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
 pub use crate::protocol::released::snapshots::SnapshotCommand;
 pub(crate) use crate::protocol::socket::connect_extension;
-pub use crate::protocol::socket::{
-    Command, ErrorCode, Expected, Failure, Handler, ProgressReport, Seen, Upload, Written, connect,
-    connect_stream, serve,
-};
+pub use crate::protocol::socket::{connect, connect_stream, serve};
 
-/// Points of a line over time, unless it is said how many.
-pub const HISTORY_POINTS: u16 = 300;
-/// Rows that answer a question, unless it is said how many.
-pub const SQL_ROWS: u32 = 1000;
-/// And at most.
-pub const SQL_ROWS_MOST: u32 = 10_000;
+pub use self::limits::{HISTORY_POINTS, SQL_ROWS, SQL_ROWS_MOST};
 /// The longest body of a request that is no file.
 const BODY: usize = 1 << 20;
 

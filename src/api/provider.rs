@@ -11,14 +11,17 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::auth::rate_limit::Rates;
-use super::auth::user_tokens::{AsUser, check_change};
+use super::auth::user_tokens::check_change;
 use super::auth::{Access, Auth, Caller};
 use super::error::{Problem, ProblemCode};
 use super::event_watch::News;
 use super::jobs::{Changed, Job, Jobs};
 use super::response_cache::SharedAnswer;
 use super::tus::store::Uploads;
-use crate::protocol::socket::{Command, ErrorCode, Failure, Handler};
+use crate::protocol::auth::AsUser;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::Handler;
+use crate::protocol::released::command::Command;
 
 /// Commands that run at a time; more wait.
 const COMMANDS: usize = 16;

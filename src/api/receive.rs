@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use super::auth::Access;
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use crate::protocol::socket::{ErrorCode, Expected, Failure, Upload, Written};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::Name;
 
 /// Pieces of a body that wait to be written.

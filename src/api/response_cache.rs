@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::error::Problem;
-use crate::protocol::socket::Seen;
+use crate::protocol::handler::Seen;
 
 /// An answer is given again for so long while nobody changed anything: what changes by itself,
 /// as a backend that goes away, is not seen earlier by those who look for it either.

@@ -6,14 +6,16 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use clap::Subcommand;
 use serde_json::json;
 
 use super::client::Target;
 use super::output::Output;
-use super::verbs::CarVerb;
-use crate::api::{Command, ErrorCode, Failure};
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 
 /// Bytes of a listing that need no temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
@@ -86,23 +88,22 @@ fn to_stdout(
         let text = "an archive is not for a terminal: name a file with -o, or pipe it";
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    let (mut from, to) = std::io::pipe().map_err(super::failed)?;
+    let (mut from, to) = std::io::pipe().map_err(failed)?;
     let copy = std::thread::spawn(move || {
         let mut out = std::io::stdout().lock();
         std::io::copy(&mut from, &mut out).and_then(|_| out.flush())
     });
     let sent = target.send(&command(to.as_raw_fd()), output);
     drop(to);
-    let copied =
-        copy.join().map_err(|_| super::failed("the thread that writes standard output ended"))?;
+    let copied = copy.join().map_err(|_| failed("the thread that writes standard output ended"))?;
     sent?;
-    copied.map_err(|e| super::failed(format!("standard output: {e}")))
+    copied.map_err(|e| failed(format!("standard output: {e}")))
 }
 
 pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Failure> {
     let (target, inner) = Target::of_path(dest)?;
     let value = if file == Path::new("-") {
-        let (from, mut to) = std::io::pipe().map_err(super::failed)?;
+        let (from, mut to) = std::io::pipe().map_err(failed)?;
         // Not joined: it ends with its input, or with this process.
         std::thread::spawn(move || std::io::copy(&mut std::io::stdin().lock(), &mut to));
         target.send(&Command::Import { path: inner, fd: from.as_raw_fd() }, output)?
@@ -126,7 +127,7 @@ fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
 fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     let mut reader = CarReader::new(open(file)?).map_err(|e| of_archive(file, &e.into()))?;
     let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
-    let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(super::failed);
+    let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(failed);
     let (is_json, mut separator) = (output.is_json(), "");
     if is_json {
         add(format_args!("["))?;
@@ -143,11 +144,11 @@ fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     if is_json {
         add(format_args!("]\n"))?;
     }
-    let mut listing = listing.into_inner().map_err(super::failed)?;
-    listing.rewind().map_err(super::failed)?;
+    let mut listing = listing.into_inner().map_err(failed)?;
+    listing.rewind().map_err(failed)?;
     match std::io::copy(&mut listing, &mut std::io::stdout().lock()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(super::failed(format!("standard output: {error}")))
+            Err(failed(format!("standard output: {error}")))
         }
         _ => Ok(()),
     }
@@ -157,10 +158,14 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
     match verb {
         CarVerb::Ls { file } => list(file, output)?,
         CarVerb::Verify { file } => {
-            let spool = tempfile::tempdir().map_err(super::failed)?;
+            let spool = tempfile::tempdir().map_err(failed)?;
             let mut bar = output.progress();
             let archive = Archive::read(&mut open(file)?, spool.path(), &mut |done| {
-                bar.show(&crate::api::ProgressReport { what: "blocks".into(), done, total: None });
+                bar.show(&crate::protocol::handler::ProgressReport {
+                    what: "blocks".into(),
+                    done,
+                    total: None,
+                });
             })
             .and_then(|archive| archive.check_limits().map(|()| archive))
             .map_err(|e| of_archive(file, &e))?;
@@ -176,4 +181,18 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum CarVerb {
+    /// List blocks: CID, offset, length.
+    Ls {
+        /// The archive; `-` is stdin.
+        file: PathBuf,
+    },
+    /// Check hashes, the index, and that no block is missing.
+    Verify {
+        /// The archive; `-` is stdin.
+        file: PathBuf,
+    },
 }

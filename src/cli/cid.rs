@@ -9,11 +9,12 @@ use serde_json::json;
 
 use super::client::Target;
 use super::output::Output;
-use crate::api::{Command, ErrorCode, Failure};
 use crate::content::{
     DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
     symlink,
 };
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 use crate::types::printable;
 
 pub(super) fn cid(

@@ -8,14 +8,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::Value;
 
 use super::output::Output;
-use crate::api::{
-    Command, ErrorCode, Failure, Handler, PinCommand, QueueCommand, SnapshotCommand, connect,
-    connect_extension, connect_stream,
-};
-use crate::daemon::{
-    ConflictRequest, Intent, Lock, StartOptions, Volume, VolumeMode, default_volume, offline,
-    repair_metadata,
-};
+use crate::daemon::offline;
+use crate::protocol::conflict::ConflictRequest;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::Handler;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::released::snapshots::SnapshotCommand;
+use crate::protocol::socket::{connect, connect_extension, connect_stream};
+use crate::volume::identity::{Lock, default_volume};
+use crate::volume::open::{Volume, VolumeMode};
+use crate::volume::rebuild::repair_metadata;
+use crate::volume::startup::{Intent, StartOptions};
 
 /// A cairn mount of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,7 +58,7 @@ pub(super) fn mounts() -> Vec<MountEntry> {
         // root mounts have the type `fuse`, those by fusermount3 `fuse.cairn`.
         matches!(right.next()?, "fuse" | "fuse.cairn").then_some(())?;
         let volume = unescape(right.next()?);
-        let ours = volume.is_absolute() && crate::daemon::Identity::exists(&volume);
+        let ours = volume.is_absolute() && crate::volume::identity::Identity::exists(&volume);
         ours.then(|| Some(MountEntry { mountpoint: unescape(left.split(' ').nth(4)?), volume }))?
     };
     text.lines().filter_map(entry).collect()
@@ -76,7 +81,7 @@ impl Target {
 
     /// The same; `None` outside of every mount.
     pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>, Failure> {
-        let mut absolute = std::path::absolute(path).map_err(super::failed)?;
+        let mut absolute = std::path::absolute(path).map_err(failed)?;
         // Symlinks above the last name are followed, the last one is not: verbs
         // are about the link itself.
         if let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name())
@@ -97,14 +102,13 @@ impl Target {
 
     /// A volume by its folder or where it is mounted, or the default one.
     pub fn of_volume(volume: Option<PathBuf>) -> Result<Self, Failure> {
-        let volume =
-            std::path::absolute(volume.unwrap_or_else(default_volume)).map_err(super::failed)?;
+        let volume = std::path::absolute(volume.unwrap_or_else(default_volume)).map_err(failed)?;
         if let Some((mounted, below)) = Self::try_of_path(&volume)?
             && below.is_empty()
         {
             return Ok(mounted);
         }
-        crate::daemon::Identity::load(&volume)?;
+        crate::volume::identity::Identity::load(&volume)?;
         Ok(Self { volume })
     }
 
@@ -179,7 +183,7 @@ impl Target {
 
     /// Like [`Target::send`], for a request about a conflict.
     pub fn conflict(&self, request: &ConflictRequest) -> Result<Value, Failure> {
-        let value = serde_json::to_value(request).map_err(super::failed)?;
+        let value = serde_json::to_value(request).map_err(failed)?;
         if let Some(answer) = connect_extension(&self.volume, value.clone()) {
             return answer;
         }

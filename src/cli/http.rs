@@ -6,10 +6,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::MountOrVolume;
-use crate::api::{Command, Failure, Role, TokenCommand};
+use crate::protocol::auth::Role;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::tokens::TokenCommand;
 
 /// Where a mount answers over HTTP.
 #[derive(Debug, Default, Args)]

@@ -6,8 +6,9 @@ use std::io::{IsTerminal, Write};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use crate::api::ProgressReport;
-use crate::api::answers::{Safety, VolumeState};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::safety::Safety;
+use crate::protocol::status::VolumeState;
 use crate::types::{ByteSize, printable};
 
 /// Prints answers as text or as JSON.

@@ -9,7 +9,10 @@ use serde_json::{Value, json};
 
 use super::client::Target;
 use super::output::Output;
-use crate::api::{Command, ErrorCode, Failure, PinCommand, What};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::pins::What;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::PinCommand;
 use crate::types::{ByteSize, Cid, Timestamp, printable};
 
 /// Rows that one list looks at, at most: then it says where it goes on.
@@ -47,7 +50,7 @@ pub(super) enum PinVerb {
     )]
     Ls {
         #[command(flatten)]
-        target: super::verbs::MountOrVolume,
+        target: super::args::target::MountOrVolume,
         /// Of a pin, or of one of its copies.
         #[arg(long)]
         state: Option<String>,
@@ -113,7 +116,7 @@ pub(super) enum PinVerb {
     #[command(after_help = "Examples:\n  cairn pin map ~/data\n  cairn pin map ~/data/thesis")]
     Map {
         #[command(flatten)]
-        target: super::verbs::MountOrVolume,
+        target: super::args::target::MountOrVolume,
     },
     /// Make the copies that are missing, without waiting for the end of pauses.
     #[command(

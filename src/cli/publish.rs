@@ -9,11 +9,13 @@ use serde_json::json;
 
 use super::client::Target;
 use super::output::Output;
-use crate::api::{Command, ErrorCode, Failure};
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
-use crate::daemon::Identity;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 use crate::runtime::Bridge;
 use crate::types::Cid;
+use crate::volume::identity::Identity;
 
 /// A tree of terabytes is on its way for days; whoever does not want to wait ends it.
 const UPLOAD: Duration = Duration::from_hours(24 * 30);
@@ -51,7 +53,7 @@ fn wait<T>(
     most: Duration,
     call: impl Future<Output = Result<T, BackendError>>,
 ) -> Result<T, Failure> {
-    bridge.wait(most, call).map_err(super::failed)?.map_err(|error| of_kubo(&error))
+    bridge.wait(most, call).map_err(failed)?.map_err(|error| of_kubo(&error))
 }
 
 /// The Kubo that `--to` names.
@@ -75,7 +77,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     // The same path of the same volume takes its own place.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
     let kubo = publisher(&spec, &name).map_err(|error| of_kubo(&error))?;
-    let bridge = Bridge::start(1).map_err(super::failed)?;
+    let bridge = Bridge::start(1).map_err(failed)?;
     if request.stop {
         if let Some(path) = &request.mfs {
             wait(&bridge, REQUEST, kubo.show_at(path, None))?;
@@ -110,7 +112,7 @@ fn upload(
     bridge: &Bridge,
     output: &Output,
 ) -> Result<Cid, Failure> {
-    let (from, to) = std::io::pipe().map_err(super::failed)?;
+    let (from, to) = std::io::pipe().map_err(failed)?;
     let (whole, is_whole) = tokio::sync::oneshot::channel();
     std::thread::scope(|scope| {
         let taking =
@@ -127,7 +129,7 @@ fn upload(
         } else {
             drop(whole);
         }
-        let taken = taking.join().map_err(|_| super::failed("the thread that uploads ended"))?;
+        let taken = taking.join().map_err(|_| failed("the thread that uploads ended"))?;
         match (taken, written) {
             (Ok(root), Ok(_)) => Ok(root),
             // The pipe broke because Kubo took no more.

@@ -3,11 +3,13 @@
 use clap::Subcommand;
 use serde_json::Value;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use super::pins::{Named, NamedSome, add, copies, requests, whats};
-use super::verbs::MountOrVolume;
-use crate::api::{Command, Failure, QueueCommand};
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::QueueCommand;
 use crate::types::printable;
 
 const NOTHING: &str = "nothing is paused";

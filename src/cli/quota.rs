@@ -1,11 +1,15 @@
 //! `cairn quota`.
 
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
 
 use super::client::Target;
 use super::output::Output;
-use super::verbs::{QuotaPath, QuotaVerb};
-use crate::api::{Command, Failure};
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+use crate::types::ByteSize;
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
     match of.volume {
@@ -49,4 +53,46 @@ fn show(target: &Target, command: &Command, output: &Output) -> Result<(), Failu
         output.note("there is no quota; `cairn quota set PATH --size 10GiB` sets one");
     }
     Ok(())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct QuotaPath {
+    /// A path in a mount; with --volume, from the volume's root.
+    pub path: PathBuf,
+    /// The volume's folder: for one that is not mounted.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum QuotaVerb {
+    /// Set limits of a directory; of the mount's root, they hold for the volume.
+    #[command(
+        after_help = "Examples:\n  cairn quota set ~/data/home/ann --size 10GiB --inodes 1000000\n  cairn quota set ~/data --size 1TiB     (the whole volume)\n  cairn quota set ~/data/home/ann --inodes 0     (lifts this limit)\n\nBytes are the lengths of the files below. What would go over fails with EDQUOT, for the whole volume with ENOSPC."
+    )]
+    Set {
+        #[command(flatten)]
+        target: QuotaPath,
+        /// Most bytes, such as 10GiB; 0 lifts the limit.
+        #[arg(long)]
+        size: Option<ByteSize>,
+        /// Most files, directories and others; 0 lifts the limit.
+        #[arg(long)]
+        inodes: Option<u64>,
+    },
+    /// Show the quotas that hold at a path, the nearest first.
+    Show {
+        #[command(flatten)]
+        target: QuotaPath,
+    },
+    /// List the quotas at and below a path.
+    Ls {
+        #[command(flatten)]
+        target: QuotaPath,
+    },
+    /// Remove a directory's quota.
+    Remove {
+        #[command(flatten)]
+        target: QuotaPath,
+    },
 }

@@ -9,14 +9,15 @@ use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 use url::Url;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::MountOrVolume;
-use crate::api::{Command, ErrorCode, Failure};
 use crate::backends::peer::PORT;
 use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 
 /// A call of the store that takes longer has failed.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -97,7 +98,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let url = if store.contains("://") {
         store
     } else {
-        let path = std::path::absolute(&store).map_err(super::failed)?;
+        let path = std::path::absolute(&store).map_err(crate::protocol::failure::failed)?;
         let url = Url::from_file_path(&path);
         url.map_err(|()| usage(format!("{} is no path", path.display())))?.into()
     };
@@ -174,7 +175,8 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
         );
     }
     // The daemon has a folder of its own.
-    let absolute = |path: PathBuf| std::path::absolute(path).map_err(super::failed);
+    let absolute =
+        |path: PathBuf| std::path::absolute(path).map_err(crate::protocol::failure::failed);
     let command = Command::Gateway {
         listen: arguments.listen.to_string(),
         tokens: tokens.map(absolute).transpose()?,

@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::Value;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::MountOrVolume;
-use crate::api::{Command, Failure, SnapshotCommand};
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::types::ByteSize;
 
 #[derive(Debug, Subcommand)]

@@ -3,10 +3,12 @@
 use clap::Args;
 use serde_json::Value;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::MountOrVolume;
-use crate::api::{Command, Failure, SQL_ROWS, SQL_ROWS_MOST};
+use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
 use crate::types::printable;
 
 #[derive(Debug, Args)]

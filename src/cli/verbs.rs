@@ -1,22 +1,35 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use super::args::local_store::Local;
-use super::backend::BackendVerb;
+use super::args::mount::Mount;
+use super::args::target::MountOrVolume;
+use super::backend::loss::SimulateLoss;
+use super::backend::{BackendVerb, Heal, Migrate};
+use super::car::CarVerb;
+use super::client::Target;
 use super::http::{Http, TokenVerb};
+use super::output::Output;
 use super::pins::PinVerb;
+use super::policy::PolicyVerb;
 use super::queue::QueueVerb;
+use super::quota::QuotaVerb;
 use super::serve::{GatewayArguments, ServeArguments};
 use super::snapshot::SnapshotVerb;
 use super::sql::Query;
+use super::status::events::{EventsArguments, HooksVerb};
 use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
-use super::volume::setup::ConfigVerb;
+use super::volume::recover::Recover;
+use super::volume::setup::{ConfigVerb, Init};
 use crate::metadata::Severity;
-use crate::telemetry::LogFormat;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
+use crate::telemetry::{LogFormat, init_logging};
 use crate::types::ByteSize;
 
 const EXIT_CODES: &str = "\
@@ -50,213 +63,6 @@ pub(super) struct Arguments {
     pub log_format: Option<LogFormat>,
     #[command(subcommand)]
     pub verb: Verb,
-}
-
-/// A mountpoint, or a volume's folder.
-#[derive(Debug, Args)]
-pub(super) struct MountOrVolume {
-    /// A mountpoint, or any path in it.
-    pub mountpoint: Option<PathBuf>,
-    /// The volume's folder (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend 'file:///mnt/c/cairn?domain=attic'\n  cairn init --volume ~/volume --policy min=1,target=2\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn --local-role cache --cache-size 20GiB"
-)]
-pub(super) struct Init {
-    /// The volume's folder (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-    /// A backend besides the local store: a path, <file:///path?id=NAME&domain=NAME&capacity=SIZE&read_only=1>,
-    /// <s3://BUCKET/PREFIX?endpoint=URL&region=NAME&auth=file:PATH>, <ipfs://HOST:5001/FOLDER?auth=file:PATH>,
-    /// <ipfs-cluster://HOST:9094/FOLDER?auth=file:PATH>,
-    /// <pinning+https://HOST/ROOT?gateway=URL&auth=file:PATH>, <pinata://FOLDER?gateway=URL&auth=file:PATH>,
-    /// <car:///PATH>, <parquet:///PATH>, <sftp://USER@HOST/PATH>, <webdavs://HOST/PATH?auth=file:PATH&durable=1>,
-    /// <azblob://CONTAINER/PREFIX?account=NAME>, <gcs://BUCKET/PREFIX> or <cairn://HOST:7180?auth=file:PATH>.
-    #[arg(long = "backend", value_name = "URL")]
-    pub backends: Vec<String>,
-    /// Copies: `min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue`; any part.
-    #[arg(long, default_value = "")]
-    pub policy: String,
-    /// How CIDs are made: unixfs-v1-2025 or unixfs-v0-2015.
-    #[arg(long, default_value = "unixfs-v1-2025")]
-    pub profile: String,
-    #[command(flatten)]
-    pub local: Local,
-}
-
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
-#[derive(Debug, Default, Args)]
-#[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (a line of fstab)\n\nOptions of -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts by itself, unchecked; needs root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
-)]
-pub(super) struct Mount {
-    /// Where.
-    pub mountpoint: PathBuf,
-    /// The volume's folder; made if there is none.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-    /// A backend, as in `cairn init`; added when the volume does not have it.
-    #[arg(long = "backend", value_name = "URL")]
-    pub backends: Vec<String>,
-    #[command(flatten)]
-    pub local: Local,
-    #[command(flatten)]
-    pub http: Http,
-    /// Stay in the foreground.
-    #[arg(long, short = 'f')]
-    pub foreground: bool,
-    /// Allow no changes, and write nothing to any backend.
-    #[arg(long)]
-    pub read_only: bool,
-    /// Take the volume from a mount elsewhere, which then stops accepting writes.
-    #[arg(long, conflicts_with = "read_only")]
-    pub take_over: bool,
-    /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
-    #[arg(long, hide = true)]
-    pub must_exist: bool,
-    /// Mount options, as fstab passes them.
-    #[arg(short = 'o', value_name = "OPTS")]
-    pub options: Vec<String>,
-    /// Say nothing when it is mounted, as mount(8) does.
-    #[arg(long, short)]
-    pub quiet: bool,
-    /// Told when the mount answers (used between cairn's own processes).
-    #[arg(long, hide = true)]
-    pub ready: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full"
-)]
-pub(super) struct Recover {
-    /// One of the volume's backends. The others are found through it; none is written to.
-    #[arg(long, value_name = "URL")]
-    pub from: String,
-    /// The new volume's folder.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-    /// Which volume, when several lie there.
-    #[arg(long)]
-    pub volume_id: Option<String>,
-    /// Bring all contents too, not only when they are read.
-    #[arg(long)]
-    pub full: bool,
-    #[command(flatten)]
-    pub local: Local,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (the next ones; numbers only rise)\n\nOf many copies in one second, one event has the number and the first CIDs. Kept for events.keep_days and events.keep_bytes (cairn.toml)."
-)]
-pub(super) struct EventsArguments {
-    #[command(flatten)]
-    pub target: MountOrVolume,
-    /// Go on with those that are to come, until it is interrupted.
-    #[arg(long, short)]
-    pub follow: bool,
-    /// Not before: 2h (ago), or 2026-11-22T08:00:00Z.
-    #[arg(long, value_name = "TIME")]
-    pub since: Option<String>,
-    /// Not after.
-    #[arg(long, value_name = "TIME", conflicts_with = "follow")]
-    pub until: Option<String>,
-    /// Only of these kinds.
-    #[arg(long = "kind", value_name = "KIND,...", value_delimiter = ',')]
-    pub kinds: Vec<String>,
-    /// At least: info, notice, warning, alarm.
-    #[arg(long, value_parser = severity)]
-    pub severity: Option<Severity>,
-    /// Only about this backend.
-    #[arg(long, value_name = "ID")]
-    pub backend: Option<String>,
-    /// Only about what begins so: a CID, a path, a backend.
-    #[arg(long, value_name = "CID")]
-    pub subject: Option<String>,
-    /// At most so many, the last ones (with --after: the first ones).
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
-    pub limit: u16,
-    /// The events after this number.
-    #[arg(long, value_name = "NUMBER")]
-    pub after: Option<u64>,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExit code 4 when contents stay below their min; the message says why."
-)]
-pub(super) struct Heal {
-    /// A mountpoint, or any path in it.
-    pub mountpoint: Option<PathBuf>,
-    /// Only what has, or had, a copy at this backend.
-    #[arg(long, value_name = "ID", conflicts_with = "path")]
-    pub backend: Option<String>,
-    /// Only what is below this path of a mount (with --volume, from its root).
-    #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
-    pub path: Option<PathBuf>,
-    /// Return when all is healed, or nothing more can be.
-    #[arg(long)]
-    pub wait: bool,
-    /// The volume's folder.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (this machine and that disk at once)\n\nNothing is changed. lost: no copy is left; uncertain: none that was read back."
-)]
-pub(super) struct SimulateLoss {
-    /// Backends that are lost at once; `local` is the volume's own store.
-    #[arg(required = true, value_name = "BACKEND")]
-    pub backends: Vec<String>,
-    /// The volume's folder.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach content gets its new copy first, which is read back; then the old one is given up.\nWhat its policy keeps where it is stays."
-)]
-pub(super) struct Migrate {
-    /// The backend that copies leave.
-    pub from: String,
-    /// The one that they go to.
-    pub to: String,
-    /// Only of files below this path of a mount (with --volume, from its root).
-    #[arg(long)]
-    pub path: Option<PathBuf>,
-    #[command(flatten)]
-    pub manner: Manner,
-    /// The volume's folder.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Manner {
-    /// Return when nothing is left to move (exit code 4: it does not get on).
-    #[arg(long)]
-    pub wait: bool,
-    /// Only say how many copies and bytes would move.
-    #[arg(long, conflicts_with = "wait")]
-    pub dry_run: bool,
-    /// End it; what has moved stays where it is.
-    #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
-    pub stop: bool,
-}
-
-fn severity(text: &str) -> Result<Severity, String> {
-    Severity::from_name(text).ok_or_else(|| {
-        let names = Severity::ALL.map(Severity::as_str).join(", ");
-        format!("there are: {names}")
-    })
 }
 
 #[derive(Debug, Subcommand)]
@@ -510,152 +316,116 @@ pub(super) enum Verb {
     },
 }
 
-const POLICY_PARTS: &str = "\
-Parts of a TEXT, with commas between them; what is left out is inherited:
-  min=2,target=3,max=5        copies: fewer is an alarm, the aim, more are trimmed
-  level=QUORUM                what fsync waits for: LOCAL_DURABILITY, SINGLE, QUORUM, ALL, TIERED, PROGRESSIVE
-  wait_on=close               close or fsync
-  on_degraded=queue           queue or fail, with too few places in reach
-  distinct=device             device, host, site or provider: what two copies must not share
-  strategy=balanced           balanced, performance, cost, priority, size, custom
-  weights=a:3/b:1             with strategy=custom
-  prefer=a/b  exclude=c       backends; an empty list clears what is inherited
-  tiers=ssd:1:until=30d/disk:2/archive:1:after=90d:by=access";
-
-#[derive(Debug, Subcommand)]
-pub(super) enum PolicyVerb {
-    /// Show the policy in force.
-    #[command(
-        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive --volume ~/volume     (a named one; ./archive is a path)"
-    )]
-    Show {
-        /// A path in a mount, or the name of a policy (default: the volume's own).
-        of: Option<PathBuf>,
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
-    /// Set the policy of a path, or parts of the volume's.
-    #[command(
-        after_long_help = POLICY_PARTS,
-        after_help = "Examples:\n  cairn policy set min=2,target=3 --volume ~/volume\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (and parts over it)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (what it would change)\n--help lists the parts."
-    )]
-    Set {
-        /// A text, or the NAME of a policy with parts after it; empty inherits.
-        #[arg(value_name = "TEXT|NAME")]
-        text: OsString,
-        /// A path in a mount (default: the volume's own). PATH TEXT is taken, too, when the
-        /// first is a path and the second is none.
-        path: Option<OsString>,
-        /// Only say what it would change: how many copies are made and given up. Of the
-        /// volume's own policy.
-        #[arg(long)]
-        dry_run: bool,
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
-    /// Make or change a named policy; what uses it follows.
-    #[command(
-        after_long_help = POLICY_PARTS,
-        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site --volume ~/volume\n\nWhat the text leaves out is as in the volume's own policy. --help lists the parts."
-    )]
-    Define {
-        /// Of a-z, 0-9, `-`, `_`, `.`, a letter first.
-        name: String,
-        /// Its parts.
-        text: String,
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
-    /// List the named policies.
-    Ls {
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
-    /// Remove a named policy; refused while it is used.
-    Rm {
-        /// Its name.
-        name: String,
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
-    /// Say which rule comes from where, where copies are, and what is missing and why.
-    #[command(after_help = "Example:\n  cairn policy explain ~/data/thesis/chapter-1.tex")]
-    Explain {
-        /// A path in a mount.
-        path: PathBuf,
-    },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct QuotaPath {
-    /// A path in a mount; with --volume, from the volume's root.
-    pub path: PathBuf,
-    /// The volume's folder: for one that is not mounted.
-    #[arg(long)]
-    pub volume: Option<PathBuf>,
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum QuotaVerb {
-    /// Set limits of a directory; of the mount's root, they hold for the volume.
-    #[command(
-        after_help = "Examples:\n  cairn quota set ~/data/home/ann --size 10GiB --inodes 1000000\n  cairn quota set ~/data --size 1TiB     (the whole volume)\n  cairn quota set ~/data/home/ann --inodes 0     (lifts this limit)\n\nBytes are the lengths of the files below. What would go over fails with EDQUOT, for the whole volume with ENOSPC."
-    )]
-    Set {
-        #[command(flatten)]
-        target: QuotaPath,
-        /// Most bytes, such as 10GiB; 0 lifts the limit.
-        #[arg(long)]
-        size: Option<ByteSize>,
-        /// Most files, directories and others; 0 lifts the limit.
-        #[arg(long)]
-        inodes: Option<u64>,
-    },
-    /// Show the quotas that hold at a path, the nearest first.
-    Show {
-        #[command(flatten)]
-        target: QuotaPath,
-    },
-    /// List the quotas at and below a path.
-    Ls {
-        #[command(flatten)]
-        target: QuotaPath,
-    },
-    /// Remove a directory's quota.
-    Remove {
-        #[command(flatten)]
-        target: QuotaPath,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum CarVerb {
-    /// List blocks: CID, offset, length.
-    Ls {
-        /// The archive; `-` is stdin.
-        file: PathBuf,
-    },
-    /// Check hashes, the index, and that no block is missing.
-    Verify {
-        /// The archive; `-` is stdin.
-        file: PathBuf,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum HooksVerb {
-    /// Tell every hook of cairn.toml of a test, and say what came back.
-    #[command(
-        after_help = "Example:\n  cairn hooks test --volume ~/volume     (exit code 1 when one failed)"
-    )]
-    Test {
-        /// The volume's folder.
-        #[arg(long)]
-        volume: Option<PathBuf>,
-    },
+pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
+    let level = arguments.log_level.as_deref();
+    let usage = |text: String| Failure::new(ErrorCode::Usage, text);
+    if !matches!(arguments.verb, Verb::Mount(_)) {
+        let usual = match arguments.verb {
+            Verb::Serve(_) => "info",
+            // These call it an error that a compaction is left to the mount (decision 0027).
+            Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
+                "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
+                 fjall::worker_pool=off"
+            }
+            _ => "warn",
+        };
+        init_logging(level.unwrap_or(usual), arguments.log_format.unwrap_or_default())
+            .map_err(usage)?;
+    }
+    let output = Output::new(arguments.json);
+    match arguments.verb {
+        Verb::Init(init) => super::volume::setup::init(&init, &output),
+        Verb::Mount(request) => {
+            super::mount::command::mount(&request, level, arguments.log_format, &output)
+        }
+        Verb::Umount { target, timeout, force, volume } => {
+            super::mount::command::umount(target, volume, timeout, force, &output)
+        }
+        Verb::Status { target, check } => super::status::status(target, check, &output),
+        Verb::Info { path } => {
+            let (target, path) = Target::of_path(&path)?;
+            let value = target.send(&Command::Info { path }, &output)?;
+            output.info(&value);
+            Ok(())
+        }
+        Verb::Cid { paths, profile, no_hidden } => {
+            super::cid::cid(&paths, profile.as_deref(), no_hidden, &output)
+        }
+        Verb::Sync { path, volume } => {
+            let (target, path) = match (path, volume) {
+                (Some(path), _) => Target::of_path(&path)?,
+                (None, volume) => (Target::of_volume(volume)?, Vec::new()),
+            };
+            let value = target.send(&Command::Sync { path }, &output)?;
+            output.fields(&value, &["path", "result"]);
+            match value["waits"].as_str() {
+                Some(text) => Err(Failure::new(ErrorCode::Degraded, text)),
+                None => Ok(()),
+            }
+        }
+        Verb::Backend { verb } => super::backend::backend(verb, &output),
+        Verb::Heal(request) => super::backend::heal(request, &output),
+        Verb::Trim { target, wait } => super::backend::trim(target, wait, &output),
+        Verb::Migrate(request) => super::backend::migrate(request, &output),
+        Verb::Query(request) => super::sql::query(request, &output),
+        Verb::SimulateLoss(request) => super::backend::loss::simulate(request, &output),
+        Verb::Policy { verb } => super::policy::policy(verb, &output),
+        Verb::Pin { verb } => super::pins::pin(verb, &output),
+        Verb::Queue { verb } => super::queue::queue(verb, &output),
+        Verb::Snapshot { verb } => super::snapshot::snapshot(verb, &output),
+        Verb::Quota { verb } => super::quota::quota(verb, &output),
+        Verb::Export { path, output: file, car_version, metadata } => {
+            super::car::export(&path, &file, car_version, metadata, &output)
+        }
+        Verb::Import { file, dest } => super::car::import(&file, &dest, &output),
+        Verb::Publish(request) => super::publish::publish(&request, &output),
+        Verb::Car { verb } => super::car::car(&verb, &output),
+        Verb::Checkpoint { now, base, target } => {
+            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+            let value = target.send(&Command::Checkpoint { base, now }, &output)?;
+            output.fields(&value, &["sequence", "cid", "copies"]);
+            Ok(())
+        }
+        Verb::Recover(request) => super::volume::recover::recover(&request, &output),
+        Verb::Conflict { verb } => super::volume::conflict::conflict(verb, &output),
+        Verb::Fsck { target, repair, deep } => {
+            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+            let value = target.fsck(repair, deep, &output)?;
+            output.fields(
+                &value,
+                &["problems", "repaired", "remaining", "deep", "reclaimable_bytes"],
+            );
+            Ok(())
+        }
+        Verb::Config { verb, volume } => super::volume::setup::config(verb, volume, &output),
+        Verb::Gc(arguments) => super::volume::gc::gc(arguments, &output),
+        Verb::Serve(arguments) => super::serve::run(arguments, &output),
+        Verb::Gateway(arguments) => super::serve::gateway(arguments, &output),
+        Verb::Trash { verb } => super::volume::gc::trash(verb, &output),
+        Verb::Open { target } => super::http::open(target, &output),
+        Verb::Token { verb } => super::http::token(verb, &output),
+        Verb::Events(arguments) => super::status::events::events(arguments, &output),
+        Verb::History(arguments) => super::status::history::history(arguments, &output),
+        Verb::Hooks { verb: HooksVerb::Test { volume } } => {
+            super::status::events::test_hooks(volume, &output)
+        }
+        Verb::Stats { volume } => {
+            let value = Target::of_volume(volume)?.send(&Command::Stats, &output)?;
+            output.text(&value, "text");
+            Ok(())
+        }
+        Verb::Completions { shell } => {
+            clap_complete::generate(
+                shell,
+                &mut Arguments::command(),
+                "cairn",
+                &mut std::io::stdout(),
+            );
+            Ok(())
+        }
+        Verb::Man { dir } => {
+            std::fs::create_dir_all(&dir).map_err(failed)?;
+            clap_mangen::generate_to(Arguments::command(), &dir).map_err(failed)
+        }
+    }
 }

@@ -18,12 +18,14 @@ use tokio::sync::Semaphore;
 use super::handler::Commands;
 use super::public_cids::PublicCids;
 use crate::admin::files::access::principal;
-use crate::api::{Access, ErrorCode, Failure};
+use crate::admin::files::names::found;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::{InodeRecord, Principal};
 use crate::node::{
     CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway_with,
 };
+use crate::protocol::auth::Access;
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::Step;
 use crate::types::{Cid, FileKind, Ino, Name};
@@ -212,16 +214,6 @@ impl Files {
     }
 }
 
-pub(super) fn found(ino: Ino, record: &InodeRecord) -> Option<Found> {
-    let is_directory = match record.kind {
-        FileKind::Directory => true,
-        FileKind::File => false,
-        _ => return None,
-    };
-    let modified = record.mtime.to_system();
-    Some(Found { inode: ino.0, is_directory, size: record.size, modified })
-}
-
 impl Tree for Files {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
@@ -353,7 +345,7 @@ impl Commands {
             Failure::new(ErrorCode::Usage, text)
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
-        let _one = crate::admin::status::events::Follower(&self.gateways);
+        let _one = super::follow::Follower(&self.gateways);
         if before >= GATEWAYS {
             let text = format!("{GATEWAYS} gateways serve already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));

@@ -10,16 +10,18 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::gateway::gateway_of;
-use super::handler::{Commands, event};
+use super::handler::Commands;
 use super::pin_requests;
-use crate::api::{
-    self, Auth, ErrorCode, Failure, Files, Handler, Provider, SIGN_IN, Site, Token, TokenCommand,
-};
+use crate::api;
+use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
 use crate::metadata::EventKind;
 use crate::node::{self, Serve, serve_routes};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::Handler;
+use crate::protocol::released::tokens::TokenCommand;
 use crate::runtime::{Shutdown, User};
 use crate::types::Timestamp;
-use crate::volume::open::{Volume, failed};
+use crate::volume::open::{Volume, event};
 
 /// How long an address that is in use is waited for.
 const HANDOVER: Duration = Duration::from_secs(2);

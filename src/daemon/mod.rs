@@ -5,6 +5,7 @@
 //! (blocks), `checkpoints/` (Parquet), `events/` (Parquet) and `daemon.log`. One process holds a
 //! volume at a time: the daemon of a mount, or a verb that works offline.
 
+mod follow;
 pub(crate) mod gateway;
 pub(crate) mod handler;
 mod http;
@@ -15,12 +16,14 @@ mod public_cids;
 mod run;
 mod unmount;
 
-pub use self::handler::{Offline, offline, status_json};
+pub use self::handler::{Offline, offline};
 pub use self::run::{MountRequest, run_mount, run_serve};
 pub(crate) use self::run::{run_mount_with, tell};
 pub(crate) use crate::admin::backend::membership::add_to_unmounted;
 pub use crate::admin::backend::self_test::test_backend;
-pub(crate) use crate::admin::conflict::{Comparison, ConflictRequest, Difference, keep_theirs};
+pub(crate) use crate::admin::conflict::keep_theirs;
+pub use crate::admin::status::report::status_json;
+pub(crate) use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
 pub(crate) use crate::volume::folder_check::check_folder;
 pub use crate::volume::identity::{Identity, Lock, default_volume};
 pub(crate) use crate::volume::open::check_local;

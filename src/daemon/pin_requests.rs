@@ -15,20 +15,23 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::handler::{Commands, info, of_vfs, sync};
+use super::handler::Commands;
 use crate::admin::backup::transfer::import;
+use crate::admin::files::info::{info, sync};
 use crate::admin::files::names::{Place, Through};
 use crate::admin::files::upload::place_of;
-use crate::api::{
-    ErrorCode, Failure, NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter,
-    RequestState, WantedPin,
-};
 use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::pin_requests::{
+    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
+};
+use crate::protocol::released::pin_requests::RequestCommand;
 use crate::runtime::{Bridge, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::of_vfs;
+use crate::volume::open::Volume;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;

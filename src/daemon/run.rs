@@ -10,19 +10,21 @@ use parking_lot::Mutex;
 
 use super::handler::Commands;
 use super::http;
-use crate::admin::backend::migration::Mover;
 use crate::admin::gc;
-use crate::api::{self, Failure};
+use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
+use crate::protocol::failure::{Failure, failed};
 use crate::runtime::{Shutdown, failpoint, raise_descriptor_limit};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::Identity;
-use crate::volume::open::{Volume, VolumeMode, failed};
+use crate::volume::open::{Volume, VolumeMode};
 use crate::volume::startup::StartOptions;
+use crate::volume::workers::backend_gc;
 use crate::volume::workers::eviction;
 use crate::volume::workers::hooks::Hooks;
 use crate::volume::workers::local_gc::Collector;
+use crate::volume::workers::migration::Mover;
 use crate::volume::workers::monitor::Watch;
 
 /// How long a daemon that was told to stop waits for its queue; the rest goes
@@ -137,7 +139,7 @@ impl Daemon {
         if !read_only {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
             Mover::new(volume).start().map_err(no_thread)?;
-            gc::start(volume).map_err(no_thread)?;
+            backend_gc::start(volume).map_err(no_thread)?;
         }
         Ok(())
     }

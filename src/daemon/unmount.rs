@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::fuse;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
-use crate::types::{Cid, FileKind, Ino, printable};
-use crate::volume::open::{Volume, failed};
+use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
+use crate::volume::open::Volume;
 
 /// Without movement for so long, the caller is told what it waits for.
 const STUCK: Duration = Duration::from_secs(3);
@@ -219,4 +220,23 @@ pub(super) fn umount(
         "waiting_for": pending.places, "files": pending.files, "note": note,
         "checkpoint": written.ok().map(|status| status.sequence),
     }))
+}
+
+/// What the kernel does not keep for us at a remount.
+pub(super) fn remount(
+    volume: &Volume,
+    mounted: bool,
+    read_only: bool,
+    access_times: AccessTimes,
+) -> Result<Value, Failure> {
+    if !mounted {
+        return Err(Failure::new(ErrorCode::Usage, "the volume is not mounted"));
+    }
+    if !read_only && volume.vfs.is_read_only() {
+        let text = "it was mounted read-only: unmount it and mount it again to write";
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let access_times = if read_only { AccessTimes::None } else { access_times };
+    volume.vfs.set_access_times(access_times);
+    Ok(Value::Null)
 }

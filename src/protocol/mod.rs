@@ -1,7 +1,11 @@
 //! The requests and responses of every operation, and the control socket that carries them.
 
+pub(crate) mod auth;
+pub(crate) mod conflict;
 pub(crate) mod events;
+pub(crate) mod failure;
 pub(crate) mod files;
+pub(crate) mod handler;
 pub(crate) mod history;
 pub(crate) mod info;
 pub(crate) mod pin_requests;

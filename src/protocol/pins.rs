@@ -146,3 +146,13 @@ pub struct Work {
     /// Seconds until it should be done.
     pub eta_s: Option<u64>,
 }
+
+/// A file or directory, or a content.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum What {
+    /// The bytes of its path from the volume's root.
+    Path(Vec<u8>),
+    /// Its CID, or (of a list's prefix) the beginning of one.
+    Cid(String),
+}

@@ -9,11 +9,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::open::failed;
-use crate::api::Failure;
 use crate::backends::{Backend, BackendError, BackendSpec, has_flag};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
+use crate::protocol::failure::{Failure, failed};
 use crate::replication::machine::plus;
 use crate::runtime::Bridge;
 use crate::types::{BackendId, Timestamp, cid};

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use rustix::fs::FlockOperation;
 
-use crate::api::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure};
 
 /// The error for a volume folder whose filesystem lacks `feature`.
 pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Failure {

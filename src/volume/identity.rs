@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder_check::unsupported;
-use crate::api::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, VolumeId, WriterId};
 

@@ -1,14 +1,18 @@
 //! Creates, opens, recovers and closes a volume, and runs its background workers.
 
 pub(crate) mod aliases;
+pub(crate) mod conflicts;
 pub(crate) mod file_names;
 pub(crate) mod folder_check;
 pub(crate) mod identity;
+pub(crate) mod lookup;
+pub(crate) mod membership;
 pub(crate) mod open;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;
 mod saved_settings;
+pub(crate) mod settings;
 mod spending;
 pub(crate) mod spool;
 pub(crate) mod startup;

@@ -10,18 +10,18 @@ use parking_lot::RwLock;
 
 use super::folder_check::{check_folder, unsupported};
 use super::identity::{Identity, Lock};
+use super::settings;
+use super::settings::{mark, mount_rule};
 use super::startup::{Attached, StartOptions, Started, Startup, unusable};
+use super::workers::event_log::Keeper;
 use super::{aliases, rebuild, recovery};
-use crate::admin::policy::rules::{mark, mount_rule};
-use crate::admin::settings;
-use crate::admin::status::events::Keeper;
-use crate::api::{ErrorCode, Failure};
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap};
 use crate::config::{Config, LocalChange, LocalRole, MemoryPlan, Settings, TEMPLATE, Upkeep};
 use crate::content::Profile;
 use crate::metadata::{
     CopyRecord, CopyState, EventKind, EventLog, History, Namespace, PathFinder, VerifyMethod,
 };
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
     BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Policy,
@@ -118,14 +118,6 @@ pub struct Volume {
     /// Opened for a mount, whose threads do what verbs leave to be done.
     is_served: bool,
     lock: Lock,
-}
-
-pub(crate) fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Failed, error.to_string())
-}
-
-pub(crate) fn usage(error: impl std::fmt::Display) -> Failure {
-    Failure::new(ErrorCode::Usage, error.to_string())
 }
 
 /// Reads backend URLs; each gets an id of its own.
@@ -463,7 +455,7 @@ impl Volume {
             &self.registry,
             &mut super::spending::Spending::new(),
         );
-        crate::admin::status::history::save(&self.history);
+        super::workers::metrics_history::save(&self.history);
         if let Err(error) = self.namespace.save_coverage() {
             tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
         }
@@ -669,4 +661,10 @@ fn look_here(namespace: &Namespace, store: &LocalStore, at: Timestamp) -> Result
 fn local_domain(dir: &Path) -> Result<String, Failure> {
     let device = std::fs::metadata(dir).map_err(failed)?.dev();
     Ok(format!("device:{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+}
+
+/// What somebody did; it is in the tree when this returns.
+pub(crate) fn event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
+    volume.events.emit(kind, subject, detail);
+    volume.events.flush();
 }

@@ -11,12 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::identity::{Identity, Lock};
-use super::open::failed;
 use super::recovery::{new_namespace, note_backends};
-use crate::api::{ErrorCode, Failure};
 use crate::config::Config;
 use crate::content::{Profile, inline_block};
 use crate::metadata::{ContentRecord, CopyState, EventKind, EventRecord, Namespace, Note};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
     BackendNote, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey, is_damage,
     load_checkpoint_events, load_head, newest_local_head, recover_events,
@@ -261,7 +260,7 @@ pub(crate) fn switch(
     survey: &Survey,
 ) -> Result<(), Failure> {
     let stage = Stage::create(dir)?;
-    crate::admin::conflict::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
+    super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
     stage.adopt_settings((dir, old.0), &recovered, survey)?;
     stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")

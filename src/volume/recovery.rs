@@ -9,18 +9,17 @@ use uuid::Uuid;
 
 use super::identity::{Identity, Lock};
 use super::open::{
-    PLACES, RecoverOptions, Volume, VolumeMode, check_local, failed, prepare_folder, reach, usage,
-    write_settings,
+    PLACES, RecoverOptions, Volume, VolumeMode, check_local, prepare_folder, reach, write_settings,
 };
 use super::saved_settings::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
-use crate::api::{ErrorCode, Failure};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{
     BackendRecord, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError, Namespace,
 };
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     BackendNote, LocalHistory, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
     VolumeSummary, choose_volume, load_newest, recover_events, unreadable, volumes_on_backend,

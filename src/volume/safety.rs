@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::open::Volume;
-use crate::api::answers::{
+use crate::backends::public_warning;
+use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
+use crate::protocol::safety::{
     BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
     UnreplicatedChanges,
 };
-use crate::backends::public_warning;
-use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::replication::machine::{Candidate, Places};
 use crate::replication::{Alarm, AlarmKind, Checkpointer, Conflict, Events, Registry};
 use crate::types::{BackendId, counted};

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use super::open::{Volume, failed};
-use crate::api::Failure;
-use crate::daemon::handler::of_vfs;
+use super::lookup::of_vfs;
+use super::open::Volume;
 use crate::metadata::MetadataError;
+use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 

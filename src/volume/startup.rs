@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::aliases;
+use super::conflicts;
 use super::identity::Identity;
-use super::open::{VolumeMode, failed, reach, usage};
+use super::open::{VolumeMode, reach};
 use super::rebuild::{self, Outcome};
 use super::saved_settings::SavedSettings;
-use crate::admin::conflict;
-use crate::api::{ErrorCode, Failure};
 use crate::backends::{Backend, BackendError, BackendSpec, wrap};
 use crate::config::{Config, MemoryPlan};
 use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     BackendNote, Conflicts, Description, Events, Head, Host, LocalHistory, OwnerRecord, Ownership,
     Registry, Relation, ReplicationError, Session, Survey, Takeover, alias_error,
@@ -127,7 +127,7 @@ impl Startup<'_> {
             Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
         let rebuilt = match &self.options.switch_to {
             Some(id) => {
-                let conflict = conflict::find(&conflicts.list(), Some(id))?;
+                let conflict = conflicts::find(&conflicts.list(), Some(id))?;
                 rebuild::switch(self.dir, (&namespace, &history), &conflict, &survey)?;
                 true
             }

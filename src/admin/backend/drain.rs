@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
-use crate::daemon::handler::{event, known_backend};
 use crate::metadata::EventKind;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::types::{BackendId, ByteSize};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::known_backend;
+use crate::volume::open::{Volume, event};
 
 /// Between two looks at what is left.
 const LOOK: Duration = Duration::from_millis(100);

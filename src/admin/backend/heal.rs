@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::admin::files::tree::each_file;
-use crate::api::{ErrorCode, Failure, ProgressReport};
-use crate::daemon::handler::{event, known_backend, resolve};
 use crate::metadata::{ContentRecord, EventKind, PinState};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
 use crate::types::{BackendId, Cid, Ino};
-use crate::volume::open::{RECONCILE_DEADLINE, Volume, failed};
+use crate::volume::lookup::{known_backend, resolve};
+use crate::volume::open::{RECONCILE_DEADLINE, Volume, event};
 
 /// Contents that are looked at together.
 const PAGE: usize = 512;

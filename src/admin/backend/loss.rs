@@ -7,12 +7,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::admin::files::tree::each_file_of_all;
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::backends::Micros;
-use crate::daemon::handler::known_backend;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
 use crate::types::{BackendId, Cid, Ino};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::known_backend;
+use crate::volume::open::Volume;
 
 /// Contents of a page.
 const PAGE: usize = 1024;

@@ -9,64 +9,25 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::archive::Shelf;
 use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, public_warning, wrap};
 use crate::config::Config;
-use crate::daemon::handler::{event, known_backend};
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, Namespace};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, Events, Registry, block_of_folder};
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid};
-use crate::volume::open::{RECONCILE_DEADLINE, Volume, VolumeMode, failed};
+use crate::volume::lookup::known_backend;
+use crate::volume::membership::{Parts, clear};
+use crate::volume::open::{RECONCILE_DEADLINE, Volume, VolumeMode, event};
 use crate::volume::startup::StartOptions;
 use crate::volume::{aliases, open};
 
 /// Contents that are named when they lose their last copy.
 const NAMED: usize = 4096;
-
-/// What is needed to let a backend go; holds the volume open no longer than itself.
-pub(crate) struct Parts {
-    dir: PathBuf,
-    pub namespace: Arc<Namespace>,
-    pub registry: Arc<Registry>,
-    pub events: Events,
-}
-
-impl Parts {
-    pub fn of(volume: &Volume) -> Self {
-        Self {
-            dir: volume.dir.clone(),
-            namespace: Arc::clone(&volume.namespace),
-            registry: Arc::clone(&volume.registry),
-            events: volume.events.clone(),
-        }
-    }
-
-    /// The volume has no such backend any more. A crash may leave rows that name it:
-    /// they count for nothing, and are gone before one of this name comes (`add`).
-    pub fn forget(&self, id: &BackendId) -> Result<(), Failure> {
-        let _alone = self.registry.arrange();
-        let mut specs = self.registry.specs();
-        specs.retain(|spec| spec.id != *id);
-        Config::set_backends(&self.dir, &specs).map_err(failed)?;
-        self.registry.remove(id);
-        failpoint::reach("daemon.remove.configured");
-        clear(&self.namespace, id)?;
-        self.events.emit(EventKind::BackendRemoved, id.as_str(), "");
-        self.events.flush();
-        Ok(())
-    }
-}
-
-/// Nothing is known of a backend of this name: no copies there, no state.
-fn clear(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
-    namespace.forget_backend(id).map_err(failed)?;
-    namespace.set_backend_record(id, None).map_err(failed)?;
-    namespace.engine().persist().map_err(failed)
-}
 
 /// The result of adding a backend URL.
 enum Addition {

@@ -8,30 +8,21 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::membership;
-use super::membership::Parts;
-use crate::api::{ErrorCode, Failure, ProgressReport};
-use crate::daemon::handler::{event, known_backend, resolve};
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MoveReport;
 use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::{BackendId, ByteSize};
-use crate::volume::open::{Volume, failed};
-
-/// Between two steps.
-const STEP: Duration = Duration::from_millis(250);
+use crate::volume::lookup::{known_backend, resolve};
+use crate::volume::membership::Parts;
+use crate::volume::open::{Volume, event};
+use crate::volume::workers::migration::{Mover, STEP, name};
 /// With nothing moved for so long, nothing will.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
-
-/// Carries wishes out while the volume is open.
-pub(crate) struct Mover {
-    parts: Parts,
-    replicator: Arc<Replicator>,
-    checkpointer: Arc<Checkpointer>,
-    shutdown: Shutdown,
-}
 
 /// What is asked of a wish.
 #[derive(Debug, Clone, Copy)]
@@ -39,83 +30,6 @@ pub(crate) struct Manner {
     pub wait: bool,
     pub dry_run: bool,
     pub stop: bool,
-}
-
-impl Mover {
-    pub fn new(volume: &Volume) -> Self {
-        Self {
-            parts: Parts::of(volume),
-            replicator: Arc::clone(&volume.replicator),
-            checkpointer: Arc::clone(&volume.checkpointer),
-            shutdown: volume.shutdown.clone(),
-        }
-    }
-
-    /// Starts the thread of a mount.
-    pub fn start(self) -> std::io::Result<()> {
-        std::thread::Builder::new().name("cairn-move".into()).spawn(move || {
-            let activity = self.replicator.registry().activity();
-            while !activity.pause(&self.shutdown, STEP) {
-                if self.replicator.machine().moves().is_empty() {
-                    continue;
-                }
-                activity.note();
-                if let Err(failure) = self.step() {
-                    tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
-                    if self.shutdown.wait(STEP * 20) {
-                        return;
-                    }
-                }
-            }
-        })?;
-        Ok(())
-    }
-
-    /// A step of all wishes; those that are done end.
-    fn step(&self) -> Result<(), Failure> {
-        for (number, record, report) in self.replicator.move_some().map_err(failed)? {
-            if !report.finished {
-                continue;
-            }
-            let stays: u64 = report.stays.values().sum();
-            let mut said = match record.kind {
-                MoveKind::Replace => "nothing is left there".to_owned(),
-                _ => format!("{} contents, {}", record.contents, ByteSize(record.bytes)),
-            };
-            if stays > 0 {
-                said = format!("{said}; {stays} stay where they are");
-            }
-            if let (MoveKind::Replace, Some(from), Some(to)) =
-                (record.kind, &record.from, &record.to)
-            {
-                // The names of what NEW holds are there before OLD goes.
-                if !self.checkpointer.is_complete_at(to) {
-                    continue;
-                }
-                failpoint::reach("daemon.replace.emptied");
-                self.parts.forget(from)?;
-                failpoint::reach("daemon.replace.forgotten");
-                self.replicator.machine().end_move(number).map_err(failed)?;
-            } else {
-                self.replicator.end_move(number, &record).map_err(failed)?;
-            }
-            self.parts.namespace.engine().persist().map_err(failed)?;
-            self.parts.events.emit(EventKind::MoveFinished, &name(&record), &said);
-            self.parts.events.flush();
-            self.replicator.replan().map_err(failed)?;
-        }
-        Ok(())
-    }
-}
-
-/// In words, as the subject of events.
-fn name(record: &MoveRecord) -> String {
-    let id = |id: &Option<BackendId>| id.as_ref().map_or_else(String::new, BackendId::to_string);
-    match record.kind {
-        MoveKind::Rebalance => "rebalance".into(),
-        MoveKind::Replace => format!("replace {} {}", id(&record.from), id(&record.to)),
-        MoveKind::Migrate => format!("migrate {} {}", id(&record.from), id(&record.to)),
-    }
 }
 
 /// The wishes of `cairn status`.

@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure};
 use crate::backends::{Backend, BackendError, BackendSpec, Presence, open};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::Bridge;
 use crate::types::{Block, cid};
-use crate::volume::open::failed;
 
 /// One step of a test, with its time.
 struct Steps {

@@ -8,19 +8,20 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::interruption::Interruption;
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::archive::{
     self, Allowance, Archive, ArchiveError, ExportReport, ImportNode, Step, Tree,
 };
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::daemon::handler::{known_backend, names, of_vfs, resolve};
 use crate::metadata::{Change, NewNode, SetAttributes};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::Wanted;
 use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
 use crate::types::{Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{known_backend, names, of_vfs, resolve};
+use crate::volume::open::Volume;
 use crate::volume::spool::Spool;
 
 /// Blocks appended to the store at a time while importing, in bytes.

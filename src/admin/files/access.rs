@@ -2,13 +2,14 @@
 //! judges the programs of the mount.
 
 use super::names::Place;
-use crate::api::{Access, ErrorCode, Failure};
-use crate::daemon::handler::{names, of_vfs};
 use crate::metadata::{InodeRecord, MetadataError, Principal};
+use crate::protocol::auth::Access;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::User;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{names, of_vfs};
+use crate::volume::open::Volume;
 
 /// Only who owns a file, or its directory, removes it there.
 const STICKY: u32 = 0o1000;

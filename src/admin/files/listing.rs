@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 
 use super::tree_walk::TreeWalk;
 use crate::admin::pin::list::{EXAMINED, content_of, cursor_error, shown, text_of, usage};
-use crate::api::Failure;
-use crate::daemon::handler::resolve;
+use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::resolve;
+use crate::volume::open::Volume;
 
 /// An entry, by its path.
 type Row = (Vec<u8>, Ino);

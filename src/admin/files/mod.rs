@@ -1,6 +1,7 @@
 //! Operations on files and directories, and the permission checks for remote callers.
 
 pub(crate) mod access;
+pub(crate) mod info;
 pub(crate) mod listing;
 pub(crate) mod names;
 pub(super) mod tree;

@@ -11,13 +11,14 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use crate::api::{ErrorCode, Expected, Failure};
-use crate::daemon::gateway::found;
-use crate::daemon::handler::of_vfs;
 use crate::metadata::{InodeRecord, MetadataError, RenameMode};
+use crate::node::Found;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::Expected;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::of_vfs;
+use crate::volume::open::Volume;
 
 /// The mount, for who changes names of it over HTTP.
 pub(crate) struct Through {
@@ -160,4 +161,14 @@ impl Through {
         };
         removed.map_err(|errno| refused(errno, &place.what))
     }
+}
+
+pub(crate) fn found(ino: Ino, record: &InodeRecord) -> Option<Found> {
+    let is_directory = match record.kind {
+        FileKind::Directory => true,
+        FileKind::File => false,
+        _ => return None,
+    };
+    let modified = record.mtime.to_system();
+    Some(Found { inode: ino.0, is_directory, size: record.size, modified })
 }

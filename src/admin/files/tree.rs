@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use crate::api::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::{Cid, Ino};
-use crate::volume::open::{Volume, failed};
+use crate::volume::open::Volume;
 
 /// Visits the files at or below an inode that have a content.
 pub(crate) fn each_file(

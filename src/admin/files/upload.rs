@@ -11,15 +11,17 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::access::{may_change, may_replace};
-use super::names::{Place, Through};
+use super::info::{info, sync};
+use super::names::{Place, Through, found};
 use crate::admin::backup::transfer::{import, new_place};
-use crate::api::{Access, ErrorCode, Expected, Failure, Upload, Written};
-use crate::daemon::gateway::found;
-use crate::daemon::handler::{info, names, of_vfs, resolve, sync};
 use crate::metadata::RenameMode;
+use crate::protocol::auth::Access;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{names, of_vfs, resolve};
+use crate::volume::open::Volume;
 use crate::volume::spool::Spool;
 
 /// A file that is being sent.

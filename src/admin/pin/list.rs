@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::admin::files::tree_walk::TreeWalk;
-use crate::api::{ErrorCode, Failure, PinCommand, ProgressReport, What};
-use crate::daemon::handler::{known_backend, of_vfs, resolve};
 use crate::metadata::{ContentRecord, CopyState};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::pins::What;
+use crate::protocol::released::pins::PinCommand;
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{CopyStatus, PinFilter, PinQuery, ReplicationError, Replicator, ShownPin};
 use crate::types::{BackendId, Cid, FileKind, Ino, cid, hex, printable, printable_path};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{known_backend, of_vfs, resolve};
+use crate::volume::open::Volume;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 

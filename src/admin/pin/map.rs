@@ -4,12 +4,13 @@ use serde_json::{Value, json};
 
 use super::list::{content_of, text_of};
 use crate::admin::files::tree_walk::TreeWalk;
-use crate::api::{Failure, ProgressReport};
-use crate::daemon::handler::resolve;
 use crate::metadata::{ContentRecord, PinState};
+use crate::protocol::failure::{Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::since;
 use crate::types::{FileKind, Timestamp, printable};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::resolve;
+use crate::volume::open::Volume;
 
 /// What a file is counted as. Ages are those of the oldest proof that the policy's minimum of
 /// copies rests on.

@@ -3,11 +3,14 @@
 use serde_json::{Value, json};
 
 use super::list::{cursor_of_key, each_content, humane, key_of_cursor};
-use crate::api::{ErrorCode, Failure, ProgressReport, QueueCommand, What};
-use crate::daemon::handler::{event, known_backend};
 use crate::metadata::{EventKind, PinOrder};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::pins::What;
+use crate::protocol::released::pins::QueueCommand;
 use crate::types::Cid;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::known_backend;
+use crate::volume::open::{Volume, event};
 
 /// Rows that are read at a time.
 const PAGE: usize = 512;

@@ -8,12 +8,14 @@ use std::collections::VecDeque;
 use serde_json::{Value, json};
 
 use super::list::{Failures, WINDOW, each_content, ended};
-use crate::api::{ErrorCode, Failure, ProgressReport, What};
-use crate::daemon::handler::known_backend;
 use crate::metadata::ContentRecord;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::pins::What;
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::known_backend;
+use crate::volume::open::Volume;
 
 /// Why there can be no copy there now.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {

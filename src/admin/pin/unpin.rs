@@ -8,11 +8,13 @@ use serde_json::{Value, json};
 use super::list::{content_of, each_content, pinned, text_of, usage};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::policy::rules;
-use crate::api::{ErrorCode, Failure, ProgressReport, What};
-use crate::daemon::handler::{event, of_vfs, resolve};
 use crate::metadata::{ContentRecord, EventKind};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::pins::What;
 use crate::types::{Cid, Ino};
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::open::{Volume, event};
 
 /// What holds at a path that is unpinned: one proven copy.
 const UNPINNED: &str = "min=1,target=1,max=1,tiers=";

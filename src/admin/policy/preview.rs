@@ -3,9 +3,10 @@
 use serde_json::{Value, json};
 
 use super::rules::changed;
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::metadata::{ContentRecord, PinState};
-use crate::volume::open::{Volume, failed};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
+use crate::volume::open::Volume;
 
 /// Contents of a page.
 const PAGE: usize = 1024;

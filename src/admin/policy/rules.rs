@@ -5,15 +5,17 @@ use std::ops::ControlFlow;
 
 use serde_json::{Value, json};
 
-use crate::api::{ErrorCode, Failure, ProgressReport};
 use crate::config::Config;
-use crate::daemon::handler::{event, of_vfs, resolve};
 use crate::metadata::EventKind;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::handler::ProgressReport;
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
 use crate::types::cid::sha256;
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
-use crate::volume::open::{Volume, failed};
+use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::open::{Volume, event};
+use crate::volume::settings::{mark, mount_rule};
 
 /// Paths that a refusal names.
 const SHOWN: usize = 10;
@@ -35,33 +37,13 @@ fn counted(progress: Progress<'_>) -> impl FnMut(u64) {
     |done| progress(ProgressReport { what: "contents".into(), done, total: None })
 }
 
-/// Of the settings that contents follow: another one when they change.
-pub(crate) fn mark(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
-    let mut text = policy.to_string();
-    for (name, definition) in definitions {
-        text.extend(["\n", name, "=", definition]);
-    }
-    let hash = sha256(text.as_bytes());
-    hash.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte))
-}
-
-/// What of a mount's options says how many copies and where.
-pub(crate) fn mount_rule(options: &str) -> String {
-    let waits = ["level", "wait_on", "on_degraded"];
-    let parts = options
-        .split(',')
-        .map(str::trim)
-        .filter(|part| part.split_once('=').is_some_and(|(key, _)| !waits.contains(&key)));
-    parts.collect::<Vec<_>>().join(",")
-}
-
 fn texts(volume: &Volume) -> BTreeMap<String, String> {
     let known = volume.replicator.policies().definitions();
     known.into_iter().map(|(name, definition)| (name, definition.text)).collect()
 }
 
 /// The settings are these from now on, for new and for old contents; how many.
-fn take(
+pub(crate) fn take(
     volume: &Volume,
     policy: &Policy,
     definitions: &BTreeMap<String, String>,

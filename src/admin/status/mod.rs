@@ -3,5 +3,6 @@
 pub(crate) mod events;
 pub(crate) mod history;
 pub(crate) mod memory;
+pub(crate) mod report;
 pub(crate) mod stats;
 pub(crate) mod summary;

@@ -1,7 +1,8 @@
 //! The volume's state, and a headline that agrees with it.
 
-use crate::api::answers::{ConditionKind, Safety, VolumeState};
 use crate::metadata::Stats;
+use crate::protocol::safety::{ConditionKind, Safety};
+use crate::protocol::status::VolumeState;
 use crate::replication::{BackendState, BackendStatus};
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::open::Volume;

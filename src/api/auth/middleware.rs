@@ -14,11 +14,12 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
+use super::caller::Caller;
 use super::user_tokens::check_route;
-use super::{Caller, Role};
 use crate::api::drain_body::lingering;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
+use crate::protocol::auth::Role;
 
 /// A request is answered, at least begun to, within this time.
 const DEADLINE: Duration = Duration::from_mins(1);

@@ -4,6 +4,7 @@
 //! in constant time. Tokens are in `tokens.json` of the volume (mode 0600) and outlast the
 //! daemon. A session ends after [`SESSION`], with the token that began it, and with the daemon.
 
+mod caller;
 pub(super) mod middleware;
 pub(super) mod rate_limit;
 mod sessions;
@@ -22,10 +23,16 @@ use utoipa::ToSchema;
 use self::sessions::Passes;
 pub use self::tokens::Token;
 use self::tokens::TokenFile;
-use crate::protocol::socket::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Clock;
 use crate::types::cid::sha256;
 use crate::types::{Secret, Timestamp, hex};
+
+pub use crate::protocol::auth::{Access, Role};
+
+pub use crate::protocol::released::tokens::TokenCommand;
+
+pub use self::caller::Caller;
 
 /// A browser signs in again after this.
 pub const SESSION: Duration = Duration::from_hours(12);
@@ -35,102 +42,6 @@ pub const SIGN_IN: Duration = Duration::from_mins(5);
 const SESSIONS: usize = 256;
 /// Sign-ins that wait.
 const SIGN_INS: usize = 16;
-
-/// What a caller may do; each also what comes before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// See everything but files' bytes, change nothing.
-    Viewer,
-    /// Heal, verify, pause, retry; read files.
-    Operator,
-    /// Backends, policies, settings; write and delete files.
-    Admin,
-}
-
-impl Role {
-    /// All, the least first.
-    pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
-
-    /// As users write it.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl std::str::FromStr for Role {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let known = Self::ALL.into_iter().find(|role| role.as_str() == text);
-        known.ok_or_else(|| {
-            format!("`{text}` is no role: use {}", Self::ALL.map(Self::as_str).join(", "))
-        })
-    }
-}
-
-/// What is asked about tokens.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
-pub enum TokenCommand {
-    /// Makes one.
-    Create {
-        /// Who it is for.
-        name: String,
-        /// What it allows.
-        role: Role,
-        /// Good for so many seconds; none: until it is revoked.
-        lasts_s: Option<u64>,
-        /// As whom of this machine it reads and writes files.
-        user: Option<String>,
-    },
-    /// All of them, without their secrets.
-    List,
-    /// Ends one.
-    Revoke {
-        /// Its name.
-        name: String,
-    },
-}
-
-/// As whom files are read and written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Access {
-    /// Whatever their modes say.
-    All,
-    /// What everybody may.
-    Others,
-    /// What this user of the machine may.
-    User(String),
-}
-
-/// Who asks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
-    /// For the audit: `token NAME`, or the owner of the volume.
-    pub name: String,
-    /// What it may do.
-    pub role: Role,
-    /// The user of this machine that it stands for.
-    pub user: Option<String>,
-}
-
-impl Caller {
-    /// As whom it reads and writes files, as far as its role lets it.
-    #[must_use]
-    pub fn access(&self) -> Access {
-        match &self.user {
-            Some(user) => Access::User(user.clone()),
-            None if self.role >= Role::Admin => Access::All,
-            None => Access::Others,
-        }
-    }
-}
 
 /// Tokens and sessions of a volume.
 pub struct Auth {

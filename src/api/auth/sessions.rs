@@ -1,4 +1,5 @@
-use super::{Caller, is_same};
+use super::caller::Caller;
+use super::is_same;
 use crate::types::Timestamp;
 
 /// A secret that lets somebody in for a while.

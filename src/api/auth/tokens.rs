@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{Role, is_same};
-use crate::protocol::socket::{ErrorCode, Failure};
+use super::is_same;
+use crate::protocol::auth::Role;
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};
 use crate::types::Timestamp;
 

@@ -4,10 +4,10 @@
 use axum::http::Method;
 use serde::{Deserialize, Serialize};
 
-use super::Caller;
+use super::caller::Caller;
 use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::socket::Command;
 
 /// Routes that apply the caller's permissions, or say nothing about single files.
 const READS: [&str; 17] = [
@@ -33,13 +33,6 @@ const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
 /// The same for every method. Operations are narrowed down by [`check_change`].
 const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
 const ALL_METHODS_BELOW: [&str; 2] = ["/api/files/", "/api/uploads/"];
-
-/// The request to [`super::Handler::extension`] that runs a command with a user's permissions.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct AsUser {
-    pub as_user: String,
-    pub command: Command,
-}
 
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
     let Some(user) = caller.user.as_ref().filter(|_| !allowed) else { return Ok(()) };

@@ -4,8 +4,10 @@ use std::time::SystemTime;
 
 use maud::{Markup, Render, html};
 
-use crate::api::answers::{Backend, Copy, Event, Pin, VolumeState};
 use crate::metadata::{PinState, Severity};
+use crate::protocol::events::Event;
+use crate::protocol::pins::{Copy, Pin};
+use crate::protocol::status::{Backend, VolumeState};
 use crate::replication::{BackendState, CopyStatus};
 use crate::types::{ByteSize, Cid, Timestamp, grouped};
 

@@ -4,7 +4,7 @@ use axum::Form;
 use axum::extract::{FromRequest, Request};
 use percent_encoding::percent_decode_str;
 
-use super::Trouble;
+use super::response::Trouble;
 use crate::api::error::{Problem, ProblemCode};
 
 /// Names and values, in the form's order; a name may come more than once.

@@ -15,6 +15,7 @@ mod components;
 mod fields;
 mod outcome;
 mod pages;
+mod response;
 mod settings_form;
 mod view;
 
@@ -27,37 +28,11 @@ use axum::routing::{get, post};
 use maud::{Markup, html};
 
 use self::components::words;
+use self::response::Trouble;
 use self::view::{frame, layout};
 use super::auth::middleware::wants_page;
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-
-/// A page, or why there is none.
-type Page = Result<Markup, Trouble>;
-/// What a form is answered by.
-type Posted = Result<Response, Trouble>;
-
-/// A problem as a page.
-struct Trouble(Problem);
-
-impl From<Problem> for Trouble {
-    fn from(problem: Problem) -> Self {
-        Self(problem)
-    }
-}
-
-impl IntoResponse for Trouble {
-    fn into_response(self) -> Response {
-        let Self(problem) = self;
-        let body = html! {
-            h1 { (words(&outcome::capital(&problem.detail))) }
-            p { (outcome::sentence(&problem.hint)) }
-            p { a href="/" { "Go to the overview" } }
-        };
-        let is_known = problem.code != ProblemCode::Unauthenticated;
-        (problem.code.status(), frame("Problem", None, is_known, &body)).into_response()
-    }
-}
 
 /// What is at no path.
 pub(super) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {

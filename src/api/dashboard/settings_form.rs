@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::components::button;
 use super::fields::Fields;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 use crate::types::ByteSize;
 
 /// What a value is.

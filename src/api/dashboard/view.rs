@@ -10,12 +10,13 @@ use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 use serde::de::DeserializeOwned;
 
-use super::{Posted, Trouble, assets, outcome};
+use super::response::{Posted, Trouble};
+use super::{assets, outcome};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::{Provider, typed};
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 
 /// Pages of the navigation: path and title.

@@ -6,16 +6,16 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::{Answer, Shared};
-use crate::api::answers::Backend;
+use super::types::{Answer, Shared};
 use crate::api::archive_body::archive;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, Given, Named};
 use crate::api::jobs::Job;
+use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::socket::Command;
+use crate::protocol::status::Backend;
 
 /// Where a backend is.
 #[derive(Debug, Deserialize, ToSchema)]

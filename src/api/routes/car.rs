@@ -6,14 +6,14 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::Shared;
-use crate::api::answers::Info;
+use super::types::Shared;
 use crate::api::archive_body::archive;
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, Given, PathAsked};
 use crate::api::receive::{receive, write_all};
-use crate::protocol::socket::Command;
+use crate::protocol::info::Info;
+use crate::protocol::released::command::Command;
 
 pub(super) fn newest() -> u8 {
     2

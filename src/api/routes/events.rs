@@ -11,13 +11,13 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
-use super::{Answer, Shared};
-use crate::api::answers::{Event, EventsPage};
+use super::types::{Answer, Shared};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, time_of};
 use crate::api::provider::FOLLOWERS;
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::socket::Command;
+use crate::protocol::events::{Event, EventsPage};
+use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 
 /// Events of a page, unless it is said how many.

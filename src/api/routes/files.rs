@@ -10,13 +10,15 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 use utoipa::IntoParams;
 
-use super::{Answer, Shared};
-use crate::api::answers::{Info, Tree};
+use super::types::{Answer, Shared};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, PathAsked};
 use crate::api::receive::{form, receive, write_all};
-use crate::protocol::socket::{Command, Expected};
+use crate::protocol::files::Tree;
+use crate::protocol::handler::Expected;
+use crate::protocol::info::Info;
+use crate::protocol::released::command::Command;
 
 /// The longest refusal of the part that reads files.
 const REFUSAL: usize = 64 << 10;
@@ -166,7 +168,7 @@ pub(super) struct PutAsked {
 }
 
 /// What `If-Match` (RFC 9110, 13.1.1) lets stand there; without it, `or`.
-pub(super) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Problem> {
+pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Problem> {
     let mut tags = Vec::new();
     for value in headers.get_all(IF_MATCH) {
         let value = value

@@ -4,11 +4,11 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::{Value, json};
 
-use super::{Answer, Shared};
-use crate::api::answers::Health;
+use super::types::{Answer, Shared};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
+use crate::protocol::status::Health;
 
 /// Whether the daemon runs.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]

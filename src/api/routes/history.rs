@@ -4,12 +4,12 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::events::time;
-use super::{Answer, Shared};
-use crate::api::HISTORY_POINTS;
-use crate::api::answers::History;
+use super::types::{Answer, Shared};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Asked;
-use crate::protocol::socket::Command;
+use crate::api::limits::HISTORY_POINTS;
+use crate::protocol::history::History;
+use crate::protocol::released::command::Command;
 
 /// And at most.
 const POINTS_MOST: u16 = 2000;

@@ -2,7 +2,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 
-use super::Shared;
+use super::types::Shared;
 use crate::api::auth::Caller;
 use crate::api::error::Problem;
 use crate::api::extract::Named;

@@ -16,6 +16,7 @@ mod psa;
 mod replication;
 mod settings;
 mod sql;
+pub(super) mod types;
 
 use std::sync::{Arc, LazyLock};
 
@@ -29,10 +30,6 @@ use utoipa_axum::routes;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-
-type Shared = axum::extract::State<Arc<Provider>>;
-/// A command's answer, as it is.
-type Answer = Result<Json<Value>, Problem>;
 
 /// The document without its paths.
 #[derive(OpenApi)]

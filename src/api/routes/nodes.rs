@@ -6,15 +6,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::{Shared, backends};
-use crate::api::answers::Backend;
+use super::backends;
+use super::types::Shared;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
 use crate::api::error::Problem;
 use crate::api::extract::Named;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
+use crate::protocol::status::Backend;
 
 /// What other Cairns are as backends.
 const KIND: &str = "cairn";

@@ -3,14 +3,15 @@ use axum::response::Response;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::Shared;
+use super::types::Shared;
 use crate::api::auth::Role;
 use crate::api::change::Asker;
 use crate::api::error::Problem;
 use crate::api::extract::Given;
 use crate::api::jobs::Job;
-use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
-use crate::protocol::socket::Command;
+use crate::protocol::pins::What;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::{PinCommand, QueueCommand};
 
 /// What is to be done with the volume. Paths are from its root.
 #[derive(Debug, Deserialize, ToSchema)]

@@ -3,15 +3,17 @@ use axum::response::Response;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::Shared;
+use super::types::Shared;
 use crate::api::auth::Role;
 use crate::api::change::Asker;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Given, Named};
 use crate::api::jobs::Job;
-use crate::protocol::pin_requests::{PinRequests, RequestCommand, WantedPin};
-use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
-use crate::protocol::socket::Command;
+use crate::protocol::pin_requests::{PinRequests, WantedPin};
+use crate::protocol::pins::What;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pin_requests::RequestCommand;
+use crate::protocol::released::pins::{PinCommand, QueueCommand};
 
 /// Named in one request, at most.
 const MOST: usize = 1000;

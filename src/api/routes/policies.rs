@@ -4,14 +4,14 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::{Answer, Shared};
-use crate::api::answers::{Explanation, Policies};
+use super::types::{Answer, Shared};
 use crate::api::auth::{Caller, Role};
 use crate::api::change::Asker;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, Given, PathAsked};
 use crate::api::jobs::Job;
-use crate::protocol::socket::Command;
+use crate::protocol::policy::{Explanation, Policies};
+use crate::protocol::released::command::Command;
 
 /// The volume's policy, and those that have a name.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]

@@ -11,14 +11,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::{Answer, Shared};
+use super::types::{Answer, Shared};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, Given, Named, time_of};
 use crate::protocol::pin_requests::{
-    NameMatch, PinRequest, PinRequests, RequestCommand, RequestFilter, RequestState, WantedPin,
+    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pin_requests::RequestCommand;
 
 /// Requests of a page, unless it is said how many, and at most.
 const PAGE: usize = 10;

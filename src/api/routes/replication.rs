@@ -5,13 +5,14 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::{Answer, Shared};
-use crate::api::answers::{PinsOf, PinsPage, QueuePage, StatusReport};
+use super::types::{Answer, Shared};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{Asked, Named, PathAsked, time_of};
-use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
-use crate::protocol::socket::Command;
+use crate::protocol::pins::{PinsOf, PinsPage, QueuePage, What};
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::safety::StatusReport;
 use crate::types::ByteSize;
 
 /// Rows of a page, unless it is said how many.

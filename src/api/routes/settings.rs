@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::{Answer, Shared};
+use super::types::{Answer, Shared};
 use crate::api::auth::Role;
 use crate::api::change::Asker;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Given;
 use crate::api::jobs::Job;
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 
 /// `[replication]` of `cairn.toml` but for deadlines, which hold from the next mount on; what is
 /// absent stays.

@@ -3,13 +3,13 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::Shared;
-use crate::api::answers::Found;
+use super::types::Shared;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Given;
-use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
-use crate::protocol::socket::Command;
+use crate::api::limits::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::protocol::files::Found;
+use crate::protocol::released::command::Command;
 
 /// Less than commands have here.
 const SECONDS: u32 = 25;

@@ -17,9 +17,9 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Named;
 use crate::api::provider::Provider;
 use crate::api::receive::receive;
-use crate::api::routes::Shared;
 use crate::api::routes::files::expected;
-use crate::protocol::socket::Expected;
+use crate::api::routes::types::Shared;
+use crate::protocol::handler::Expected;
 
 const VERSION: &str = "1.0.0";
 const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::api::auth::Access;
-use crate::protocol::socket::{ErrorCode, Expected, Failure, Handler, Written};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::{Expected, Handler, Written};
 use crate::runtime::{Room, replace_file};
 
 /// The newest format of `about.json`.

@@ -1,3 +1,5 @@
 //! The arguments of the command line, as clap types. Their doc comments are the help text.
 
 pub(super) mod local_store;
+pub(super) mod mount;
+pub(super) mod target;

@@ -1,13 +1,15 @@
 //! `cairn simulate-loss`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::Args;
 use serde_json::Value;
 
-use crate::api::{Command, Failure};
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::cli::verbs::SimulateLoss;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
 use crate::types::{ByteSize, printable};
 
 fn counted(value: &Value) -> String {
@@ -86,4 +88,17 @@ fn lines(value: &Value) -> Vec<String> {
         lines.push("Not all files were looked at for paths.".into());
     }
     lines
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (this machine and that disk at once)\n\nNothing is changed. lost: no copy is left; uncertain: none that was read back."
+)]
+pub(crate) struct SimulateLoss {
+    /// Backends that are lost at once; `local` is the volume's own store.
+    #[arg(required = true, value_name = "BACKEND")]
+    pub backends: Vec<String>,
+    /// The volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
 }

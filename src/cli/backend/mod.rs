@@ -5,15 +5,18 @@ pub(super) mod loss;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
+use clap::Args;
 use clap::Subcommand;
 use serde_json::Value;
 
+use super::args::target::MountOrVolume;
 use super::car::write;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::{Heal, Manner, Migrate, MountOrVolume};
 use super::volume::setup;
-use crate::api::{Command, ErrorCode, Failure};
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 
 const SHOWN: [&str; 12] = [
     "id",
@@ -244,7 +247,7 @@ pub(super) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             output.fields(&value, &["id", "draining", "copies_left"]);
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
-            let folder = from.map(std::path::absolute).transpose().map_err(super::failed)?;
+            let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
             let command = Command::BackendImport { id, folder, dry_run };
             let value = Target::of_volume(volume)?.send(&command, output)?;
@@ -384,4 +387,57 @@ fn made_well(value: &Value, output: &Output) {
             cannot["reason"].as_str().unwrap_or_default()
         ));
     }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExit code 4 when contents stay below their min; the message says why."
+)]
+pub(super) struct Heal {
+    /// A mountpoint, or any path in it.
+    pub mountpoint: Option<PathBuf>,
+    /// Only what has, or had, a copy at this backend.
+    #[arg(long, value_name = "ID", conflicts_with = "path")]
+    pub backend: Option<String>,
+    /// Only what is below this path of a mount (with --volume, from its root).
+    #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
+    pub path: Option<PathBuf>,
+    /// Return when all is healed, or nothing more can be.
+    #[arg(long)]
+    pub wait: bool,
+    /// The volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach content gets its new copy first, which is read back; then the old one is given up.\nWhat its policy keeps where it is stays."
+)]
+pub(super) struct Migrate {
+    /// The backend that copies leave.
+    pub from: String,
+    /// The one that they go to.
+    pub to: String,
+    /// Only of files below this path of a mount (with --volume, from its root).
+    #[arg(long)]
+    pub path: Option<PathBuf>,
+    #[command(flatten)]
+    pub manner: Manner,
+    /// The volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Manner {
+    /// Return when nothing is left to move (exit code 4: it does not get on).
+    #[arg(long)]
+    pub wait: bool,
+    /// Only say how many copies and bytes would move.
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
+    /// End it; what has moved stays where it is.
+    #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
+    pub stop: bool,
 }

@@ -11,19 +11,23 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::options::Options;
-use crate::api::{Command, ErrorCode, Failure};
+use crate::admin::backend::membership::add_to_unmounted;
+use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, mounts};
 use crate::cli::output::{Output, say};
-use crate::cli::verbs::Mount;
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange};
-use crate::daemon::{
-    Identity, Intent, Lock, MountRequest, StartOptions, Volume, VolumeMode, add_to_unmounted,
-    check_folder, check_local, run_mount_with,
-};
+use crate::daemon::{MountRequest, run_mount_with};
 use crate::fuse::MountOptions;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 use crate::runtime::Shutdown;
 use crate::telemetry::{LogFormat, init_logging};
+use crate::volume::folder_check::check_folder;
+use crate::volume::identity::{Identity, Lock};
+use crate::volume::open::{Volume, VolumeMode, check_local};
+use crate::volume::startup::{Intent, StartOptions};
 
 /// A daemon's log is set aside at a mount when it is longer.
 const LOG_BYTES: u64 = 16 << 20;
@@ -53,8 +57,11 @@ pub(crate) fn mount(
     let result = mount_with_options(request, level, format, output);
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
         // The process that waits prints it; ours goes to the log.
-        let text =
-            format!("{} {}\n", crate::cli::exit_code(failure.code), one_line(&failure.message));
+        let text = format!(
+            "{} {}\n",
+            crate::cli::exit::exit_code(failure.code),
+            one_line(&failure.message)
+        );
         if let Err(error) = crate::daemon::tell(ready, &text) {
             say(format_args!("cairn: cannot notify the process that started the mount: {error}"));
         }
@@ -73,14 +80,14 @@ fn mount_with_options(
         return remount(request, &options);
     }
     let dir = volume_dir(request.volume.as_ref().or(options.volume.as_ref()))?;
-    let mountpoint = std::path::absolute(&request.mountpoint).map_err(crate::cli::failed)?;
+    let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let mode = VolumeMode {
         read_only: request.read_only || options.read_only,
         access_times: options.access_times(),
         policy_override: options.policy.join(","),
         ..VolumeMode::default()
     };
-    crate::fuse::clear_dead(&mountpoint).map_err(crate::cli::failed)?;
+    crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
     check_places(&dir, &mountpoint)?;
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
@@ -117,7 +124,7 @@ fn mount_with_options(
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
 pub(crate) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
-    if crate::backends::overlaps(volume, mountpoint).map_err(crate::cli::failed)? {
+    if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
         return Err(usage(format!(
             "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
             volume.display(),
@@ -132,7 +139,7 @@ pub(crate) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failu
         }
         Err(error) => error.to_string(),
     };
-    Err(crate::cli::failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
+    Err(failed(format!("cannot mount on {}: {reason}", mountpoint.display())))
 }
 
 fn warn_if_not_empty(mountpoint: &Path) {
@@ -199,7 +206,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
             "level=, min= and the like cannot change while mounted: use `cairn policy set`, or unmount and mount again",
         ));
     }
-    let mountpoint = std::path::absolute(&request.mountpoint).map_err(crate::cli::failed)?;
+    let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let kernel = MountOptions {
         read_only: request.read_only || options.read_only,
         kernel_options: options.kernel.clone(),
@@ -209,8 +216,8 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         let dir = mounted_volume(&mountpoint)?;
         let (read_only, access_times) = (kernel.read_only, options.access_times());
         let command = Command::Remount { read_only, access_times };
-        let gone = || crate::cli::failed(format!("{}: no daemon answers", mountpoint.display()));
-        crate::api::connect(&dir, &command, &mut |_| {}).ok_or_else(gone)?
+        let gone = || failed(format!("{}: no daemon answers", mountpoint.display()));
+        crate::protocol::socket::connect(&dir, &command, &mut |_| {}).ok_or_else(gone)?
     };
     // It may refuse to write: it is asked first then, and told last of the reverse.
     if !kernel.read_only {
@@ -228,7 +235,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
                     && !pause.wait(Duration::from_millis(20)) => {}
             Err(error) => {
                 let text = format!("{}: remount: {error}", mountpoint.display());
-                return Err(crate::cli::failed(text));
+                return Err(failed(text));
             }
         }
     }
@@ -282,13 +289,13 @@ fn prepare(
     if change != LocalChange::default() {
         let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
         check_local(&change, config.store.role, config.backends.len())?;
-        Config::set_local(dir, &change).map_err(crate::cli::failed)?;
+        Config::set_local(dir, &change).map_err(failed)?;
     }
     Ok(())
 }
 
 fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
-    move |error| crate::cli::failed(format!("cannot {action} {}: {error}", path.display()))
+    move |error| failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
 fn open_log(path: &Path) -> std::io::Result<File> {
@@ -390,9 +397,9 @@ fn spawn(
                 "the daemon ended ({status}) before the mount answered; see {}",
                 log_path.display()
             );
-            return Err(crate::cli::failed(text));
+            return Err(failed(text));
         }
-        ended = child.try_wait().map_err(crate::cli::failed)?;
+        ended = child.try_wait().map_err(failed)?;
     }
 }
 
@@ -405,7 +412,7 @@ pub(crate) fn umount(
 ) -> Result<(), Failure> {
     let dir = match (&target, volume) {
         (Some(path), None) => {
-            let absolute = std::path::absolute(path).map_err(crate::cli::failed)?;
+            let absolute = std::path::absolute(path).map_err(failed)?;
             let found = mounts().into_iter().find(|mount| mount.mountpoint == absolute);
             let canonical = || absolute.canonicalize().ok();
             let found = found.or_else(|| {
@@ -426,7 +433,7 @@ pub(crate) fn umount(
     Identity::load(&dir)?;
     let mut bar = output.progress();
     let command = Command::Umount { force, timeout_s };
-    let answer = crate::api::connect(&dir, &command, &mut |report| bar.show(&report));
+    let answer = crate::protocol::socket::connect(&dir, &command, &mut |report| bar.show(&report));
     bar.clear();
     let value = if let Some(answer) = answer {
         answer?
@@ -439,7 +446,7 @@ pub(crate) fn umount(
                 format!("the volume {} is not mounted", dir.display()),
             ));
         };
-        crate::fuse::unmount(&dead.mountpoint, true).map_err(crate::cli::failed)?;
+        crate::fuse::unmount(&dead.mountpoint, true).map_err(failed)?;
         json!({ "mountpoint": dead.mountpoint.display().to_string(), "pending": 0, "checkpoint": null })
     };
     let (start, pause) = (Instant::now(), Shutdown::default());

@@ -10,9 +10,10 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::command::{check_places, missing_volume, mounted_volume};
 use super::options::{Options, split};
-use crate::api::{ErrorCode, Failure};
 use crate::cli::output::say;
-use crate::daemon::Identity;
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::volume::identity::Identity;
 
 const USAGE: &str =
     "usage: mount.cairn VOLUME MOUNTPOINT [-sfnvrw] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
@@ -107,7 +108,7 @@ fn enter_namespace(namespace: &OsStr) -> Result<(), Failure> {
         Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount))?)
     });
     entered.map_err(|error| {
-        crate::cli::failed(format!(
+        failed(format!(
             "cannot enter the mount namespace {}: {error}\n\
              hint: -N needs root, and the id of a running process or its namespace file",
             path.display()

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::api::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::types::AccessTimes;
 
 /// Flags of the kernel's mount, each with the option that clears it.

@@ -4,10 +4,12 @@ use clap::Args;
 use serde_json::Value;
 
 use super::events::time;
-use crate::api::{Command, Failure, HISTORY_POINTS};
+use crate::api::HISTORY_POINTS;
+use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::cli::verbs::MountOrVolume;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
 use crate::types::ByteSize;
 
 /// Which numbers, of which time.

@@ -3,11 +3,14 @@
 pub(super) mod events;
 pub(super) mod history;
 
+use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::verbs::MountOrVolume;
-use crate::api::answers::{StatusReport, VolumeState};
-use crate::api::{Command, ErrorCode, Failure};
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
+use crate::protocol::safety::StatusReport;
+use crate::protocol::status::VolumeState;
 
 pub(super) fn status(target: MountOrVolume, check: bool, output: &Output) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -16,7 +19,7 @@ pub(super) fn status(target: MountOrVolume, check: bool, output: &Output) -> Res
     if !check {
         return Ok(());
     }
-    let StatusReport { status, safety } = serde_json::from_value(value).map_err(super::failed)?;
+    let StatusReport { status, safety } = serde_json::from_value(value).map_err(failed)?;
     if status.state == VolumeState::Ok {
         return Ok(());
     }

@@ -5,14 +5,17 @@ use std::path::PathBuf;
 
 use clap::{Subcommand, ValueEnum};
 
-use crate::api::answers::{ConflictSummary, Safety};
-use crate::api::{Command, ErrorCode, Failure};
+use crate::admin::conflict::keep_theirs;
+use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
-use crate::cli::failed;
 use crate::cli::output::Output;
-use crate::cli::verbs::MountOrVolume;
-use crate::daemon::{Comparison, ConflictRequest, Difference, Lock, keep_theirs};
+use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
+use crate::protocol::safety::{ConflictSummary, Safety};
 use crate::types::{ByteSize, counted, grouped};
+use crate::volume::identity::Lock;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConflictVerb {

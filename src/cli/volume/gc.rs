@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use crate::api::{Command, Failure};
+use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::cli::verbs::MountOrVolume;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
 use crate::types::{ByteSize, Timestamp};
 
 #[derive(Debug, Args)]

@@ -2,18 +2,23 @@
 
 use std::io::IsTerminal;
 use std::path::Path;
+use std::path::PathBuf;
 
+use clap::Args;
 use serde_json::json;
 
 use super::setup::volume_dir;
-use crate::api::{Command, ErrorCode, Failure};
+use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, say};
-use crate::cli::verbs::Recover;
 use crate::config::LocalRole;
-use crate::daemon::{RecoverOptions, Recovery, existing_volumes};
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 use crate::replication::{NamedFiles, Unsent};
 use crate::types::{BackendId, counted, grouped, printable};
+use crate::volume::open::RecoverOptions;
+use crate::volume::recovery::{Recovery, existing_volumes};
 
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {
     let usage = |text: &str| Failure::new(ErrorCode::Usage, text);
@@ -27,7 +32,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
         ));
     }
     let options = RecoverOptions { from: request.from.clone(), volume_id, local };
-    let recovery = crate::daemon::recover(&dir, &options)?;
+    let recovery = crate::volume::recovery::recover(&dir, &options)?;
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovered.manifest.files.saturating_sub(unreadable.files);
@@ -131,14 +136,35 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
     }
     say("Create a new, empty volume anyway? [y/N]");
     let mut answer = String::new();
-    stdin.read_line(&mut answer).map_err(crate::cli::failed)?;
+    stdin.read_line(&mut answer).map_err(failed)?;
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
     }
-    Err(crate::cli::failed("no volume was created"))
+    Err(failed("no volume was created"))
 }
 
 /// Quotes text for a POSIX shell.
 fn shell_word(text: &str) -> String {
     format!("'{}'", printable(text).replace('\'', r"'\''"))
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full"
+)]
+pub(crate) struct Recover {
+    /// One of the volume's backends. The others are found through it; none is written to.
+    #[arg(long, value_name = "URL")]
+    pub from: String,
+    /// The new volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+    /// Which volume, when several lie there.
+    #[arg(long)]
+    pub volume_id: Option<String>,
+    /// Bring all contents too, not only when they are read.
+    #[arg(long)]
+    pub full: bool,
+    #[command(flatten)]
+    pub local: Local,
 }

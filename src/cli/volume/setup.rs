@@ -3,18 +3,24 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use clap::Args;
 use clap::Subcommand;
 use serde_json::json;
 
-use crate::api::{Command, ErrorCode, Failure};
+use crate::admin::backend::self_test::test_backend;
 use crate::backends::public_warning;
+use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::cli::verbs::Init;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
 use crate::content::Profile;
-use crate::daemon::{CreateOptions, Identity, Volume, default_volume, hook_name, test_backend};
+use crate::protocol::failure::failed;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::released::command::Command;
 use crate::replication::Policy;
+use crate::volume::identity::{Identity, default_volume};
+use crate::volume::open::{CreateOptions, Volume};
+use crate::volume::workers::hooks::hook_name;
 
 fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
@@ -39,7 +45,7 @@ pub(crate) enum ConfigVerb {
 }
 
 pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf, Failure> {
-    std::path::absolute(volume.cloned().unwrap_or_else(default_volume)).map_err(crate::cli::failed)
+    std::path::absolute(volume.cloned().unwrap_or_else(default_volume)).map_err(failed)
 }
 
 pub(crate) fn create_options(
@@ -119,7 +125,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
     let dir = volume_dir(volume.as_ref())?;
     Identity::load(&dir)?;
     let (settings, origins) = Settings::load(&dir).map_err(usage)?;
-    let values = serde_json::to_value(&settings).map_err(crate::cli::failed)?;
+    let values = serde_json::to_value(&settings).map_err(failed)?;
     let config = settings.config;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for (key, origin) in &origins {
@@ -168,4 +174,30 @@ pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(),
     };
     output.lines(&value, &steps.iter().map(line).collect::<Vec<_>>());
     Ok(())
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend 'file:///mnt/c/cairn?domain=attic'\n  cairn init --volume ~/volume --policy min=1,target=2\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn --local-role cache --cache-size 20GiB"
+)]
+pub(crate) struct Init {
+    /// The volume's folder (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+    /// A backend besides the local store: a path, <file:///path?id=NAME&domain=NAME&capacity=SIZE&read_only=1>,
+    /// <s3://BUCKET/PREFIX?endpoint=URL&region=NAME&auth=file:PATH>, <ipfs://HOST:5001/FOLDER?auth=file:PATH>,
+    /// <ipfs-cluster://HOST:9094/FOLDER?auth=file:PATH>,
+    /// <pinning+https://HOST/ROOT?gateway=URL&auth=file:PATH>, <pinata://FOLDER?gateway=URL&auth=file:PATH>,
+    /// <car:///PATH>, <parquet:///PATH>, <sftp://USER@HOST/PATH>, <webdavs://HOST/PATH?auth=file:PATH&durable=1>,
+    /// <azblob://CONTAINER/PREFIX?account=NAME>, <gcs://BUCKET/PREFIX> or <cairn://HOST:7180?auth=file:PATH>.
+    #[arg(long = "backend", value_name = "URL")]
+    pub backends: Vec<String>,
+    /// Copies: `min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue`; any part.
+    #[arg(long, default_value = "")]
+    pub policy: String,
+    /// How CIDs are made: unixfs-v1-2025 or unixfs-v0-2015.
+    #[arg(long, default_value = "unixfs-v1-2025")]
+    pub profile: String,
+    #[command(flatten)]
+    pub local: Local,
 }

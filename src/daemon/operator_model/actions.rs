@@ -7,16 +7,15 @@ use std::time::{Duration, Instant};
 use super::ledger::Ledger;
 use super::site::{self, BACKENDS, Site};
 use crate::admin::backend::{drain, membership};
-use crate::admin::conflict::{Comparison, ConflictRequest, Difference};
 use crate::admin::{conflict, gc};
-use crate::api::{ErrorCode, Failure};
 use crate::config::{Config, LocalChange};
 use crate::content::Profile;
-use crate::daemon::{
-    CreateOptions, Intent, RecoverOptions, StartOptions, Volume, VolumeMode, status_json,
-};
+use crate::daemon::status_json;
+use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
+use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
-use crate::volume::open::parse_backends;
+use crate::volume::open::{CreateOptions, RecoverOptions, Volume, VolumeMode, parse_backends};
+use crate::volume::startup::{Intent, StartOptions};
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
 const POLICIES: [&str; 2] = [

@@ -5,10 +5,10 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::daemon::Volume;
 use crate::metadata::NewNode;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::{OpenOptions, VfsError};
+use crate::volume::open::Volume;
 
 pub const BACKENDS: usize = 3;
 /// One block, and a size that no metadata block has.

@@ -1,14 +1,6 @@
 use serde::{Deserialize, Serialize};
 
-/// A file or directory, or a content.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum What {
-    /// The bytes of its path from the volume's root.
-    Path(Vec<u8>),
-    /// Its CID, or (of a list's prefix) the beginning of one.
-    Cid(String),
-}
+use crate::protocol::pins::What;
 
 /// What is asked about pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::api::Failure;
+use crate::protocol::failure::{Failure, failed};
 use crate::replication::{CacheState, Evictor};
 use crate::runtime::{Activity, Shutdown};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::ByteSize;
-use crate::volume::open::{Volume, failed};
+use crate::volume::open::Volume;
 
 /// How often it is asked whether there is too much, when nobody says so.
 const LOOK: Duration = Duration::from_secs(1);
@@ -25,8 +25,8 @@ const SHOWN: Duration = Duration::from_secs(30);
 
 /// Makes room in a cache until the volume ends.
 pub(crate) struct Keeper {
-    evictor: Arc<Evictor>,
-    store: Arc<LocalStore>,
+    pub(crate) evictor: Arc<Evictor>,
+    pub(crate) store: Arc<LocalStore>,
     shutdown: Shutdown,
     activity: Activity,
 }
@@ -101,20 +101,6 @@ impl Keeper {
             }
         }
     }
-}
-
-/// `cache` of the local store in `cairn status`; null for a replica.
-pub(crate) fn cache_json(volume: &Volume) -> Value {
-    let Some(budget) = volume.store.budget() else { return Value::Null };
-    let state = volume.evictor.state();
-    let said = waits(volume.store.usage().map_or(0, |usage| usage.used_bytes), budget, &state);
-    json!({
-        "budget_bytes": budget,
-        "evictable_bytes": state.evictable_bytes,
-        "waits_for_copies_bytes": state.waits_for_copies_bytes,
-        "waits_for_proof_bytes": state.waits_for_proof_bytes,
-        "looked_s": state.at_s, "stuck": state.stuck, "above_budget": said,
-    })
 }
 
 /// Why a cache is above its budget; `None` when it is not.

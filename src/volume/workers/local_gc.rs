@@ -16,16 +16,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-use crate::api::Failure;
 use crate::config::{ReplicationConfig, Upkeep};
 use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, Namespace};
+use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
 use crate::runtime::{Clock, Shutdown, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
-use crate::volume::open::{Volume, failed};
+use crate::volume::open::Volume;
 
 /// Roots removed in one step.
 const ROOTS_MAX: usize = 1024;

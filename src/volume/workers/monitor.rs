@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 
 use super::eviction;
 use super::idle::IdleDetector;
-use crate::admin::status::history::Measurer;
+use super::metrics_history::Measurer;
 use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};

@@ -4,7 +4,6 @@ use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::api::answers::{Backend, Event, EventsPage, QueuePage, QueuedPin};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     about, ago, badge, button, cell, cid, counted, detail, have, head, lasts, moment, number,
@@ -12,14 +11,17 @@ use crate::api::dashboard::components::{
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::outcome::capital;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::time_of;
 use crate::api::jobs::{Job, JobState};
 use crate::metadata::{EventQuery, Severity};
+use crate::protocol::events::{Event, EventsPage};
+use crate::protocol::pins::{QueuePage, QueuedPin};
+use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::socket::Command;
+use crate::protocol::status::Backend;
 use crate::types::path_in_url;
 
 /// Contents of the queue that are shown: the riskiest.

@@ -9,11 +9,12 @@ use url::form_urlencoded::Serializer;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::button;
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::outcome;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted, outcome};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::JobState;
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
 use crate::types::path_in_url;
 
 /// A setting: name in the URL, label, example.

@@ -3,18 +3,19 @@
 use maud::{Markup, html};
 use serde_json::Value;
 
-use crate::api::answers::Backend;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     badge, button, bytes, counted, fact, of_backend, price, read_time, used, words,
 };
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted, backend_form, outcome};
+use crate::api::dashboard::{backend_form, outcome};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Named;
+use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::socket::Command;
+use crate::protocol::status::Backend;
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {

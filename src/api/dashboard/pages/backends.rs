@@ -3,16 +3,17 @@
 use maud::{Markup, html};
 
 use super::overview::moves;
-use crate::api::answers::{Backend, StatusReport};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     badge, button, cell, counted, head, number, of_backend, price, read_time, used, words,
 };
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted};
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::socket::Command;
+use crate::protocol::released::command::Command;
+use crate::protocol::safety::StatusReport;
+use crate::protocol::status::Backend;
 use crate::types::grouped;
 
 /// `GET /backends`.

@@ -3,18 +3,21 @@
 use maud::{Markup, html};
 
 use super::files::way;
-use crate::api::answers::{Backend, Explanation, Info, Pin, PinsOf};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     button, bytes, cell, copy_state, counted, fact, have, head, moment,
 };
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted};
 use crate::api::error::Problem;
 use crate::api::extract::PathAsked;
-use crate::protocol::released::pins::{PinCommand, What};
-use crate::protocol::socket::Command;
+use crate::protocol::info::Info;
+use crate::protocol::pins::{Pin, PinsOf, What};
+use crate::protocol::policy::Explanation;
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::PinCommand;
+use crate::protocol::status::Backend;
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 

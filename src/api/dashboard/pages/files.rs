@@ -8,14 +8,15 @@ use axum::response::IntoResponse;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::api::answers::{Entry, Tree};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, cid, copies, have, head, number, pager};
+use crate::api::dashboard::response::{Page, Posted, Trouble};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted, Trouble};
 use crate::api::extract::PathAsked;
 use crate::api::receive::form;
-use crate::protocol::socket::{Command, Expected};
+use crate::protocol::files::{Entry, Tree};
+use crate::protocol::handler::Expected;
+use crate::protocol::released::command::Command;
 use crate::types::path_in_url;
 
 /// Entries of a page.

@@ -2,17 +2,18 @@
 
 use maud::{Markup, html};
 
-use crate::api::answers::{
-    Alarm, Backend, Event, EventsPage, Move, Safety, Status, StatusReport, VolumeState,
-};
 use crate::api::dashboard::components::{
     about, ago, badge, bytes, cell, counted, detail, fact, head, lasts, number, of_backend,
     of_event, of_volume, progress, read_time, shares, used, words,
 };
+use crate::api::dashboard::outcome;
+use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, outcome};
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::socket::Command;
+use crate::protocol::events::{Event, EventsPage};
+use crate::protocol::released::command::Command;
+use crate::protocol::safety::{Safety, StatusReport};
+use crate::protocol::status::{Alarm, Backend, Move, Status, VolumeState};
 use crate::types::grouped;
 
 /// Events of the overview.

@@ -6,19 +6,21 @@ use serde::Deserialize;
 
 use super::file;
 use super::overview::lately;
-use crate::api::answers::{Backend, EventsPage, Pin, PinsOf, PinsPage};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     button, bytes, cell, cid, copies, counted, fact, have, head, number, pager,
 };
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Named;
 use crate::metadata::EventQuery;
-use crate::protocol::released::pins::{PinCommand, QueueCommand, What};
-use crate::protocol::socket::Command;
+use crate::protocol::events::EventsPage;
+use crate::protocol::pins::{Pin, PinsOf, PinsPage, What};
+use crate::protocol::released::command::Command;
+use crate::protocol::released::pins::{PinCommand, QueueCommand};
+use crate::protocol::status::Backend;
 use crate::types::{Timestamp, grouped, path_in_url};
 
 /// Pins of a page.

@@ -4,14 +4,16 @@ use axum::response::IntoResponse;
 use maud::{Markup, html};
 use serde_json::Value;
 
-use crate::api::answers::{Backend, Policies};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{button, cell, head};
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted, outcome, settings_form};
+use crate::api::dashboard::{outcome, settings_form};
 use crate::api::error::Problem;
-use crate::protocol::socket::Command;
+use crate::protocol::policy::Policies;
+use crate::protocol::released::command::Command;
+use crate::protocol::status::Backend;
 
 /// A value and what it means.
 type Choice = (&'static str, &'static str);

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::api::auth::SESSION;
 use crate::api::auth::middleware::session_of;
-use crate::api::dashboard::Trouble;
+use crate::api::dashboard::response::Trouble;
 use crate::api::dashboard::view::layout;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Asked;

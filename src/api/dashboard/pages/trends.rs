@@ -6,16 +6,17 @@ use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::api::HISTORY_POINTS;
-use crate::api::answers::{History, Status};
 use crate::api::auth::Role;
 use crate::api::dashboard::chart::{Frame, Line, slope};
 use crate::api::dashboard::components::{button, bytes, lasts};
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::response::{Page, Posted};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{Page, Posted};
+use crate::api::limits::HISTORY_POINTS;
+use crate::protocol::history::History;
+use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
-use crate::protocol::socket::Command;
+use crate::protocol::status::Status;
 use crate::types::{Timestamp, grouped};
 
 /// Times that can be chosen: name, words, seconds.
@@ -219,7 +220,7 @@ fn size_left(limit: u64, used: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::answers::Series;
+    use crate::protocol::history::Series;
 
     #[test]
     fn what_is_stored_for_a_byte_is_told_once_there_are_enough() {

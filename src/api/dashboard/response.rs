@@ -1,0 +1,36 @@
+//! The result types of the page handlers.
+
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
+
+use super::components::words;
+use super::view::frame;
+use crate::api::error::{Problem, ProblemCode};
+
+/// A page, or why there is none.
+pub(super) type Page = Result<Markup, Trouble>;
+
+/// What a form is answered by.
+pub(super) type Posted = Result<Response, Trouble>;
+
+/// A problem as a page.
+pub(super) struct Trouble(pub Problem);
+
+impl From<Problem> for Trouble {
+    fn from(problem: Problem) -> Self {
+        Self(problem)
+    }
+}
+
+impl IntoResponse for Trouble {
+    fn into_response(self) -> Response {
+        let Self(problem) = self;
+        let body = html! {
+            h1 { (words(&super::outcome::capital(&problem.detail))) }
+            p { (super::outcome::sentence(&problem.hint)) }
+            p { a href="/" { "Go to the overview" } }
+        };
+        let is_known = problem.code != ProblemCode::Unauthenticated;
+        (problem.code.status(), frame("Problem", None, is_known, &body)).into_response()
+    }
+}

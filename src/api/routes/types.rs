@@ -1,0 +1,15 @@
+//! The state and result types of the route handlers.
+
+use std::sync::Arc;
+
+use axum::Json;
+use serde_json::Value;
+use utoipa::ToSchema as _;
+
+use crate::api::error::Problem;
+use crate::api::provider::Provider;
+
+pub(crate) type Shared = axum::extract::State<Arc<Provider>>;
+
+/// A command's answer, as it is.
+pub(super) type Answer = Result<Json<Value>, Problem>;

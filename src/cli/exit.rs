@@ -1,0 +1,21 @@
+//! The exit code for each kind of failure.
+
+use std::process::ExitCode;
+
+use crate::protocol::failure::{ErrorCode, Failure};
+
+pub(super) fn exit_code(code: ErrorCode) -> u8 {
+    match code {
+        ErrorCode::Failed | ErrorCode::Denied => 1,
+        ErrorCode::Usage => 2,
+        ErrorCode::NotFound => 3,
+        ErrorCode::Degraded => 4,
+        ErrorCode::Busy | ErrorCode::Changed => 5,
+        ErrorCode::Damaged => 6,
+    }
+}
+
+pub(super) fn finish(failure: &Failure) -> ExitCode {
+    super::output::say(format_args!("cairn: {failure}"));
+    ExitCode::from(exit_code(failure.code))
+}

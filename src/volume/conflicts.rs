@@ -1,0 +1,39 @@
+//! Finds a recorded conflict and copies its checkpoint.
+
+use std::fs;
+use std::path::Path;
+
+use crate::metadata::checkpoint::Manifest;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::replication::Conflict;
+
+pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict, Failure> {
+    let ids = || all.iter().map(|one| one.id.as_str()).collect::<Vec<_>>().join(", ");
+    match (all, id) {
+        ([], _) => Err(Failure::new(ErrorCode::NotFound, "the volume has no conflict")),
+        ([only], None) => Ok(only.clone()),
+        (_, None) => Err(usage(format!("there are several conflicts; name one: {}", ids()))),
+        (_, Some(id)) => all.iter().find(|one| one.id == *id).cloned().ok_or_else(|| {
+            let text = format!("there is no conflict `{id}`; the volume has: {}", ids());
+            Failure::new(ErrorCode::NotFound, text)
+        }),
+    }
+}
+
+/// Copies the other side's checkpoint files into a checkpoint folder.
+pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<(), Failure> {
+    if !conflict.is_complete() {
+        let text = format!(
+            "the checkpoint of conflict {} is damaged on the backends, so it can only be discarded \
+             with `--keep mine`",
+            conflict.id
+        );
+        return Err(Failure::new(ErrorCode::Damaged, text));
+    }
+    for name in conflict.head.manifest.files().map(Manifest::local_name) {
+        let path = to.join(&name);
+        fs::create_dir_all(path.parent().unwrap_or(to)).map_err(failed)?;
+        fs::copy(conflict.dir.join(&name), &path).map_err(failed)?;
+    }
+    Ok(())
+}

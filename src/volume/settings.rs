@@ -1,0 +1,58 @@
+//! Derives the options of the lower layers from the settings of a volume.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::config::{ReplicationConfig, Upkeep};
+use crate::replication::Policy;
+use crate::replication::machine::MachineOptions;
+use crate::types::cid::sha256;
+
+/// Largest daily sample of contents.
+const SAMPLE_MOST: u64 = 4096;
+
+/// After this copies at a place that is away stop counting: never by themselves where the user
+/// asks for that.
+pub(crate) fn grace(config: &ReplicationConfig) -> Duration {
+    if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
+}
+
+/// The core's times.
+///
+/// # Errors
+/// What to write.
+pub(crate) fn tell(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<(), String> {
+    let config = &upkeep.replication;
+    let samples = config.sample_contents.min(SAMPLE_MOST) as usize;
+    let scrub = Duration::from_hours(24 * config.scrub_days);
+    options.cost_ceiling = upkeep.capacity.ceiling()?;
+    options.probe_interval = Duration::from_secs(config.probe_interval_s);
+    options.retry_interval = Duration::from_secs(config.retry_interval_s);
+    options.check_interval = Duration::from_secs(config.check_interval_s);
+    options.proof_age = Duration::from_secs(config.proof_age_s);
+    options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
+    options.scrub_bytes_per_second = config.scrub_bytes_per_second.0;
+    (options.sample_contents, options.scrub_period) =
+        if config.automatic { (samples, scrub) } else { (0, Duration::MAX) };
+    Ok(())
+}
+
+/// Of the settings that contents follow: another one when they change.
+pub(crate) fn mark(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
+    let mut text = policy.to_string();
+    for (name, definition) in definitions {
+        text.extend(["\n", name, "=", definition]);
+    }
+    let hash = sha256(text.as_bytes());
+    hash.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte))
+}
+
+/// What of a mount's options says how many copies and where.
+pub(crate) fn mount_rule(options: &str) -> String {
+    let waits = ["level", "wait_on", "on_degraded"];
+    let parts = options
+        .split(',')
+        .map(str::trim)
+        .filter(|part| part.split_once('=').is_some_and(|(key, _)| !waits.contains(&key)));
+    parts.collect::<Vec<_>>().join(",")
+}

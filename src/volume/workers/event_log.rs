@@ -1,0 +1,73 @@
+//! Flushes, seals, replicates and expires the event log.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::config::EventsConfig;
+use crate::metadata::{EventLog, Retention};
+use crate::replication::{EventFiles, Events};
+use crate::runtime::{Activity, Clock, Shutdown};
+
+/// Pause between two attempts to upload sealed files.
+const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
+/// Events are in the tree this soon after they happened.
+const FLUSH: Duration = Duration::from_secs(1);
+
+/// Urgent ones are gathered for so long.
+const GATHER: Duration = Duration::from_millis(50);
+
+/// Between two looks at what is to be sealed and what is too old.
+const KEEP: Duration = Duration::from_secs(30);
+
+/// What the thread works with.
+pub(crate) struct Keeper {
+    pub events: Events,
+    pub log: Arc<EventLog>,
+    pub files: EventFiles,
+    pub config: EventsConfig,
+    pub clock: Arc<dyn Clock>,
+    pub shutdown: Shutdown,
+    pub activity: Activity,
+}
+
+impl Keeper {
+    /// Starts the thread that writes events, and the one that brings sealed files to
+    /// backends.
+    pub fn start(self) -> std::io::Result<()> {
+        let Self { events, log, files, config, clock, shutdown, activity } = self;
+        let (out_log, out_shutdown) = (Arc::clone(&log), shutdown.clone());
+        let out_activity = activity.clone();
+        std::thread::Builder::new().name("cairn-events-out".into()).spawn(move || {
+            while !out_activity.pause(&out_shutdown, UPLOAD_INTERVAL) {
+                files.bring(&out_log);
+            }
+        })?;
+        std::thread::Builder::new().name("cairn-events".into()).spawn(move || {
+            let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
+            let mut kept: Option<Instant> = None;
+            while !shutdown.is_triggered() {
+                if !activity.sleep() {
+                    events.wait_for_urgent(FLUSH);
+                }
+                if shutdown.wait(GATHER) {
+                    break;
+                }
+                events.flush();
+                if kept.is_none_or(|at| at.elapsed() >= KEEP) {
+                    kept = Some(Instant::now());
+                    keep(&log, retention, clock.as_ref());
+                }
+            }
+        })?;
+        Ok(())
+    }
+}
+
+fn keep(log: &EventLog, retention: Retention, clock: &dyn Clock) {
+    if let Err(error) = log.seal_if_due(clock.now()) {
+        tracing::error!(%error, "events cannot be sealed; it is tried again");
+    }
+    if let Err(error) = log.retain(retention, clock.now()) {
+        tracing::error!(%error, "old events cannot be removed; it is tried again");
+    }
+}

@@ -1,0 +1,110 @@
+//! Samples the metrics that `cairn history` shows.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::backends::Usage;
+use crate::metadata::{History, Metric, Namespace};
+use crate::replication::{BackendStatus, Registry};
+use crate::runtime::Clock;
+use crate::types::BackendId;
+use crate::volume::open::Volume;
+
+/// Between two measurements.
+const EVERY: Duration = Duration::from_mins(1);
+
+/// Between two writes of the file; a killed daemon forgets no more.
+const SAVE: Duration = Duration::from_mins(10);
+
+/// The same while the volume is idle, so that its disk can sleep.
+const IDLE_SAVE: Duration = Duration::from_hours(24);
+
+/// Measures every minute.
+pub(crate) struct Measurer {
+    pub(crate) history: Arc<History>,
+    pub(crate) clock: Arc<dyn Clock>,
+    measured: Option<Instant>,
+    saved: Instant,
+    /// Failed calls that were counted already.
+    failed: HashMap<BackendId, u64>,
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a chart needs no more than 15 digits")]
+fn number(value: u64) -> f64 {
+    value as f64
+}
+
+impl Measurer {
+    pub fn new(volume: &Volume) -> Self {
+        Self {
+            history: Arc::clone(&volume.history),
+            clock: Arc::clone(&volume.clock),
+            measured: None,
+            saved: Instant::now(),
+            failed: HashMap::new(),
+        }
+    }
+
+    /// Measures when it is time to. `local`: the space of the volume's own store.
+    pub fn look(
+        &mut self,
+        namespace: &Namespace,
+        registry: &Registry,
+        statuses: &[BackendStatus],
+        local: impl FnOnce() -> Option<Usage>,
+    ) {
+        let since = self.measured.map(|at| at.elapsed());
+        if since.is_some_and(|since| since < EVERY) {
+            return;
+        }
+        self.measured = Some(Instant::now());
+        let stats = namespace.stats();
+        let [below_min, below_target, ..] = stats.pins_by_state;
+        let mut all = vec![
+            (Metric::Files, "", number(stats.files)),
+            (Metric::FileBytes, "", number(stats.bytes)),
+            (Metric::BelowMin, "", number(below_min)),
+            (Metric::BelowTarget, "", number(below_target)),
+            (Metric::Queue, "", number(stats.queued)),
+        ];
+        let costs = registry.fleet().read().costs().0;
+        if costs.0 > 0 {
+            all.push((Metric::Cost, "", number(costs.0) / 1e6));
+        }
+        if let Some(space) = local() {
+            all.extend(space.used_bytes.map(|n| (Metric::BackendBytes, "local", number(n))));
+            all.extend(
+                space.available_bytes.map(|n| (Metric::BackendFreeBytes, "local", number(n))),
+            );
+        }
+        for status in statuses {
+            let id = status.id.as_str();
+            all.push((Metric::BackendBytes, id, number(status.used)));
+            let free = status.usage.available_bytes;
+            all.extend(free.map(|free| (Metric::BackendFreeBytes, id, number(free))));
+            if !status.latency.is_zero() {
+                all.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
+            }
+            let failed = status.errors.values().sum::<u64>();
+            let before = self.failed.insert(status.id.clone(), failed);
+            if let (Some(before), Some(since)) = (before, since) {
+                let minutes = since.as_secs_f64() / 60.0;
+                let more = number(failed.saturating_sub(before));
+                all.push((Metric::BackendErrors, id, more / minutes));
+            }
+        }
+        self.history.add(self.clock.now(), &all);
+        if self.saved.elapsed() >= if registry.activity().is_idle() { IDLE_SAVE } else { SAVE } {
+            self.saved = Instant::now();
+            save(&self.history);
+        }
+    }
+}
+
+/// Nothing depends on it: what cannot be written is only told.
+pub(crate) fn save(history: &History) {
+    if let Err(error) = history.save() {
+        tracing::warn!(%error, "how the volume was cannot be stored");
+    }
+}
