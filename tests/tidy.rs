@@ -1,10 +1,15 @@
-//! Holds the source tree to its own rules: the direction of imports, the length
-//! of files, what may stand in the root, no panics in production code, golden
-//! files that stay. Each rule is shown to find a planted violation.
+//! Checks the rules of the source tree: import direction and cycles, file and folder sizes, the
+//! contents of the root, no panics or hand-made threads in production code, and unchanged golden
+//! files. Each rule also has a test that plants a violation.
 //!
 //! It reads text and knows Rust only as far as comments, literals and braces.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot read its input fails")]
+
+#[path = "tidy/cycles.rs"]
+mod cycles;
+#[path = "tidy/source.rs"]
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,6 +17,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cairnfs::types::cid::sha256;
+
+use self::cycles::import_cycles;
+use self::source::{production, sources};
 
 /// The layers from the top down. Those of one line are siblings: a layer may
 /// import only layers of lines below its own.
@@ -32,6 +40,12 @@ const LAYERS: &[&[&str]] = &[
 
 /// The longest file, in lines, tests included.
 const LINES_MAX: usize = 800;
+
+/// The largest number of production files in one import cycle.
+const CYCLE_FILES_MAX: usize = 3;
+
+/// The largest number of Rust files directly in one folder.
+const FOLDER_FILES_MAX: usize = 20;
 
 /// What stands in the root; everything that begins with a dot may, too.
 const ROOT: &[&str] = &[
@@ -102,154 +116,6 @@ fn walk(root: &Path, folder: &Path, paths: &mut Vec<String>) {
 
 fn is_rust(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|extension| extension == "rs")
-}
-
-/// Rust files below `src/`, with comments and the insides of literals blanked.
-fn sources(tree: &Tree) -> impl Iterator<Item = (&str, String)> {
-    tree.iter()
-        .filter(|(path, _)| path.starts_with("src/") && is_rust(path))
-        .map(|(path, bytes)| (path.as_str(), code(&String::from_utf8_lossy(bytes))))
-}
-
-/// Replaces comments and the insides of string and character literals by
-/// spaces; lines and quotes stay where they are.
-fn code(text: &str) -> String {
-    let chars: Vec<char> = text.chars().collect();
-    let mut out = String::with_capacity(text.len());
-    let blank = |c: char| if c == '\n' { '\n' } else { ' ' };
-    let at = |i: usize| chars.get(i).copied().unwrap_or('\0');
-    let mut i = 0;
-    while i < chars.len() {
-        let word_before = i > 0 && (at(i - 1).is_alphanumeric() || at(i - 1) == '_');
-        let mut end = i;
-        let mut keep_ends = false;
-        if at(i) == '/' && at(i + 1) == '/' {
-            while end < chars.len() && at(end) != '\n' {
-                end += 1;
-            }
-        } else if at(i) == '/' && at(i + 1) == '*' {
-            let mut depth = 0;
-            while end < chars.len() {
-                match (at(end), at(end + 1)) {
-                    ('/', '*') => (depth, end) = (depth + 1, end + 2),
-                    ('*', '/') => (depth, end) = (depth - 1, end + 2),
-                    _ => end += 1,
-                }
-                if depth == 0 {
-                    break;
-                }
-            }
-        } else if at(i) == 'r'
-            && matches!(at(i + 1), '"' | '#')
-            && (!word_before || at(i - 1) == 'b')
-        {
-            let hashes = (i + 1..chars.len()).take_while(|j| at(*j) == '#').count();
-            if at(i + 1 + hashes) == '"' {
-                end = i + 2 + hashes;
-                while end < chars.len()
-                    && !(at(end) == '"' && (1..=hashes).all(|j| at(end + j) == '#'))
-                {
-                    end += 1;
-                }
-                end += 1 + hashes;
-            }
-        } else if at(i) == '"' {
-            end = i + 1;
-            while end < chars.len() && at(end) != '"' {
-                end += if at(end) == '\\' { 2 } else { 1 };
-            }
-            end += 1;
-            keep_ends = true;
-        } else if at(i) == '\'' && (at(i + 1) == '\\' || at(i + 2) == '\'') {
-            // Not a lifetime.
-            end = i + if at(i + 1) == '\\' { 3 } else { 2 };
-            while end < chars.len() && at(end) != '\'' {
-                end += 1;
-            }
-            end += 1;
-            keep_ends = true;
-        }
-        let end = end.min(chars.len());
-        if end == i {
-            out.push(at(i));
-            i += 1;
-            continue;
-        }
-        for j in i..end {
-            let is_end = j == i || j + 1 == end;
-            out.push(if keep_ends && is_end { at(j) } else { blank(at(j)) });
-        }
-        i = end;
-    }
-    out
-}
-
-/// Blanks each item that stands under `#[cfg(test)]`.
-fn without_tests(code: &str) -> String {
-    let mut out = code.to_owned();
-    let mut from = 0;
-    while let Some(found) = out[from..].find("#[cfg(test)]") {
-        let start = from + found;
-        let mut end = start + "#[cfg(test)]".len();
-        let (mut depth, mut parens) = (0usize, 0usize);
-        for (offset, c) in out[end..].char_indices() {
-            match c {
-                '{' => depth += 1,
-                '}' => depth = depth.saturating_sub(1),
-                '(' | '[' => parens += 1,
-                ')' | ']' => parens = parens.saturating_sub(1),
-                _ => {}
-            }
-            let ends_item = matches!(c, '}' | ';') && depth == 0 && parens == 0;
-            if ends_item {
-                end += offset + 1;
-                break;
-            }
-        }
-        let blanked: String =
-            out[start..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect();
-        // Blanking keeps characters, not bytes: code has few that are longer.
-        let length = blanked.len();
-        out.replace_range(start..end, &blanked);
-        from = start + length;
-    }
-    out
-}
-
-/// Files that are modules under `#[cfg(test)]`, and what lies below them.
-fn test_files(tree: &Tree) -> BTreeSet<String> {
-    let mut files = BTreeSet::new();
-    for (path, code) in sources(tree) {
-        let folder = match path.rsplit_once('/') {
-            Some((folder, "mod.rs" | "lib.rs" | "main.rs")) => folder.to_owned(),
-            _ => path.trim_end_matches(".rs").to_owned(),
-        };
-        let mut lines = code.lines().map(str::trim).peekable();
-        while let Some(line) = lines.next() {
-            if line != "#[cfg(test)]" {
-                continue;
-            }
-            let item = lines.peek().map(|item| item.trim_start_matches("pub(crate) "));
-            let name = item.and_then(|item| item.strip_prefix("mod ")?.strip_suffix(';'));
-            files.extend(name.map(|name| format!("{folder}/{name}")));
-        }
-    }
-    let below = |path: &String| {
-        files.iter().any(|test| {
-            path.strip_prefix(test.as_str())
-                .is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
-        })
-    };
-    tree.keys().filter(|path| below(path)).cloned().collect()
-}
-
-/// Production code: no tests in it.
-fn production(tree: &Tree) -> Vec<(&str, String)> {
-    let tests = test_files(tree);
-    sources(tree)
-        .filter(|(path, _)| !tests.contains(*path))
-        .map(|(path, code)| (path, without_tests(&code)))
-        .collect()
 }
 
 fn rank(layer: &str) -> Option<usize> {
@@ -342,6 +208,25 @@ fn long_files(tree: &Tree) -> Vec<String> {
         .collect()
 }
 
+fn crowded_folders(tree: &Tree) -> Vec<String> {
+    let is_checked = |path: &str| {
+        (path.starts_with("src/") || path.starts_with("tests/"))
+            && !path.starts_with("tests/fixtures/")
+    };
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    let files = tree.keys().filter(|path| is_rust(path) && is_checked(path));
+    for (folder, _) in files.filter_map(|path| path.rsplit_once('/')) {
+        *counts.entry(folder).or_default() += 1;
+    }
+    counts
+        .into_iter()
+        .filter(|(_, count)| *count > FOLDER_FILES_MAX)
+        .map(|(folder, count)| {
+            format!("{folder}: {count} Rust files, at most {FOLDER_FILES_MAX}: add subfolders")
+        })
+        .collect()
+}
+
 fn lines_with(tree: &Tree, words: &[&str], why: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (path, code) in production(tree) {
@@ -360,6 +245,18 @@ fn panics(tree: &Tree) -> Vec<String> {
 
 fn unfinished(tree: &Tree) -> Vec<String> {
     lines_with(tree, &["todo!(", "unimplemented!("], "is not finished")
+}
+
+/// Threads that are spawned outside the runtime's worker and pipeline.
+fn hand_made_threads(tree: &Tree) -> Vec<String> {
+    let may_spawn = |path: &str| {
+        path == "src/runtime/worker.rs"
+            || (path.starts_with("src/runtime/") && path.ends_with("/pipeline.rs"))
+    };
+    let words = ["thread::Builder", "thread::spawn"];
+    let mut found = lines_with(tree, &words, "in production code: use `runtime::Worker`");
+    found.retain(|line| !line.split(':').next().is_some_and(may_spawn));
+    found
 }
 
 fn strange_root_entries(tree: &Tree) -> Vec<String> {
@@ -490,6 +387,21 @@ fn no_file_is_too_long() {
 }
 
 #[test]
+fn import_cycles_are_small() {
+    none(&import_cycles(&repository()));
+}
+
+#[test]
+fn no_folder_has_too_many_files() {
+    none(&crowded_folders(&repository()));
+}
+
+#[test]
+fn only_the_runtime_spawns_threads() {
+    none(&hand_made_threads(&repository()));
+}
+
+#[test]
 fn production_code_does_not_panic() {
     none(&panics(&repository()));
 }
@@ -538,6 +450,7 @@ fn golden_files_stay_as_they_were_written() {
 
 /// The rules themselves: each finds what was planted, and only that.
 mod rules {
+    use super::source::code;
     use super::*;
 
     fn plant(files: &[(&str, &str)]) -> Tree {
@@ -590,6 +503,94 @@ mod rules {
         let files =
             [("src/a.rs", fits.as_str()), ("src/b.rs", long.as_str()), ("src/c.md", long.as_str())];
         finds(long_files, &files, &["src/b.rs"]);
+    }
+
+    /// Plants the chain `a -> b -> c -> d`. It is a cycle if `d`, whose text is given, imports `a`.
+    fn finds_in_chain(d: &str, wanted: &[&str]) {
+        let files = [
+            ("src/vfs/mod.rs", "mod a; mod b; mod d;"),
+            ("src/vfs/a.rs", "use crate::vfs::b::B;"),
+            ("src/vfs/b/mod.rs", "mod c; pub use c::B;"),
+            ("src/vfs/b/c.rs", "fn f() { super::super::d::g() }"),
+            ("src/vfs/d.rs", d),
+        ];
+        finds(import_cycles, &files, wanted);
+    }
+
+    #[test]
+    fn an_import_cycle_is_found_however_it_is_written() {
+        for d in [
+            "use super::a;",
+            "use super::a::*;",
+            "pub(crate) use crate::vfs::a::A as Other;",
+            "use crate::{types::Cid, vfs::{x::{Y, Z}, a::{self, A},},};",
+            "fn g() -> Vec<crate::vfs::a::A> { Vec::new() }",
+            "mod inner { fn g() {} use super::super::a::A; }",
+            "mod inner { fn g() {} } use super::a::A;",
+            "fn g() -> impl Sized + use<> { super::a::f::<u8>() }",
+        ] {
+            finds_in_chain(d, &["src/vfs/a.rs: an import cycle of 4 files"]);
+        }
+    }
+
+    #[test]
+    fn only_production_imports_close_a_cycle() {
+        for d in [
+            "// use super::a;\nconst S: &str = \"crate::vfs::a\";",
+            "#[cfg(test)]\nuse super::a;\n#[cfg(test)]\nmod tests { use crate::vfs::a; }",
+            "mod inner { use super::a; }",
+            "use other::vfs::a; use super::x as a;",
+            "pub(in crate::vfs::a) fn g() {}",
+            // The parent only declares its children.
+            "use super::Item;",
+            // A cycle of three files is allowed.
+            "use super::b::B;",
+        ] {
+            finds_in_chain(d, &[]);
+        }
+    }
+
+    #[test]
+    fn a_test_file_is_not_part_of_a_cycle() {
+        let files = |root| {
+            [
+                ("src/vfs/mod.rs", root),
+                ("src/vfs/a.rs", "use super::b;"),
+                ("src/vfs/b.rs", "use super::c;"),
+                ("src/vfs/c.rs", "use super::d;"),
+                ("src/vfs/d.rs", "use super::a;"),
+            ]
+        };
+        finds(import_cycles, &files("pub(super) mod d;"), &["cycle of 4 files"]);
+        finds(import_cycles, &files("#[cfg(test)]\npub(super) mod d;"), &[]);
+    }
+
+    #[test]
+    fn a_crowded_folder_is_found() {
+        let mut paths = vec!["src/fits/notes.md".to_owned(), "src/fits/below/a.rs".to_owned()];
+        paths.extend((0..FOLDER_FILES_MAX).map(|i| format!("src/fits/{i}.rs")));
+        for folder in ["src/crowded", "tests/crowded", "tests/fixtures/golden"] {
+            paths.extend((0..=FOLDER_FILES_MAX).map(|i| format!("{folder}/{i}.rs")));
+        }
+        let files: Vec<_> = paths.iter().map(|path| (path.as_str(), "")).collect();
+        finds(crowded_folders, &files, &["src/crowded: 21", "tests/crowded: 21"]);
+    }
+
+    #[test]
+    fn a_hand_made_thread_is_found() {
+        let spawns = "fn f() { std::thread::spawn(g); }";
+        finds(
+            hand_made_threads,
+            &[
+                ("src/runtime/bridge.rs", "use std::thread::Builder;"),
+                ("src/runtime/pipeline.rs", spawns),
+                ("src/runtime/sync/pipeline.rs", spawns),
+                ("src/runtime/worker.rs", spawns),
+                ("src/vfs/a.rs", "// thread::spawn\n#[cfg(test)]\nfn f() { thread::spawn(g); }"),
+                ("src/vfs/pipeline.rs", spawns),
+            ],
+            &["src/runtime/bridge.rs:1:", "src/vfs/pipeline.rs:1:"],
+        );
     }
 
     #[test]
