@@ -3,7 +3,7 @@
 
 #![no_main]
 
-#[path = "../../program/archive_limits/dag.rs"]
+#[path = "../../program/archive/limits/dag.rs"]
 mod dag;
 
 use cairnfs::archive::Archive;

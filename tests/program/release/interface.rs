@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::{FIXTURES, unpack};
-use crate::api::Site;
+use crate::http::api::Site;
 use crate::support::{Run, World, run, wait_until};
 
 /// The rows of one kind: their third column, grouped by their second.

@@ -1,0 +1,17 @@
+//! Each backend kind against its server, and backends that misbehave.
+
+mod azure_gcs;
+mod bit_flips;
+mod identity;
+mod ipfs_cluster;
+mod kubo;
+mod kubo_leaves;
+mod packs;
+mod pinata;
+mod pinning_service;
+pub mod s3;
+mod sftp;
+pub mod storage_nodes;
+mod tls;
+mod unresponsive;
+mod webdav;

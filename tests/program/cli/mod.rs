@@ -1,0 +1,5 @@
+//! Command-line verbs, their output and their errors.
+
+mod events;
+mod snapshots;
+mod verbs;

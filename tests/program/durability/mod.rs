@@ -1,0 +1,10 @@
+//! Crashes, corruption, recovery and volume ownership.
+
+mod commit_interval;
+pub mod corruption;
+mod crash;
+mod failpoints;
+mod ownership;
+mod recovery;
+mod soak;
+mod stale_volumes;

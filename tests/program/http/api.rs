@@ -1,0 +1,800 @@
+//! The HTTP API and the dashboard of a mount.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::io::Write;
+use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cairnfs::api::{Job, answers};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, LOCATION, SET_COOKIE};
+use reqwest::{Method, redirect};
+use rustix::fs::XattrFlags;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use crate::backends::s3::certificates;
+use crate::support::{Mount, Volume, World, detach, http_client, run, skip, wait_until};
+
+/// A mount that answers over HTTP.
+pub struct Site<'w> {
+    pub mount: Mount<'w>,
+    pub url: String,
+    pub viewer: String,
+    runtime: Runtime,
+    client: reqwest::Client,
+}
+
+/// Status, head and body.
+pub struct Got {
+    pub status: u16,
+    pub head: HeaderMap,
+    pub body: String,
+}
+
+impl Got {
+    pub fn json(&self) -> Value {
+        serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
+    }
+
+    /// Is a problem of this kind, which says what to do.
+    pub fn is(&self, status: u16, code: &str) {
+        let said = self.json();
+        assert_eq!((self.status, &said["code"]), (status, &code.into()), "{said}");
+        assert_eq!(self.head[CONTENT_TYPE], "application/problem+json");
+        assert_eq!(said["status"], status);
+        assert!(said["hint"].as_str().is_some_and(|hint| !hint.is_empty()), "{said}");
+    }
+}
+
+pub fn token(volume: &Volume<'_>, name: &str, role: &str) -> String {
+    let made = volume.cairn(&["--json", "token", "create", name, "--role", role]).ok().json();
+    made["token"].as_str().unwrap().to_owned()
+}
+
+impl<'w> Site<'w> {
+    pub fn new(volume: &Volume<'w>) -> Self {
+        let mount = volume.mount_with(&["--http", "127.0.0.1:0"]);
+        let opened = volume.cairn(&["open"]).ok().stdout;
+        let (url, _) = opened.split_once("/sign-in").unwrap();
+        drop(http_client());
+        let client = reqwest::Client::builder().no_proxy().redirect(redirect::Policy::none());
+        Self {
+            mount,
+            url: url.to_owned(),
+            viewer: token(volume, "viewer", "viewer"),
+            runtime: Runtime::new().unwrap(),
+            client: client.build().unwrap(),
+        }
+    }
+
+    pub fn ask(&self, method: Method, path: &str, head: &[(&str, &str)], body: &str) -> Got {
+        self.runtime.block_on(async {
+            let mut request = self.client.request(method, format!("{}{path}", self.url));
+            for (name, value) in head {
+                request = request.header(*name, *value);
+            }
+            let answer = request.body(body.to_owned()).send().await.unwrap();
+            let (status, head) = (answer.status().as_u16(), answer.headers().clone());
+            Got { status, head, body: answer.text().await.unwrap() }
+        })
+    }
+
+    /// The cookie of a browser that gave a token.
+    pub fn sign_in(&self, token: &str) -> String {
+        let kind = ("content-type", "application/x-www-form-urlencoded");
+        let head = [("origin", self.url.as_str()), kind];
+        let got = self.ask(Method::POST, "/sign-in", &head, &format!("token={token}"));
+        got.head[SET_COOKIE].to_str().unwrap().split(';').next().unwrap().to_owned()
+    }
+
+    /// With a token.
+    pub fn by(&self, token: &str, method: Method, path: &str, body: &str) -> Got {
+        let token = format!("Bearer {token}");
+        let head = [("authorization", token.as_str()), ("content-type", "application/json")];
+        self.ask(method, path, &head, body)
+    }
+
+    fn get(&self, path: &str) -> Got {
+        self.by(&self.viewer, Method::GET, path, "")
+    }
+
+    /// What a path answers, which is what its type says.
+    fn typed<T: DeserializeOwned + Serialize>(&self, path: &str) -> Value {
+        let got = self.get(path);
+        assert_eq!(got.status, 200, "{path}: {}", got.body);
+        let value = got.json();
+        let typed: T = serde_json::from_value(value.clone()).unwrap();
+        let again = serde_json::to_value(typed).unwrap();
+        let lacks = lacking(&value, &again, path);
+        assert!(lacks.is_empty(), "the type of {path} lacks {lacks:?}");
+        value
+    }
+}
+
+/// What the second value lacks of the first, or has otherwise; null and absent are one.
+fn lacking(value: &Value, typed: &Value, at: &str) -> Vec<String> {
+    match (value, typed) {
+        (Value::Object(value), Value::Object(typed)) => value
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+            .flat_map(|(key, value)| {
+                lacking(value, typed.get(key).unwrap_or(&Value::Null), &format!("{at}.{key}"))
+            })
+            .collect(),
+        (Value::Array(value), Value::Array(typed)) if value.len() == typed.len() => {
+            let pairs = value.iter().zip(typed);
+            pairs.flat_map(|(value, typed)| lacking(value, typed, at)).collect()
+        }
+        _ if value == typed => Vec::new(),
+        _ => vec![format!("{at}: {value} and {typed}")],
+    }
+}
+
+/// Without what another moment changes.
+fn settled(mut value: Value) -> Value {
+    const PASSING: [&str; 10] = [
+        "memory",
+        "age_s",
+        "latency_ms",
+        "answers_by_ms",
+        "read_mib_ms",
+        "send_mib_ms",
+        "month",
+        "used_bytes",
+        "read_bytes",
+        "checkpoint",
+    ];
+    match &mut value {
+        Value::Object(fields) => {
+            fields.retain(|name, _| !PASSING.contains(&name.as_str()));
+            for (_, value) in fields.iter_mut() {
+                *value = settled(value.take());
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| *item = settled(item.take())),
+        _ => {}
+    }
+    value
+}
+
+#[test]
+fn the_api_answers_as_the_command_line_does() {
+    let Some(world) = World::mountable("api::answers") else { return };
+    let volume = world.volume(&["b", "c"], "min=2,target=3");
+    let site = Site::new(&volume);
+    fs::create_dir(site.mount.path("d")).unwrap();
+    fs::write(site.mount.path("d/file"), vec![7; 3_000_000]).unwrap();
+    fs::write(site.mount.path("empty"), "").unwrap();
+    volume.cairn(&["policy", "define", "archive", "min=3,target=3"]).ok();
+    let at = site.mount.text("d/file");
+    world.cairn(&["pin", "replicate", &at, "--wait"]).ok();
+    world.cairn(&["pin", "verify", &at, "--wait"]).ok();
+    let command = |words: &[&str]| {
+        let mut all = vec!["--json"];
+        all.extend_from_slice(words);
+        settled(volume.cairn(&all).ok().json())
+    };
+    let status = site.typed::<answers::StatusReport>("/api/replication/status");
+    assert_eq!(settled(status.clone()), command(&["status"]));
+    assert_eq!(status["summary"], "All 2 files have 3 verified copies.");
+    let health = site.typed::<answers::Health>("/api/health");
+    assert_eq!(health["summary"], status["summary"]);
+    let backends = site.typed::<Vec<answers::Backend>>("/api/replication/backends");
+    assert_eq!(settled(backends), command(&["backend", "list"]));
+    let pins = site.typed::<answers::PinsPage>("/api/replication/pins?limit=1");
+    assert_eq!(settled(pins.clone()), command(&["pin", "ls", "--limit", "1"]));
+    let cid = pins["pins"][0]["cid"].as_str().unwrap();
+    let pin = site.typed::<answers::PinsOf>(&format!("/api/replication/pins/{cid}/status"));
+    assert_eq!(settled(pin), command(&["pin", "status", cid]));
+    let below = site.typed::<answers::PinsPage>("/api/replication/pins?path=/d");
+    assert_eq!(below["pins"][0]["path"], "/d/file");
+    let tree = site.typed::<answers::Tree>("/api/tree?path=/d");
+    let entry = &tree["entries"][0];
+    assert_eq!((&entry["href"], &entry["pin"]["cid"]), (&"d/file".into(), &cid.into()));
+    let found = site.typed::<answers::Tree>("/api/tree?name=EMP");
+    assert_eq!((&found["entries"][0]["path"], &found["next"]), (&"/empty".into(), &Value::Null));
+    let none = site.typed::<answers::PinsPage>("/api/replication/pins?state=corrupt&backend=b");
+    assert_eq!(none["pins"], json!([]));
+    let queue = site.typed::<answers::QueuePage>("/api/replication/queue");
+    assert_eq!(settled(queue), command(&["queue", "ls"]));
+    let policies = site.typed::<answers::Policies>("/api/policies");
+    assert_eq!(settled(policies), command(&["policy", "ls"]));
+    let explained = site.typed::<answers::Explanation>("/api/policies/explain?path=d/file");
+    let said = world.cairn(&["--json", "policy", "explain", &at]).ok().json();
+    assert_eq!(settled(explained), settled(said));
+    let events = site.typed::<answers::EventsPage>("/api/events?kind=policy_set,token_created");
+    let said = volume.cairn(&["--json", "events", "--kind", "policy_set,token_created"]).ok();
+    let said: Vec<Value> = said.stdout.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
+    assert_eq!(events["events"], Value::from(said));
+    let history = || site.typed::<answers::History>("/api/history?metric=files,backend_bytes");
+    wait_until("it was measured", || history()["series"].as_array().is_some_and(|s| s.len() > 2));
+    assert_eq!(history()["series"][0]["metric"], "files");
+    let said = volume.cairn(&["--json", "history", "--metric", "files,backend_bytes"]).ok().json();
+    assert_eq!(said["series"], history()["series"]);
+    let metrics = site.get("/metrics").body;
+    assert!(metrics.contains("cairn_store_used_bytes") && metrics.ends_with("# EOF\n"));
+    assert_eq!(site.get("/api/version").json()["version"], env!("CARGO_PKG_VERSION"));
+}
+
+#[test]
+fn every_route_of_the_document_answers_and_asks_who_comes() {
+    let Some(world) = World::mountable("api::document") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let document = site.get("/api/openapi.json").json();
+    let public = BTreeSet::from(["/healthz", "/readyz"]);
+    for (path, item) in document["paths"].as_object().unwrap() {
+        for method in item.as_object().unwrap().keys() {
+            let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
+            let at = path.replace("{cid}", "bafkqaaa").replace("{path}", "x") + "?path=/";
+            if method == Method::HEAD {
+                // Without a body, a refusal is its status.
+                assert_eq!(site.ask(method.clone(), &at, &[], "").status, 401, "{path}");
+                assert_eq!(site.by(&site.viewer, method, &at, "").status, 403, "{path}");
+                continue;
+            }
+            let without = site.ask(method.clone(), &at, &[], "");
+            if public.contains(path.as_str()) {
+                assert_eq!(without.status, 200, "{path}");
+                continue;
+            }
+            without.is(401, "unauthenticated");
+            assert_eq!(without.head["www-authenticate"], "Bearer");
+            site.by("cairn_token_0000", method.clone(), &at, "").is(401, "unauthenticated");
+            let reads = path.starts_with("/api/files/") || path == "/api/nodes/check";
+            if method == Method::GET && reads {
+                site.get(&at).is(403, "forbidden");
+            } else if method == Method::GET && !path.contains('{') && !path.contains("stream") {
+                let with_path = path.contains("explain") || path == "/api/info";
+                assert_eq!(site.get(if with_path { &at } else { path }).status, 200, "{path}");
+            } else if method == Method::OPTIONS {
+                assert_eq!(site.by(&site.viewer, method, &at, "").status, 204, "{path}");
+            } else if method != Method::GET {
+                site.by(&site.viewer, method, &at, "").is(403, "forbidden");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() {
+    let Some(world) = World::mountable("api::tokens") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let operator = token(&volume, "ann", "operator");
+    let post = |token: &str| site.by(token, Method::POST, "/api/replication/status", "");
+    post(&site.viewer).is(403, "forbidden");
+    post(&operator).is(405, "method_not_allowed");
+    let listed = volume.cairn(&["--json", "token", "ls"]).ok().stdout;
+    assert!(listed.contains("ann") && !listed.contains(&operator), "{listed}");
+    volume.cairn(&["token", "revoke", "ann"]).ok();
+    post(&operator).is(401, "unauthenticated");
+    volume.cairn(&["token", "revoke", "ann"]).fails(3, &["no token `ann`"]);
+    volume.cairn(&["token", "create", "a b"]).fails(2, &["no name"]);
+    volume.cairn(&["token", "create", "a", "--role", "root"]).fails(2, &["viewer, operator"]);
+    for (path, hint) in [
+        ("/api/replication/pins?limit=0", "1 to 1000"),
+        ("/api/replication/pins?limt=1", "limt"),
+        ("/api/replication/pins?state=sad", "below_min"),
+        ("/api/replication/pins?after=x", "cursor"),
+        ("/api/replication/pins?min_size=big", "big"),
+        ("/api/replication/pins?path=/&cid=b", "exclude"),
+        ("/api/replication/pins/x/status", "no CID"),
+        ("/api/events?since=soon", "2h"),
+        ("/api/events?severity=loud", "warning"),
+        ("/api/history?metric=luck", "file_bytes"),
+        ("/api/history?from=1h&to=2h", "before it begins"),
+        ("/api/policies/explain", "path"),
+    ] {
+        let got = site.get(path);
+        got.is(400, "usage");
+        assert!(got.json()["detail"].as_str().unwrap().contains(hint), "{path}: {}", got.body);
+    }
+    for path in ["/api/none", "/api/policies/explain?path=/none", "/assets/none"] {
+        site.get(path).is(404, "not_found");
+    }
+    // A name that leads here from elsewhere.
+    let bearer = format!("Bearer {}", site.viewer);
+    let host = [("host", "evil.example"), ("authorization", bearer.as_str())];
+    site.ask(Method::GET, "/api/health", &host, "").is(421, "unknown_host");
+}
+
+#[test]
+fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
+    let Some(world) = World::mountable("api::browser") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    fs::write(site.mount.path("<b>file"), "one").unwrap();
+    let first = site.ask(Method::GET, "/", &[("accept", "text/html")], "");
+    assert_eq!((first.status, &first.head[LOCATION]), (303, &"/sign-in".parse().unwrap()));
+    let opened = volume.cairn(&["open"]).ok().stdout;
+    let path = opened.trim().strip_prefix(&site.url).unwrap();
+    let signed_in = site.ask(Method::GET, path, &[], "");
+    let cookie = signed_in.head[SET_COOKIE].to_str().unwrap();
+    assert!(cookie.contains("; HttpOnly; SameSite=Strict"), "{cookie}");
+    let cookie = cookie.split(';').next().unwrap();
+    assert_eq!(site.ask(Method::GET, path, &[], "").status, 403, "it was used");
+    let page = site.ask(Method::GET, "/", &[("cookie", cookie)], "");
+    assert!(page.status == 200 && page.body.contains("The only file has"), "{}", page.body);
+    let policy = page.head["content-security-policy"].to_str().unwrap();
+    assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
+    assert!(!page.body.contains("<script>") && !page.body.contains(" style="));
+    for part in page.body.split("href=\"/assets/").skip(1) {
+        let name = part.split('"').next().unwrap();
+        assert_eq!(site.ask(Method::GET, &format!("/assets/{name}"), &[], "").status, 200);
+    }
+    // Another site's page, and one of another port of this machine, have the cookie at best.
+    let post = |origin: &[(&str, &str)]| {
+        let head = [&[("cookie", cookie)], origin].concat();
+        site.ask(Method::POST, "/api/replication/status", &head, "")
+    };
+    post(&[]).is(403, "cross_origin");
+    post(&[("origin", "http://evil.example")]).is(403, "cross_origin");
+    post(&[("origin", "http://127.0.0.1:1")]).is(403, "cross_origin");
+    post(&[("origin", &site.url)]).is(405, "method_not_allowed");
+    let events = volume.cairn(&["events", "--kind", "http_change"]).ok().stdout;
+    assert!(events.contains("POST /api/replication/status the owner"), "{events}");
+    let own = [("cookie", cookie), ("origin", site.url.as_str())];
+    assert_eq!(site.ask(Method::POST, "/sign-out", &own, "").status, 303);
+    site.ask(Method::GET, "/api/health", &[("cookie", cookie)], "").is(401, "unauthenticated");
+    // By a token, in the form.
+    let form =
+        [("origin", site.url.as_str()), ("content-type", "application/x-www-form-urlencoded")];
+    assert_eq!(site.ask(Method::POST, "/sign-in", &form, "token=wrong").status, 403);
+    let cookie = site.sign_in(&site.viewer);
+    assert_eq!(site.ask(Method::GET, "/api/health", &[("cookie", &cookie)], "").status, 200);
+}
+
+#[test]
+fn it_listens_for_strangers_only_with_a_token_and_certificates_and_ends_with_the_mount() {
+    let Some(world) = World::mountable("api::strangers") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let at = world.make_dir("mnt");
+    let mount = |listen: &str| volume.cairn(&["mount", at.to_str().unwrap(), "--http", listen]);
+    mount("0.0.0.0:0").fails(2, &["make a token first"]);
+    token(&volume, "ann", "admin");
+    mount("0.0.0.0:0").fails(2, &["http.cert"]);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    mount(&address.to_string()).fails(1, &["cannot listen", "http.listen"]);
+    drop(taken);
+    volume.cairn(&["open"]).fails(2, &["--http"]);
+    let mounted = volume.mount();
+    volume.cairn(&["open"]).fails(2, &["--http"]);
+    mounted.umount().ok();
+    let path = volume.dir.join("cairn.toml");
+    let text = fs::read_to_string(&path).unwrap();
+    assert!(text.contains("listen = \"\"\n"));
+    fs::write(&path, text.replace("listen = \"\"", &format!("listen = \"{address}\""))).unwrap();
+    let mounted = volume.mount();
+    let opened = volume.cairn(&["open"]).ok().stdout;
+    assert!(opened.starts_with(&format!("http://{address}/sign-in?once=")), "{opened}");
+    mounted.umount().ok();
+    wait_until("nobody listens there", || TcpListener::bind(address).is_ok());
+}
+
+/// What came of a change: at once, or of its job when that has ended.
+pub fn changed(site: &Site<'_>, token: &str, method: Method, path: &str, body: &Value) -> Value {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let got = site.by(token, method, path, &body);
+    if got.status == 200 {
+        return got.json();
+    }
+    assert_eq!(got.status, 202, "{path}: {}", got.body);
+    let at = got.head[LOCATION].to_str().unwrap().to_owned();
+    let job = || site.typed::<Job>(&at);
+    wait_until("the job has ended", || job()["state"] != "running");
+    let job = job();
+    assert_eq!(job["state"], "done", "{job}");
+    job["answer"].clone()
+}
+
+#[test]
+fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
+    let Some(world) = World::mountable("api::operations") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    fs::create_dir(site.mount.path("d")).unwrap();
+    fs::write(site.mount.path("d/file"), vec![7; 300_000]).unwrap();
+    let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
+    let operate = |token: &str, body: Value| {
+        changed(&site, token, Method::POST, "/api/replication/operation", &body)
+    };
+    assert_eq!(operate(&operator, json!({ "operation": "pause" }))["paused"]["all"], true);
+    assert_eq!(site.get("/api/replication/queue").json()["paused"]["all"], true);
+    assert_eq!(operate(&operator, json!({ "operation": "resume" }))["paused"]["all"], false);
+    operate(&operator, json!({ "operation": "heal", "wait": true }));
+    operate(&operator, json!({ "operation": "checkpoint" }));
+    let scrubbed = operate(&operator, json!({ "operation": "scrub", "path": "/d" }));
+    assert_eq!(scrubbed["contents"], 1, "{scrubbed}");
+    let lost = operate(&operator, json!({ "operation": "simulate_loss", "backends": ["b"] }));
+    assert!(lost.is_object(), "{lost}");
+    // What an operator may not.
+    let rebalance = json!({ "operation": "rebalance", "dry_run": true });
+    let path = "/api/replication/operation";
+    site.by(&operator, Method::POST, path, &rebalance.to_string()).is(403, "forbidden");
+    operate(&admin, rebalance);
+    site.by(&admin, Method::POST, path, "{\"operation\":\"explode\"}").is(400, "usage");
+    site.by(&admin, Method::POST, path, &"x".repeat((1 << 20) + 1)).is(413, "too_large");
+    // Backends.
+    let url = json!({ "url": world.backend_url("c") });
+    let backends = "/api/replication/backends";
+    site.by(&operator, Method::POST, backends, &url.to_string()).is(403, "forbidden");
+    let added = changed(&site, &admin, Method::POST, backends, &url);
+    assert_eq!(added["id"], "c");
+    let at = format!("{backends}/c");
+    let steps = changed(&site, &operator, Method::POST, &format!("{at}/test"), &Value::Null);
+    assert!(steps["steps"].as_array().unwrap().len() > 5, "{steps}");
+    changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": true }));
+    assert_eq!(site.typed::<answers::Backend>(&at)["read_only"], true);
+    changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": false }));
+    changed(&site, &operator, Method::POST, &format!("{at}/recover"), &Value::Null);
+    changed(&site, &admin, Method::POST, &format!("{at}/import"), &json!({}));
+    changed(&site, &admin, Method::POST, &format!("{at}/drain"), &json!({}));
+    changed(&site, &admin, Method::POST, &format!("{at}/drain"), &json!({ "stop": true }));
+    changed(&site, &admin, Method::DELETE, &format!("{at}?force=true"), &Value::Null);
+    site.get(&at).is(404, "not_found");
+    // Pins and the queue.
+    let cid =
+        site.get("/api/replication/pins").json()["pins"][0]["cid"].as_str().unwrap().to_owned();
+    let one = format!("/api/replication/pins/{cid}/verify");
+    assert_eq!(changed(&site, &operator, Method::POST, &one, &Value::Null)["contents"], 1);
+    for action in ["retry", "cancel"] {
+        let one = format!("/api/replication/queue/{cid}/{action}");
+        changed(&site, &operator, Method::POST, &one, &Value::Null);
+    }
+    for action in ["unpin", "register"] {
+        let one = format!("/api/replication/pins/{cid}/{action}");
+        site.by(&admin, Method::POST, &one, "").is(400, "usage");
+    }
+    let named = json!({ "paths": ["/d"] });
+    for (path, body) in [
+        ("/api/replication/pins/verify", &named),
+        ("/api/replication/pins/replicate", &named),
+        ("/api/replication/queue/retry", &json!({})),
+        ("/api/replication/queue/cancel", &named),
+    ] {
+        changed(&site, &operator, Method::POST, path, body);
+    }
+    let unpin = json!({ "paths": ["/d/file"], "dry_run": true });
+    changed(&site, &admin, Method::POST, "/api/replication/pins/unpin", &unpin);
+    site.by(&operator, Method::POST, "/api/replication/pins/verify", "{}").is(400, "usage");
+    let tried = json!({ "text": "target=4,max=4", "dry_run": true });
+    let tried = changed(&site, &admin, Method::PUT, "/api/policies", &tried);
+    assert_eq!((&tried["copies_to_make"], &tried["after"]["below_target"]), (&2.into(), &1.into()));
+    // Policies and settings.
+    let archive = json!({ "name": "archive", "text": "min=1,target=1" });
+    changed(&site, &admin, Method::PUT, "/api/policies", &archive);
+    let of_path = json!({ "path": "/d", "text": "archive" });
+    changed(&site, &admin, Method::PUT, "/api/policies", &of_path);
+    site.by(&admin, Method::DELETE, "/api/policies?name=archive", "").is(409, "busy");
+    let settings = json!({ "min": 1, "target": 1, "level": "SINGLE", "exclude": [] });
+    let set = changed(&site, &admin, Method::POST, "/api/replication/settings", &settings);
+    assert_eq!(set["policy"], volume.status()["policy"]);
+    assert!(set["policy"].as_str().unwrap().contains("level=SINGLE"), "{set}");
+    let events = volume.cairn(&["events", "--kind", "http_change", "--limit", "1000"]).ok().stdout;
+    assert!(events.contains("POST /api/replication/backends token ann: 200 OK"), "{events}");
+}
+
+#[test]
+fn a_change_with_a_key_is_made_once_over_http() {
+    let Some(world) = World::mountable("api::key") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let bearer = format!("Bearer {}", token(&volume, "ann", "admin"));
+    let add = |name: &str| {
+        let head = [
+            ("authorization", bearer.as_str()),
+            ("content-type", "application/json"),
+            ("idempotency-key", "one"),
+        ];
+        let body = json!({ "url": world.backend_url(name) }).to_string();
+        site.ask(Method::POST, "/api/replication/backends", &head, &body)
+    };
+    let first = add("c");
+    assert_eq!((first.status, &first.json()["id"]), (200, &"c".into()));
+    // Without the key it would be refused: the backend is there.
+    assert_eq!(add("c").json(), first.json());
+    add("d").is(400, "usage");
+    assert_eq!(site.get("/api/jobs").json().as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
+    let Some(world) = World::mountable("api::files") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
+    fs::create_dir(site.mount.path("d")).unwrap();
+    let path = "/api/files/d/a%20b%ff";
+    site.by(&operator, Method::PUT, path, "text").is(403, "forbidden");
+    let sent = site.by(&admin, Method::PUT, path, "some text");
+    assert_eq!((sent.status, &sent.json()["result"]), (201, &"TARGET_ACHIEVED".into()));
+    let here = site.mount.at.join(OsStr::from_bytes(b"d/a b\xff"));
+    assert_eq!(fs::read(&here).unwrap(), b"some text");
+    site.by(&admin, Method::PUT, path, "other").is(409, "busy");
+    site.by(&admin, Method::PUT, "/api/files/none/file", "").is(404, "not_found");
+    let get = |token: &str, path: &str| site.by(token, Method::GET, path, "");
+    get(&site.viewer, path).is(403, "forbidden");
+    assert_eq!(get(&operator, path).body, "some text");
+    let bearer = format!("Bearer {operator}");
+    let part = [("authorization", bearer.as_str()), ("range", "bytes=5-8")];
+    let part = site.ask(Method::GET, path, &part, "");
+    assert_eq!((part.status, part.body.as_str()), (206, "text"));
+    fs::set_permissions(&here, fs::Permissions::from_mode(0o600)).unwrap();
+    get(&operator, path).is(403, "forbidden");
+    assert_eq!(get(&admin, path).body, "some text");
+    assert_eq!(get(&operator, "/api/files/d").json()["entries"].as_array().unwrap().len(), 1);
+    assert_eq!(get(&operator, "/api/files/").json()["entries"][0]["name"], "d");
+    get(&operator, "/api/files/../../etc/passwd").is(404, "not_found");
+    let info = site.typed::<answers::Info>("/api/info?path=/d/a%20b%ff");
+    assert_eq!(info["cid"], sent.json()["cid"]);
+    // A connection that breaks leaves nothing, there or hidden.
+    let mut stream =
+        std::net::TcpStream::connect(site.url.strip_prefix("http://").unwrap()).unwrap();
+    let head = format!(
+        "PUT /api/files/d/half HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {admin}\r\n\
+         Content-Length: 1000000\r\n\r\n"
+    );
+    stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&[7; 1000])).unwrap();
+    let spool = volume.dir.join("spool");
+    let waiting = || fs::read_dir(&spool).map_or(0, Iterator::count);
+    wait_until("it has begun", || waiting() == 1);
+    drop(stream);
+    wait_until("it is gone", || waiting() == 0);
+    assert_eq!(fs::read_dir(site.mount.path("d")).unwrap().count(), 1);
+}
+
+#[test]
+fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
+    let Some(world) = World::mountable("api::replace") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
+    let ask = |method: Method, path: &str, matching: Option<&str>, body: &str| {
+        let mut head = vec![("authorization", admin.as_str())];
+        head.extend(matching.map(|tag| ("if-match", tag)));
+        site.ask(method, &format!("/api/files/{path}"), &head, body)
+    };
+    let tag = |got: &Got| got.head["etag"].to_str().unwrap().to_owned();
+    fs::create_dir(site.mount.path("d")).unwrap();
+    let here = site.mount.path("d/file");
+    fs::write(&here, "first").unwrap();
+    fs::set_permissions(&here, fs::Permissions::from_mode(0o640)).unwrap();
+    rustix::fs::setxattr(&here, "user.colour", b"blue", XattrFlags::empty()).unwrap();
+    // The kernel knows the name now, and a program reads what it opened to its end.
+    let mut open = fs::File::open(&here).unwrap();
+    let first = tag(&ask(Method::GET, "d/file", None, ""));
+    ask(Method::PUT, "d/file", None, "second").is(409, "busy");
+    ask(Method::PUT, "d/file", Some("\"other\""), "second").is(412, "precondition_failed");
+    ask(Method::PUT, "d/none", Some("*"), "second").is(412, "precondition_failed");
+    let second = ask(Method::PUT, "d/file", Some(&first), "second");
+    assert_eq!(second.status, 200, "{}", second.body);
+    assert_eq!(fs::read(&here).unwrap(), b"second");
+    let mut old = String::new();
+    std::io::Read::read_to_string(&mut open, &mut old).unwrap();
+    assert_eq!(old, "first");
+    assert_eq!(fs::metadata(&here).unwrap().permissions().mode() & 0o7777, 0o640);
+    let mut colour = [0; 8];
+    let len = rustix::fs::getxattr(&here, "user.colour", &mut colour[..]).unwrap();
+    assert_eq!(&colour[..len], b"blue");
+    // Who still goes by what was there before replaces nothing, and removes nothing.
+    ask(Method::PUT, "d/file", Some(&first), "third").is(412, "precondition_failed");
+    ask(Method::DELETE, "d/file", Some(&first), "").is(412, "precondition_failed");
+    assert_eq!(tag(&ask(Method::GET, "d/file", None, "")), tag(&second));
+    assert_eq!(ask(Method::PUT, "d/file?replace=true", None, "third").status, 200);
+    assert_eq!(ask(Method::PUT, "d/new?replace=true", None, "new").status, 201);
+    ask(Method::PUT, "d?replace=true", None, "no file").is(409, "busy");
+    ask(Method::DELETE, "d", None, "").is(409, "busy");
+    let operator = token(&volume, "op", "operator");
+    site.by(&operator, Method::DELETE, "/api/files/d/file", "").is(403, "forbidden");
+    for path in ["d/file", "d/new", "d"] {
+        assert_eq!(ask(Method::DELETE, path, None, "").status, 204, "{path}");
+        assert!(!site.mount.path(path).exists(), "{path}");
+    }
+    ask(Method::DELETE, "d/file", None, "").is(404, "not_found");
+    // Links lead nowhere: what is outside stays.
+    let outside = world.path("outside");
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("file"), "kept").unwrap();
+    std::os::unix::fs::symlink(&outside, site.mount.path("link")).unwrap();
+    assert!(ask(Method::DELETE, "link/file", None, "").status >= 400);
+    assert!(ask(Method::PUT, "link/file?replace=true", None, "other").status >= 400);
+    assert_eq!(fs::read(outside.join("file")).unwrap(), b"kept");
+}
+
+#[test]
+fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
+    let Some(world) = World::mountable("api::pieces") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
+    fs::create_dir(site.mount.path("d")).unwrap();
+    let ask = |site: &Site<'_>, method: Method, path: &str, head: &[(&str, &str)], body: &str| {
+        let mut all = vec![("authorization", admin.as_str()), ("tus-resumable", "1.0.0")];
+        all.extend(head);
+        site.ask(method, path, &all, body)
+    };
+    // `d/a b`
+    let to = ("upload-metadata", "filename eA==,path ZC9hIGI=");
+    let begun = ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "10")], "");
+    assert_eq!(begun.status, 201, "{}", begun.body);
+    let at = begun.head[LOCATION].to_str().unwrap().to_owned();
+    assert!(begun.head.contains_key("upload-expires"));
+    let piece = |site: &Site<'_>, from: &str, body: &str| {
+        let kind = ("content-type", "application/offset+octet-stream");
+        ask(site, Method::PATCH, &at, &[kind, ("upload-offset", from)], body)
+    };
+    let offset = |got: &Got| got.head["upload-offset"].to_str().unwrap().to_owned();
+    assert_eq!(offset(&piece(&site, "0", "0123")), "4");
+    piece(&site, "9", "9").is(409, "busy");
+    piece(&site, "4", "4567890").is(400, "usage");
+    // A connection that breaks leaves what it brought.
+    let host = site.url.strip_prefix("http://").unwrap();
+    let mut stream = std::net::TcpStream::connect(host).unwrap();
+    let head = format!(
+        "PATCH {at} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {admin}\r\n\
+         Tus-Resumable: 1.0.0\r\nUpload-Offset: 4\r\n\
+         Content-Type: application/offset+octet-stream\r\nContent-Length: 6\r\n\r\n45"
+    );
+    stream.write_all(head.as_bytes()).unwrap();
+    drop(stream);
+    let far = |site: &Site<'_>| offset(&ask(site, Method::HEAD, &at, &[], ""));
+    wait_until("what came is kept", || far(&site) == "6");
+    let Site { mount, .. } = site;
+    mount.kill();
+    volume.cairn(&["token", "revoke", "viewer"]).ok();
+    let site = Site::new(&volume);
+    assert_eq!(far(&site), "6");
+    assert!(!site.mount.path("d/a b").exists());
+    let last = piece(&site, "6", "6789");
+    assert_eq!((last.status, offset(&last).as_str()), (204, "10"), "{}", last.body);
+    assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"0123456789");
+    assert_eq!(ask(&site, Method::HEAD, &at, &[], "").status, 404);
+    // The same path again, an empty one, one piece with the request, and one given up.
+    ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "3")], "").is(409, "busy");
+    let again = ("upload-metadata", "path ZC9hIGI=,replace dHJ1ZQ==");
+    let kind = ("content-type", "application/offset+octet-stream");
+    let at_once = [again, ("upload-length", "3"), kind];
+    assert_eq!(ask(&site, Method::POST, "/api/uploads", &at_once, "new").status, 201);
+    assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"new");
+    let empty = [again, ("upload-length", "0")];
+    assert_eq!(ask(&site, Method::POST, "/api/uploads", &empty, "").status, 201);
+    assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"");
+    let given_up = ask(&site, Method::POST, "/api/uploads", &[again, ("upload-length", "9")], "");
+    let given_up = given_up.head[LOCATION].to_str().unwrap();
+    assert_eq!(ask(&site, Method::DELETE, given_up, &[], "").status, 204);
+    ask(&site, Method::DELETE, given_up, &[], "").is(404, "not_found");
+    assert_eq!(fs::read_dir(volume.dir.join("uploads")).unwrap().count(), 0);
+    let unspoken = [("authorization", admin.as_str()), ("upload-length", "1")];
+    site.ask(Method::POST, "/api/uploads", &unspoken, "").is(412, "precondition_failed");
+}
+
+#[test]
+fn a_tree_leaves_and_comes_back_as_an_archive_over_http() {
+    let Some(world) = World::mountable("api::archive") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
+    fs::create_dir_all(site.mount.path("d/below")).unwrap();
+    fs::write(site.mount.path("d/below/file"), vec![7; 1_500_000]).unwrap();
+    fs::write(site.mount.path("d/other"), "some text").unwrap();
+    let send = |path: &str, archive: Vec<u8>| {
+        site.runtime.block_on(async {
+            let at = format!("{}/api/files/{path}", site.url);
+            let request = site.client.put(at).header("authorization", &admin).body(archive);
+            let answer = request.send().await.unwrap();
+            let status = answer.status().as_u16();
+            (status, serde_json::from_str::<Value>(&answer.text().await.unwrap()).unwrap())
+        })
+    };
+    let archive = site.runtime.block_on(async {
+        let at = format!("{}/api/files/d?format=car", site.url);
+        let answer = site.client.get(at).header("authorization", &admin).send().await.unwrap();
+        answer.bytes().await.unwrap().to_vec()
+    });
+    let (status, made) = send("again?format=car", archive.clone());
+    assert_eq!((status, &made["result"]), (201, &"TARGET_ACHIEVED".into()), "{made}");
+    assert_eq!(made["cid"], site.get("/api/info?path=d").json()["cid"]);
+    let read = |path: &str| fs::read(site.mount.path(path)).unwrap();
+    assert_eq!(read("again/below/file"), read("d/below/file"));
+    let half = archive[..archive.len() / 2].to_vec();
+    for (path, archive, wanted) in [
+        ("again?format=car", archive, 400),
+        ("half?format=car", half, 400),
+        ("zip?format=zip", Vec::new(), 400),
+    ] {
+        let (status, said) = send(path, archive);
+        assert_eq!(status, wanted, "{path}: {said}");
+    }
+    assert_eq!(fs::read_dir(&site.mount.at).unwrap().count(), 2);
+}
+
+#[test]
+fn a_renewed_certificate_is_used_by_the_running_mount() {
+    let Some(world) = World::mountable("api::renewal") else { return };
+    let made = [certificates(&world.make_dir("one")), certificates(&world.make_dir("two"))];
+    let [Some(one), Some(two)] = made else {
+        return skip("api::renewal", "openssl cannot be run");
+    };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let (cert, key) = (world.path("cert.pem"), world.path("key.pem"));
+    let renew = |(of, key_of, _): &(PathBuf, PathBuf, PathBuf)| {
+        fs::copy(of, &cert).and_then(|_| fs::copy(key_of, &key)).unwrap();
+    };
+    renew(&one);
+    let settings = volume.dir.join("cairn.toml");
+    let text = fs::read_to_string(&settings).unwrap();
+    let text = text.replace("cert = \"\"", &format!("cert = \"{}\"", cert.display()));
+    let text = text.replace("key = \"\"", &format!("key = \"{}\"", key.display()));
+    fs::write(&settings, text).unwrap();
+    let site = Site::new(&volume);
+    let is_trusted = |(_, _, ca): &(PathBuf, PathBuf, PathBuf)| {
+        let ca = reqwest::Certificate::from_pem(&fs::read(ca).unwrap()).unwrap();
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([ca]).build().unwrap();
+        let asked = client.get(format!("{}/healthz", site.url)).send();
+        site.runtime.block_on(asked).is_ok()
+    };
+    assert!(is_trusted(&one) && !is_trusted(&two));
+    renew(&two);
+    wait_until("the new certificate is used", || is_trusted(&two));
+    assert!(!is_trusted(&one));
+}
+
+#[test]
+fn events_come_as_they_happen_and_go_on_where_a_client_was() {
+    let Some(world) = World::mountable("api::stream") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let first = |head: &[(&str, &str)]| {
+        site.runtime.block_on(async {
+            let at = format!("{}/api/events/stream?kind=policy_set", site.url);
+            let mut request = site.client.get(at).bearer_auth(&site.viewer);
+            for (name, value) in head {
+                request = request.header(*name, *value);
+            }
+            let mut answer = request.send().await.unwrap();
+            assert_eq!(answer.headers()[CONTENT_TYPE], "text/event-stream");
+            if head.is_empty() {
+                volume.cairn(&["policy", "set", "min=1,target=1"]).ok();
+            }
+            let mut text = String::new();
+            while !text.contains("\n\n") {
+                let piece = tokio::time::timeout(Duration::from_secs(30), answer.chunk()).await;
+                text.push_str(std::str::from_utf8(&piece.unwrap().unwrap().unwrap()).unwrap());
+            }
+            text
+        })
+    };
+    let event = first(&[]);
+    assert!(event.contains("\"kind\":\"policy_set\"") && event.contains("target=1"), "{event}");
+    let id = event.lines().find_map(|line| line.strip_prefix("id:")).unwrap().trim();
+    volume.cairn(&["policy", "set", "min=1,target=2"]).ok();
+    let next = first(&[("last-event-id", id)]);
+    assert!(next.contains("target=2") && !next.contains("target=1"), "{next}");
+}
+
+#[test]
+fn the_commands_of_the_page_about_the_api_work() {
+    let Some(world) = World::mountable("api::page") else { return };
+    let page = include_str!("../../../src/docs/api.md");
+    let block = page.split("<!-- tested -->\n```sh\n").nth(1).unwrap();
+    let port = crate::support::free_port();
+    let block = block.split("```").next().unwrap().replace("7182", &port.to_string());
+    let bin = std::path::Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
+    let mut command = world.command("bash");
+    command.args(["-euo", "pipefail", "-c", &block]);
+    command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+    let ran = run(command, Duration::from_mins(2));
+    if ran.code != 0 {
+        detach(&world.path("data"));
+    }
+    assert!(ran.ok().stdout.contains("\"summary\":"));
+}

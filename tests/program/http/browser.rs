@@ -1,0 +1,225 @@
+//! The dashboard in a real browser: what a person sees and does.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use crate::http::api::Site;
+use crate::support::{Chromium, LOOKS, Volume, World, skip, wait_until};
+
+/// A name that fits no column.
+const LONG: &str = "minutes of the general assembly of the society for the care of very long file names, \
+                    second_revised_and_corrected_edition_without_a_single_place_to_break.pdf";
+
+/// Signs the browser in, as `cairn open` does.
+fn enter(browser: &Chromium, volume: &Volume<'_>) {
+    browser.open(volume.cairn(&["open"]).ok().stdout.trim());
+    browser.wait_for("Lately");
+}
+
+/// The rules for who sees, hears or moves otherwise, as axe-core has them.
+fn rules(test: &str) -> Option<String> {
+    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
+    let path = root.join("target/npm/node_modules/axe-core/axe.min.js");
+    let found = fs::read_to_string(&path).ok();
+    if found.is_none() {
+        skip(test, "axe-core is missing (npm install --prefix target/npm axe-core@4.14.1)");
+    }
+    found
+}
+
+#[test]
+fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
+    const TEST: &str = "browser::looks";
+    let Some(world) = World::mountable(TEST) else { return };
+    let Some(rules) = rules(TEST) else { return };
+    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let volume = world.volume(&["b", "a-backend-whose-name-is-rather-long"], "min=2,target=3");
+    let site = Site::new(&volume);
+    fs::create_dir_all(site.mount.path("a/b")).unwrap();
+    fs::write(site.mount.path(LONG), "some text").unwrap();
+    for number in 0..30 {
+        fs::write(site.mount.path(&format!("a/b/{number}.txt")), format!("{number}")).unwrap();
+    }
+    volume.cairn(&["sync"]).ok();
+    let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json();
+    let pin = format!("/pins/{}", pin["pins"][0]["cid"].as_str().unwrap());
+    enter(&browser, &volume);
+    let file = format!("/file?path={}", LONG.replace(' ', "%20"));
+    let pages = [
+        ("overview", "/"),
+        ("files", "/files"),
+        ("found", "/files?name=txt"),
+        ("file", &file),
+        ("directory", "/file?path=a"),
+        ("pins", "/pins"),
+        ("pin", &pin),
+        ("backends", "/backends"),
+        ("backend", "/backends/b"),
+        ("removal", "/backends/b/remove"),
+        ("kinds", "/backends/add"),
+        ("form", "/backends/add?kind=s3"),
+        ("policies", "/policies"),
+        ("activity", "/activity"),
+        ("events", "/events"),
+        ("trends", "/trends"),
+        ("api", "/api"),
+        ("problem", "/backends/none"),
+    ];
+    let mut wrong = Vec::new();
+    for look in LOOKS {
+        browser.look(look);
+        for (name, path) in pages {
+            let at = format!("{name}-{}", look.name);
+            browser.open(&format!("{}{path}", site.url));
+            browser.picture(&at);
+            let wide = browser.run("return document.documentElement.scrollWidth - innerWidth");
+            if wide.as_i64().unwrap() > 0 {
+                wrong.push(format!("{at}: {wide} px wider than its window"));
+            }
+            // At night only colours are others, and on a phone only places.
+            let asked = match look.name {
+                "light" => json!({}),
+                "dark" => json!({ "runOnly": ["color-contrast"] }),
+                _ => continue,
+            };
+            let broken = browser.run_async(&format!(
+                "const done = arguments[arguments.length - 1]; {rules};
+                 axe.run(document, {asked}).then((found) => done(found.violations.map((one) =>
+                     `${{one.id}} (${{one.impact}}): ${{one.nodes[0].html}} ${{one.nodes[0].failureSummary}}`)), (error) => done([String(error)]))"
+            ));
+            let broken = broken.as_array().unwrap().iter().filter_map(Value::as_str);
+            wrong.extend(broken.map(|one| format!("{at}: {one}")));
+        }
+    }
+    assert!(wrong.is_empty(), "{} faults:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+#[test]
+fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
+    const TEST: &str = "browser::visit";
+    let Some(world) = World::mountable(TEST) else { return };
+    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let volume = world.volume(&["b", "c"], "min=1,target=2");
+    volume.probe_often();
+    let site = Site::new(&volume);
+    let open = |path: &str| browser.open(&format!("{}{path}", site.url));
+    enter(&browser, &volume);
+    assert!(browser.text().contains("There are no files yet"));
+    // The page tells of what is sent from it.
+    open("/files");
+    let sent = world.path("holiday.txt");
+    fs::write(&sent, "sun and sea").unwrap();
+    browser.write("#chosen", sent.to_str().unwrap());
+    browser.wait_for("holiday.txt: sent");
+    wait_until("it is in the list", || {
+        browser
+            .run("return document.querySelector('#entries').innerText")
+            .as_str()
+            .unwrap()
+            .contains("holiday.txt")
+    });
+    assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "sun and sea");
+    // A large one goes in pieces.
+    let large: Vec<u8> = (0..40_000_000u32).map(|n| (n >> 7) as u8).collect();
+    fs::write(world.path("film é.bin"), &large).unwrap();
+    browser.write("#chosen", world.path("film é.bin").to_str().unwrap());
+    browser.wait_for("film é.bin: sent");
+    assert!(fs::read(site.mount.path("film é.bin")).unwrap() == large);
+    fs::remove_file(site.mount.path("film é.bin")).unwrap();
+    // A row is dragged onto the backend that has no copy.
+    let copies = || {
+        let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
+        let all = pin["copies"].as_array().unwrap().iter();
+        all.filter_map(|copy| copy["backend"].as_str().map(str::to_owned)).collect::<Vec<_>>()
+    };
+    let other = if copies().contains(&"b".to_owned()) { "c" } else { "b" };
+    open("/pins");
+    browser.run(&format!(
+        "const row = document.querySelector('tr[data-cid]');
+         const place = document.querySelector('[data-drop][value=\"{other}\"]');
+         const dataTransfer = new DataTransfer();
+         for (const [at, type] of [[row, 'dragstart'], [place, 'dragover'], [place, 'drop']]) {{
+             at.dispatchEvent(new DragEvent(type, {{ bubbles: true, cancelable: true, dataTransfer }}));
+         }}"
+    ));
+    browser.wait_for("Place copies: done");
+    assert!(copies().contains(&other.to_owned()));
+    // Nobody touches the page while a disk is pulled out, and put back.
+    open("/backends");
+    fs::rename(world.path("b"), world.path("gone")).unwrap();
+    browser.wait_for("down");
+    fs::rename(world.path("gone"), world.path("b")).unwrap();
+    open("/backends/b");
+    browser.click("button[value=recover]");
+    browser.wait_for("Look again: done");
+    open("/backends");
+    wait_until("it is back", || !browser.text().contains("down"));
+}
+
+#[test]
+fn a_person_changes_settings_copies_in_bulk_and_empties_a_backend() {
+    const TEST: &str = "browser::upkeep";
+    let Some(world) = World::mountable(TEST) else { return };
+    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
+    let site = Site::new(&volume);
+    let open = |path: &str| browser.open(&format!("{}{path}", site.url));
+    let copies = |id: &str| {
+        let status = volume.status();
+        let all = status["backends"].as_array().unwrap().iter();
+        all.filter(|one| one["id"] == id).find_map(|one| one["copies"].as_u64())
+    };
+    for number in 0..5 {
+        fs::write(site.mount.path(&number.to_string()), number.to_string()).unwrap();
+    }
+    volume.cairn(&["sync"]).ok();
+    assert_eq!((copies("b"), copies("c")), (Some(5), Some(0)));
+    enter(&browser, &volume);
+    open("/policies");
+    browser.run("document.querySelector('#automatic').value = 'false'");
+    browser.click("button[value=keep]");
+    wait_until("it is kept", || volume.status()["queue"]["automatic"] == false);
+    open("/pins");
+    browser.click("[data-all] input");
+    browser.click("[data-drop][value=c]");
+    browser.wait_for("Place copies: done");
+    assert_eq!(copies("c"), Some(5));
+    open("/backends/b");
+    browser.click("button[value=drain]");
+    wait_until("it is empty", || copies("b") == Some(0));
+    open("/backends/b/remove");
+    browser.click("button[value=remove]");
+    wait_until("it is gone", || copies("b").is_none());
+    assert_eq!(fs::read_to_string(site.mount.path("4")).unwrap(), "4");
+}
+
+#[test]
+fn all_is_reached_by_keys_alone_and_forms_work_without_scripts() {
+    const TEST: &str = "browser::keys";
+    let Some(world) = World::mountable(TEST) else { return };
+    let Some(browser) = Chromium::start(&world, TEST) else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    enter(&browser, &volume);
+    let (tab, enter_key) = ("\u{e004}", "\u{e007}");
+    browser.press(&[tab]);
+    assert_eq!(browser.run("return document.activeElement.className"), "skip");
+    browser.press(&[enter_key]);
+    assert_eq!(browser.run("return document.activeElement.id"), "main");
+    // From the top through the pages to the one that pauses the queue.
+    browser.open(&format!("{}/activity", site.url));
+    let mut seen = Vec::new();
+    while browser.run("return document.activeElement.value") != "pause" {
+        browser.press(&[tab]);
+        seen.push(browser.run("return document.activeElement.outerHTML"));
+        assert!(seen.len() < 40, "it is not reached: {seen:#?}");
+    }
+    browser.press(&[enter_key]);
+    browser.wait_for("the queue is paused");
+    browser.devtools("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
+    browser.open(&format!("{}/activity", site.url));
+    browser.click("button[value=resume]");
+    wait_until("it goes on", || volume.status()["queue"]["paused"] == false);
+}

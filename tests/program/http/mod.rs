@@ -1,0 +1,12 @@
+//! The HTTP API, the dashboard and the gateway.
+
+pub mod api;
+mod authorization;
+mod browser;
+mod dashboard;
+pub mod gateway;
+mod pin_requests;
+mod privacy;
+mod queries_and_uploads;
+mod rejected_requests;
+mod serve;

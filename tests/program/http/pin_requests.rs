@@ -1,0 +1,126 @@
+//! Others pin into a volume, by the Pinning Service API: a real Kubo asks, another one fetches.
+
+use std::fs;
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::http::api::{Site, token};
+use crate::support::{KuboDaemon, World, wait_until};
+
+#[test]
+fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
+    let Some(world) = World::mountable("pin_requests::kubo") else { return };
+    let Some(ours) = KuboDaemon::start_as(&world, "pin_requests::kubo", "ours", true) else {
+        return;
+    };
+    let Some(theirs) = KuboDaemon::start_as(&world, "pin_requests::kubo", "theirs", true) else {
+        return;
+    };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let admin = token(&volume, "kubo", "admin");
+    let ask = |method: Method, path: &str, body: &str| site.by(&admin, method, path, body);
+    let wanted = json!({ "cid": "bafkqaaa" }).to_string();
+    // Without a Kubo nobody could bring it.
+    let refused = ask(Method::POST, "/psa/pins", &wanted);
+    refused.is(400, "usage");
+    assert!(refused.json()["error"]["details"].as_str().unwrap().contains("backend add ipfs://"));
+    volume.cairn(&["backend", "add", &ours.url("volume")]).ok();
+
+    let tree = world.path("tree");
+    fs::create_dir_all(tree.join("below")).unwrap();
+    fs::write(tree.join("below/large"), vec![7; 3_000_000]).unwrap();
+    fs::write(tree.join("small"), "some text").unwrap();
+    let add = |path: &str| {
+        let added = theirs.ipfs(&["add", "-r", "-Q", path]).ok().stdout;
+        added.trim().to_owned()
+    };
+    let cid = add(tree.to_str().unwrap());
+    let service = format!("{}/psa", site.url);
+    theirs.ipfs(&["pin", "remote", "service", "add", "cairn", &service, &admin]).ok();
+    let remote = |words: &[&str]| {
+        let words = [&["pin", "remote"], words, &["--service=cairn"]].concat();
+        theirs.ipfs(&words)
+    };
+    // It waits until the request is pinned.
+    remote(&["add", "--name=a tree", &cid]).ok();
+    let here = site.mount.path("pinned/a tree");
+    assert_eq!(fs::read(here.join("below/large")).unwrap(), vec![7; 3_000_000]);
+    assert_eq!(fs::read(here.join("small")).unwrap(), b"some text");
+    assert_eq!(world.cairn(&["cid", here.to_str().unwrap()]).ok().stdout.split(' ').next(), {
+        Some(cid.as_str())
+    });
+    // What lies at a Kubo can be shared with everybody by its page.
+    let to = volume.cairn(&["--json", "backend", "list"]).ok().json();
+    let kubo = to.as_array().unwrap().iter().find(|one| one["kind"] == "kubo").unwrap();
+    let (small, id) = (here.join("small"), kubo["id"].as_str().unwrap());
+    world.cairn(&["pin", "replicate", small.to_str().unwrap(), "--to", id, "--wait"]).ok();
+    let page = site.by(&admin, Method::GET, "/file?path=pinned%2Fa%20tree%2Fsmall", "").body;
+    assert!(page.contains("https://dweb.link/ipfs/baf"), "{page}");
+    let page = site.by(&admin, Method::GET, "/file?path=pinned%2Fa%20tree%2Fbelow%2Flarge", "");
+    assert_eq!(page.status, 200);
+    let listed = remote(&["ls", "--name=a tree"]).ok().stdout;
+    assert!(listed.contains(&cid) && listed.contains("pinned"), "{listed}");
+    // What was removed in the volume is not said to be pinned.
+    let all = ask(Method::GET, "/psa/pins?status=pinned,failed", "").json();
+    let (id, path) = (&all["results"][0]["requestid"], &all["results"][0]["info"]["path"]);
+    assert_eq!((&all["count"], path), (&1.into(), &"pinned/a tree".into()), "{all}");
+    assert!(!all["results"][0]["delegates"].as_array().unwrap().is_empty());
+    let moved = site.mount.path("moved");
+    fs::rename(&here, &moved).unwrap();
+    let one = format!("/psa/pins/{}", id.as_str().unwrap());
+    assert_eq!(ask(Method::GET, &one, "").json()["status"], "failed");
+    fs::rename(&moved, &here).unwrap();
+    assert_eq!(ask(Method::GET, &one, "").json()["status"], "pinned");
+    let (folder, away) = (site.mount.path("pinned"), site.mount.path("away"));
+    fs::rename(&folder, &away).unwrap();
+    assert_eq!(ask(Method::GET, &one, "").json()["status"], "failed");
+    fs::rename(&away, &folder).unwrap();
+
+    // One that nobody has waits, and is ended while it does, with a killed daemon in between.
+    let nobody = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
+    remote(&["add", "--background", "--name=nobody", nobody]).ok();
+    let far = || ask(Method::GET, "/psa/pins?status=pinning,queued", "").json();
+    wait_until("it is looked for", || far()["results"][0]["status"] == "pinning");
+    let id = far()["results"][0]["requestid"].as_str().unwrap().to_owned();
+    // Another takes its place, and is not held up by it.
+    fs::write(tree.join("small"), "another text").unwrap();
+    let second = add(tree.join("small").to_str().unwrap());
+    let wanted = json!({ "cid": second, "name": "a tree", "meta": { "of": "tests" } }).to_string();
+    let replaced = ask(Method::POST, &format!("/psa/pins/{id}"), &wanted);
+    assert_eq!(replaced.status, 202, "{}", replaced.body);
+    let done = || ask(Method::GET, "/psa/pins?meta=%7B%22of%22%3A%22tests%22%7D", "").json();
+    theirs.ipfs(&["swarm", "connect", replaced.json()["delegates"][0].as_str().unwrap()]).ok();
+    wait_until("it is there", || done()["count"] == 1);
+    let path = done()["results"][0]["info"]["path"].as_str().unwrap().to_owned();
+    assert_ne!(path, "pinned/a tree", "that is another one");
+    assert_eq!(fs::read(site.mount.path(&path)).unwrap(), b"another text");
+
+    // What was changed since stays; the rest goes with its request.
+    fs::write(here.join("small"), "mine now").unwrap();
+    remote(&["rm", "--name=a tree", "--force"]).ok();
+    assert_eq!(fs::read(here.join("small")).unwrap(), b"mine now");
+    assert!(!site.mount.path(&path).exists());
+    assert_eq!(ask(Method::GET, "/psa/pins", "").json()["count"], 0);
+    ask(Method::DELETE, &one, "").is(404, "not_found");
+    // Many at a time, all or none.
+    let many = ["one", "two"].map(|text| {
+        fs::write(tree.join(text), text).unwrap();
+        add(tree.join(text).to_str().unwrap())
+    });
+    let register = "/api/replication/pins/register";
+    ask(Method::POST, register, &json!({ "cids": [many[0], "sad"] }).to_string()).is(400, "usage");
+    ask(Method::POST, register, &json!({ "cids": [] }).to_string()).is(400, "usage");
+    assert_eq!(ask(Method::GET, "/psa/pins?status=queued,pinning,pinned", "").json()["count"], 0);
+    let both = json!({ "cids": many }).to_string();
+    site.by(&site.viewer, Method::POST, register, &both).is(403, "forbidden");
+    let asked = ask(Method::POST, register, &both);
+    assert!(asked.status < 300, "{}", asked.body);
+    wait_until("both are there", || ask(Method::GET, "/psa/pins", "").json()["count"] == 2);
+    for (cid, text) in many.iter().zip(["one", "two"]) {
+        assert_eq!(fs::read_to_string(site.mount.path(&format!("pinned/{cid}"))).unwrap(), text);
+    }
+    site.by(&site.viewer, Method::POST, "/psa/pins", &wanted).is(403, "forbidden");
+    ask(Method::GET, "/psa/pins?status=sad", "").is(400, "usage");
+}

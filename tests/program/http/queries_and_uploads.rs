@@ -1,0 +1,171 @@
+//! What is sent over HTTP to be answered or kept: questions in SQL, files of forms.
+
+use std::fs;
+
+use cairnfs::api::answers;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::http::api::{Site, token};
+use crate::support::{World, wait_until};
+
+#[test]
+fn the_metadata_is_asked_in_sql_by_the_verb_and_over_http() {
+    let Some(world) = World::mountable("api::sql") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    fs::create_dir(site.mount.path("d")).unwrap();
+    fs::write(site.mount.path("d/file"), vec![7; 3000]).unwrap();
+    volume.cairn(&["sync"]).ok();
+    let sql = "SELECT path, size, backend FROM files JOIN copies USING (cid) ORDER BY backend";
+    let wanted = json!([["d/file", 3000, "b"], ["d/file", 3000, "local"]]);
+    let ask =
+        |token: &str, body: Value| site.by(token, Method::POST, "/api/query", &body.to_string());
+    let found = ask(&admin, json!({ "sql": sql }));
+    let typed: answers::Found = serde_json::from_str(&found.body).unwrap();
+    assert_eq!((Value::from(typed.rows), typed.more), (wanted.clone(), false));
+    let at = site.mount.text("");
+    assert_eq!(world.cairn(&["--json", "query", sql, &at]).ok().json()["rows"], wanted);
+    let shown = world.cairn(&["query", sql, &at, "--limit", "1"]).ok();
+    assert_eq!(shown.stdout, "path    size  backend\nd/file  3000  b\n");
+    assert!(shown.stderr.contains("--limit"), "{}", shown.stderr);
+    ask(&operator, json!({ "sql": sql })).is(403, "forbidden");
+    ask(&admin, json!({ "sql": "DELETE FROM inodes" })).is(400, "usage");
+    ask(&admin, json!({ "sql": sql, "limit": 0 })).is(400, "usage");
+    world.cairn(&["query", "SELECT x FROM files", &at]).fails(2, &["no such column: x"]);
+    // Also of a volume that is not mounted.
+    drop(site);
+    let count = volume.cairn(&["--json", "query", "SELECT count(*) FROM files"]).ok().json();
+    assert_eq!(count["rows"], json!([[1]]));
+}
+
+#[test]
+fn a_question_ends_with_who_asked_it() {
+    let Some(world) = World::mountable("query::ends") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let mount = volume.mount();
+    let endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) \
+                   SELECT max(x) FROM n";
+    let mut asks = world.command(env!("CARGO_BIN_EXE_cairn"));
+    let mut asks = asks.args(["query", endless, &mount.text("")]).spawn().unwrap();
+    // Ticks in its own code: proc_pid_stat(5), field 14.
+    let worked = || {
+        let stat =
+            fs::read_to_string(format!("/proc/{}/stat", mount.pid().as_raw_nonzero())).unwrap();
+        let (_, fields) = stat.rsplit_once(") ").unwrap();
+        fields.split(' ').nth(11).unwrap().parse::<u64>().unwrap()
+    };
+    let before = worked();
+    wait_until("it is looked into", || worked() > before + 50);
+    asks.kill().unwrap();
+    asks.wait().unwrap();
+    // One is answered at a time, and that one would have taken five minutes.
+    let count = ["--json", "query", "SELECT count(*) FROM files", &mount.text("")];
+    assert_eq!(world.cairn(&count).ok().json()["rows"], json!([[0]]));
+}
+
+#[test]
+fn files_of_a_form_are_added_to_a_directory() {
+    let Some(world) = World::mountable("api::form") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
+    fs::create_dir(site.mount.path("d e")).unwrap();
+    let part = |head: &str, body: &str| {
+        format!("--edge\r\nContent-Disposition: form-data; name=\"x\"{head}\r\n\r\n{body}\r\n")
+    };
+    let send = |path: &str, parts: &[String]| {
+        let kind = ("content-type", "multipart/form-data; boundary=edge");
+        let head = [("authorization", admin.as_str()), kind];
+        site.ask(Method::POST, path, &head, &(parts.concat() + "--edge--\r\n"))
+    };
+    let (one, two) =
+        (part("; filename=\"one\"", "1"), part("; filename=\"C:\\in\\two\"", "2\r\n3"));
+    let added = send("/api/files/d%20e", &[one.clone(), part("", "no file"), two]);
+    assert_eq!(added.status, 201, "{}", added.body);
+    let added = added.json();
+    assert_eq!((&added[0]["path"], &added[1]["size"]), (&"d e/one".into(), &4.into()));
+    assert_eq!(fs::read_to_string(site.mount.path("d e/two")).unwrap(), "2\r\n3");
+    // What exists stays, unless it is said; what came before it is there.
+    let again = send("/api/files/d%20e", &[part("; filename=\"new\"", "n"), one.clone()]);
+    again.is(409, "busy");
+    assert!(again.json()["detail"].as_str().unwrap().contains("d e/new"), "{}", again.body);
+    assert_eq!(send("/api/files/d%20e?replace=true", &[one]).status, 201);
+    let root = send("/api/files/", &[part("; filename=\"top\"", "")]);
+    assert_eq!((root.status, fs::read(site.mount.path("top")).unwrap().len()), (201, 0));
+    send("/api/files/", &[part("", "text"), part("; filename=\"\"", "")]).is(400, "usage");
+    send("/api/files/none", &[part("; filename=\"a\"", "")]).is(404, "not_found");
+    for name in ["..", ".", "a/.."] {
+        send("/api/files/d%20e", &[part(&format!("; filename=\"{name}\""), "")]).is(400, "usage");
+    }
+    let head = [("authorization", admin.as_str()), ("content-type", "text/plain")];
+    site.ask(Method::POST, "/api/files/d%20e", &head, "x").is(415, "unsupported_media_type");
+    // A form that breaks off leaves nothing of the file that it was in.
+    let kind = ("content-type", "multipart/form-data; boundary=edge");
+    let head = [("authorization", admin.as_str()), kind];
+    let cut = part("; filename=\"half\"", "12");
+    site.ask(Method::POST, "/api/files/d%20e", &head, &cut[..cut.len() - 2]).is(400, "usage");
+    assert!(!site.mount.path("d e/half").exists());
+}
+
+#[test]
+fn pins_are_sorted_and_found_by_their_age() {
+    let Some(world) = World::mountable("api::sorted") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    for (name, len) in [("a", 30), ("b", 50), ("c", 10), ("d", 40), ("e", 20)] {
+        fs::write(site.mount.path(name), vec![b'x'; len * 1000]).unwrap();
+    }
+    volume.cairn(&["sync"]).ok();
+    let page = |query: &str| {
+        let path = format!("/api/replication/pins?{query}");
+        let got = site.by(&site.viewer, Method::GET, &path, "").json();
+        let sizes = got["pins"].as_array().unwrap_or_else(|| panic!("{got}")).iter();
+        let sizes: Vec<u64> = sizes.map(|pin| pin["size"].as_u64().unwrap() / 1000).collect();
+        (sizes, got["next"].as_str().map(str::to_owned))
+    };
+    let (first, next) = page("sort=size&limit=2");
+    assert_eq!(first, [50, 40]);
+    let (second, next) = page(&format!("sort=size&limit=2&after={}", next.unwrap()));
+    assert_eq!(second, [30, 20]);
+    let of_size = next.unwrap();
+    assert_eq!(page(&format!("sort=size&limit=2&after={of_size}")), (vec![10], None));
+    assert_eq!(page("sort=age&max_size=25000").0.len(), 2);
+    assert_eq!((page("since=1h").0.len(), page("until=1h").0.len()), (5, 0));
+    let refused = |query: &str| {
+        let path = format!("/api/replication/pins?{query}");
+        site.by(&site.viewer, Method::GET, &path, "").is(400, "usage");
+    };
+    refused(&format!("sort=age&after={of_size}"));
+    refused("sort=name");
+    refused("sort=size&path=/");
+    refused("since=soon");
+    let listed = volume.cairn(&["--json", "pin", "ls", "--sort", "size", "--newer-than", "1h"]);
+    assert_eq!(listed.ok().json()["pins"][0]["size"], 50_000);
+    // The route that the path of a file has.
+    let admin = token(&volume, "ann", "admin");
+    let about = site.by(&admin, Method::GET, "/api/files/a/info", "").json();
+    assert_eq!((&about["path"], &about["size"]), (&"a".into(), &30_000.into()));
+    fs::create_dir(site.mount.path("dir")).unwrap();
+    fs::write(site.mount.path("dir/info"), "itself").unwrap();
+    assert_eq!(site.by(&admin, Method::GET, "/api/files/dir/info", "").body, "itself");
+    site.by(&admin, Method::GET, "/api/files/none/info", "").is(404, "not_found");
+}
+
+#[test]
+fn a_status_over_http_has_what_was_done_before_it_was_asked_for() {
+    let Some(world) = World::mountable("api::fresh") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let at = site.mount.text("");
+    let viewer = token(&volume, "grafana", "viewer");
+    let status = || site.by(&viewer, Method::GET, "/api/replication/status", "").json();
+    for number in 1..=20 {
+        fs::write(site.mount.path(&number.to_string()), "text").unwrap();
+        assert_eq!(status()["files"], number);
+        let (verb, paused) = if number % 2 == 1 { ("pause", true) } else { ("resume", false) };
+        world.cairn(&["queue", verb, &at]).ok();
+        assert_eq!(status()["queue"]["paused"], paused);
+    }
+}

@@ -1,0 +1,27 @@
+//! What is refused over HTTP is told to whoever asked, also while they are still sending.
+
+use std::fs;
+
+use reqwest::Method;
+
+use crate::http::api::{Site, token};
+use crate::support::World;
+
+#[test]
+fn who_is_refused_while_still_sending_reads_why() {
+    let Some(world) = World::mountable("rejected_requests::sending") else { return };
+    let volume = world.volume(&[], "min=1,target=1");
+    let site = Site::new(&volume);
+    let (admin, viewer) = (token(&volume, "ann", "admin"), token(&volume, "eve", "viewer"));
+    fs::write(site.mount.path("file"), "it stands there").unwrap();
+    let long = "more than any buffer on the way holds ".repeat(200_000);
+    for _ in 0..10 {
+        let path = "/api/files/file";
+        site.by(&viewer, Method::PUT, path, &long).is(403, "forbidden");
+        site.by("nobody", Method::PUT, path, &long).is(401, "unauthenticated");
+        let exists = site.by(&admin, Method::PUT, path, &long);
+        assert!((400..500).contains(&exists.status), "{}", exists.body);
+        assert!(exists.body.contains("exists"), "{}", exists.body);
+    }
+    assert_eq!(fs::read_to_string(site.mount.path("file")).unwrap(), "it stands there");
+}

@@ -1,0 +1,8 @@
+//! Mounting and unmounting, mount options, and the filesystems below a volume.
+
+mod lifecycle;
+mod limited_filesystems;
+mod mount_helper;
+mod passthrough;
+mod unmount;
+mod user_mounts;

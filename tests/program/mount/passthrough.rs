@@ -1,0 +1,191 @@
+//! `-o passthrough=unverified`: the kernel reads large files that cannot change by itself.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use crate::posix::kernel::counted;
+use crate::support::{Mount, Random, Volume, World, detach, run, skip, wait_until};
+
+const OPTION: &str = "passthrough=unverified";
+const LEAF: usize = 1 << 20;
+
+/// The file `large`, also in a snapshot.
+struct Kept<'w> {
+    mount: Mount<'w>,
+    volume: Volume<'w>,
+    bytes: Vec<u8>,
+    frozen: PathBuf,
+}
+
+impl Kept<'_> {
+    fn read_requests(&self) -> u64 {
+        counted(&self.volume).get("read").copied().unwrap_or(0)
+    }
+
+    fn segment(&self) -> PathBuf {
+        let below = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        below(self.volume.dir.join("store/segments")).flat_map(below).next().unwrap()
+    }
+
+    #[track_caller]
+    fn assert_read_by_requests(&self) {
+        assert!(fs::read(&self.frozen).unwrap() == self.bytes);
+        assert!(self.read_requests() > 0);
+        let mark = rustix::fs::getxattr(self.segment(), "user.cairn.lent.1", &mut [0; 64]);
+        assert!(mark.is_err(), "collections spare a segment that nobody has");
+    }
+
+    fn change(&self) -> File {
+        File::options().write(true).open(self.mount.path("large")).unwrap()
+    }
+
+    fn snapshot(&self, name: &str) -> PathBuf {
+        self.mount.world.cairn(&["snapshot", "create", name, "--path", &self.mount.text("")]).ok();
+        self.mount.path(&format!(".snapshots/{name}/large"))
+    }
+}
+
+fn with_passthrough(test: &str, body: impl FnOnce(Kept<'_>)) {
+    let Some(world) = World::mountable(test) else { return };
+    if !rustix::process::geteuid().is_root() {
+        return skip(test, "passthrough needs root");
+    }
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount_with(&["-o", OPTION]);
+    if fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains("no passthrough") {
+        return skip(test, "this kernel has no passthrough");
+    }
+    let bytes = Random::new(30).bytes(4 * LEAF + 77);
+    // In one piece: a child of another test would inherit a descriptor of ours, and its close commits.
+    fs::write(world.path("large"), &bytes).unwrap();
+    assert!(world.command("cp").arg("large").arg(&mount.at).status().unwrap().success());
+    let mut kept = Kept { mount, volume, bytes, frozen: PathBuf::new() };
+    kept.frozen = kept.snapshot("first");
+    body(kept);
+}
+
+#[test]
+fn large_files_of_snapshots_and_of_read_only_mounts_are_read_without_a_request() {
+    with_passthrough("passthrough::requests", |mut kept| {
+        // Opens and releases of one inode overtake each other.
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| (0..200).for_each(|_| drop(File::open(&kept.frozen).unwrap())));
+            }
+            assert!(fs::read(&kept.frozen).unwrap() == kept.bytes);
+        });
+        assert_eq!(kept.read_requests(), 0);
+        kept.mount.umount().ok();
+        kept.mount = kept.volume.mount_with(&["-o", "ro", "-o", OPTION]);
+        assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
+        assert_eq!(kept.read_requests(), 0);
+    });
+}
+
+#[test]
+fn with_passthrough_living_files_take_writers_and_changed_ones_are_read_as_they_are() {
+    with_passthrough("passthrough::living", |kept| {
+        let mut reader = File::open(kept.mount.path("large")).unwrap();
+        let mut bytes = kept.bytes.clone();
+        bytes[LEAF..][..3].copy_from_slice(b"new");
+        kept.change().write_all_at(b"new", LEAF as u64).unwrap();
+        let mut seen = Vec::new();
+        reader.read_to_end(&mut seen).unwrap();
+        assert!(seen == bytes);
+        assert!(fs::read(kept.snapshot("changed")).unwrap() == bytes);
+        assert!(fs::read(&kept.frozen).unwrap() == kept.bytes);
+    });
+}
+
+#[test]
+fn a_mapping_keeps_its_bytes_when_daemon_snapshot_and_leaves_are_gone() {
+    const MAP: &str = "import mmap, sys
+mapped = mmap.mmap((file := open(sys.argv[1])).fileno(), 0, prot=mmap.PROT_READ)
+print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
+    with_passthrough("passthrough::mapping", |mut kept| {
+        let world = kept.mount.world;
+        let mut command = world.command("python3");
+        command.args(["-c", MAP]).arg(&kept.frozen).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut program = command.spawn().unwrap();
+        let mut output = BufReader::new(program.stdout.take().unwrap());
+        output.read_line(&mut String::new()).unwrap();
+
+        kept.mount.kill();
+        kept.mount = kept.volume.mount();
+        // One leaf keeps the segment; the others would be punched out of it.
+        kept.change().set_len(LEAF as u64).unwrap();
+        world.cairn(&["snapshot", "rm", "first", &kept.mount.text("")]).ok();
+        kept.mount.umount().ok();
+        kept.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+
+        drop(program.stdin.take());
+        let mut seen = Vec::new();
+        output.read_to_end(&mut seen).unwrap();
+        assert!(program.wait().unwrap().success() && seen == kept.bytes);
+    });
+}
+
+#[test]
+fn a_rotten_byte_passes_through_until_the_copy_is_read_back() {
+    with_passthrough("passthrough::rot", |kept| {
+        File::options().write(true).open(kept.segment()).unwrap().write_all_at(b"rot", 0).unwrap();
+        assert_eq!(&fs::read(&kept.frozen).unwrap()[..3], b"rot");
+
+        kept.mount.world.cairn(&["pin", "verify", &kept.mount.text("large"), "--wait"]).ok();
+        wait_until("the last release has come", || fs::read(&kept.frozen).unwrap() == kept.bytes);
+        assert!(kept.read_requests() > 0);
+    });
+}
+
+/// Detached when it is dropped.
+struct Over(PathBuf);
+
+impl Drop for Over {
+    fn drop(&mut self) {
+        detach(&self.0);
+    }
+}
+
+#[test]
+fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
+    // The kernel refuses a file of the first; the second has no extended attributes.
+    for disk in [
+        "mkdir up work && mount -t overlay -o lowerdir=old,upperdir=up,workdir=work none $0",
+        "mount -t ramfs none $0 && cp -r old/. $0",
+    ] {
+        with_passthrough("passthrough::disks", |mut kept| {
+            kept.mount.umount().ok();
+            let segments = Over(kept.volume.dir.join("store/segments"));
+            let mut command = kept.volume.world.command("sh");
+            command.args(["-c", &format!("cp -r $0 old && {disk}")]).arg(&segments.0);
+            run(command, Duration::from_mins(1)).ok();
+            kept.mount = kept.volume.mount_with(&["-o", "ro", "-o", OPTION]);
+            kept.assert_read_by_requests();
+            assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
+            let log = fs::read_to_string(kept.volume.dir.join("daemon.log")).unwrap();
+            assert_eq!(log.matches("read without passthrough").count(), 1, "{disk}: {log}");
+        });
+    }
+}
+
+#[test]
+fn a_cache_lends_nothing_as_it_must_be_able_to_make_room() {
+    with_passthrough("passthrough::cache", |mut kept| {
+        kept.mount.umount().ok();
+        let path = kept.volume.dir.join("cairn.toml");
+        let settings = fs::read_to_string(&path).unwrap();
+        fs::write(path, settings.replace("role = \"replica\"", "role = \"cache\"")).unwrap();
+        kept.mount = kept.volume.mount_with(&["-o", "min=1,target=1", "-o", OPTION]);
+        kept.assert_read_by_requests();
+    });
+}
+
+#[test]
+fn passthrough_is_refused_to_who_does_not_name_its_price() {
+    let refused = World::new().cairn(&["mount", "anywhere", "-o", "passthrough"]);
+    assert!(refused.code == 2 && refused.stderr.contains(OPTION), "{refused:?}");
+}

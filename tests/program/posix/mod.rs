@@ -1,0 +1,13 @@
+//! POSIX behaviour of a mount, through the kernel.
+
+mod access_times;
+mod acl;
+mod attributes;
+mod edge_cases;
+mod files;
+mod inode_lifetime;
+pub mod kernel;
+mod large_directories;
+mod names;
+mod semantics;
+mod sparse;

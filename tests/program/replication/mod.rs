@@ -1,0 +1,12 @@
+//! Policies, pins, repair, caching and garbage collection across backends.
+
+mod backend_admin;
+mod cache;
+mod cold_reads;
+mod degraded;
+mod gc;
+mod healing;
+mod pins;
+mod policies;
+mod recoverability;
+mod settings;

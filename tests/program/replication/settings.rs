@@ -1,0 +1,160 @@
+//! How copies are kept: settings that hold at once, healing by hand, trimming.
+
+use std::fs;
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::http::api::{Site, changed, token};
+use crate::support::{World, wait_until};
+
+#[test]
+fn settings_hold_at_once_and_are_kept() {
+    let Some(world) = World::mountable("settings::set") else { return };
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = Site::new(&volume);
+    let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
+    let path = "/api/replication/settings";
+    let given = json!({
+        "target": 1, "replication": { "grace_s": 60, "scrub_days": 7 },
+        "capacity": { "alarm_bytes": 1000, "cost_ceiling": "2.5" },
+    });
+    site.by(&operator, Method::POST, path, &given.to_string()).is(403, "forbidden");
+    changed(&site, &admin, Method::POST, path, &given);
+    let now = site.by(&admin, Method::GET, path, "").json();
+    assert_eq!((&now["values"]["target"], &now["replication"]["grace_s"]), (&1.into(), &60.into()));
+    let status = volume.status();
+    assert_eq!(status["capacity"]["cost_ceiling"], "2.5");
+    fs::write(site.mount.path("large"), vec![1; 2000]).unwrap();
+    wait_until("the alarm is there", || {
+        volume.status()["alarms"].to_string().contains("capacity.alarm_bytes is 1000 B")
+    });
+    // All or nothing, and the file says what holds.
+    let bad = json!({ "replication": { "grace_s": 70, "retry_interval_s": 0 } });
+    site.by(&admin, Method::POST, path, &bad.to_string()).is(400, "usage");
+    let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
+    assert!(
+        text.contains("\ngrace_s = 60\n") && text.contains("\n# Copies at a backend"),
+        "{text}"
+    );
+    // The verb says what waits for a mount.
+    let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
+    assert!(set.stdout.contains("capacity.alarm_bytes = 1TB  # now"), "{}", set.stdout);
+    assert!(set.stdout.contains("mount.threads = 2  # from the next mount on"), "{}", set.stdout);
+    wait_until("the alarm is over", || volume.status()["alarms"] == json!([]));
+    volume.cairn(&["config", "set", "mount.thread=2"]).fails(2, &["did you mean `threads`"]);
+    volume.cairn(&["config", "set", "volume.policy=min=1"]).fails(2, &["cairn policy set"]);
+    let events = volume.cairn(&["events", "--kind", "setting_changed"]).ok().stdout;
+    assert!(events.contains("replication.grace_s 60"), "{events}");
+    drop(site);
+    assert!(volume.cairn(&["config", "show"]).ok().stdout.contains("replication.scrub_days = 7"));
+}
+
+#[test]
+fn by_hand_nothing_is_healed_until_it_is_asked_for() {
+    let Some(world) = World::mountable("settings::by_hand") else { return };
+    let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
+    let mount = volume.mount();
+    let set = |value: &str| volume.cairn(&["config", "set", value]).ok();
+    set("replication.automatic=false");
+    volume
+        .cairn(&["config", "set", "replication.grace_s=0", "replication.probe_interval_s=1"])
+        .ok();
+    fs::write(mount.path("file"), vec![7; 300_000]).unwrap();
+    volume.cairn(&["sync"]).ok();
+    let at = |id: &str| {
+        let status = volume.status();
+        let all = status["backends"].as_array().unwrap().clone();
+        all.into_iter().find(|backend| backend["id"] == id).unwrap()
+    };
+    assert_eq!((&at("b")["copies"], &at("c")["copies"]), (&1.into(), &0.into()));
+    fs::rename(world.path("b"), world.path("unplugged")).unwrap();
+    wait_until("it is seen", || at("b")["state"] == "down");
+    // Two looks later the copy there still counts.
+    let events = || volume.cairn(&["events", "--limit", "1000"]).ok().stdout;
+    fs::write(mount.path("other"), "2").unwrap();
+    volume.cairn(&["sync"]).ok();
+    assert_eq!(at("b")["copies_count"], true, "{}", events());
+    let shown = volume.cairn(&["status"]).ok().stdout;
+    assert!(shown.contains("heals by hand"), "{shown}");
+    volume.cairn(&["heal", "--wait"]).ok();
+    assert_eq!((&at("b")["copies_count"], &at("c")["copies"]), (&false.into(), &2.into()));
+    // And again by itself.
+    fs::rename(world.path("unplugged"), world.path("b")).unwrap();
+    wait_until("it is back", || at("b")["copies_count"] == true);
+    set("replication.automatic=true");
+    fs::rename(world.path("c"), world.path("unplugged")).unwrap();
+    wait_until("its copies do not count", || at("c")["copies_count"] == false);
+    wait_until("others are made", || volume.status()["pins"]["below_target"] == 0);
+}
+
+#[test]
+fn what_is_more_than_max_is_trimmed_when_it_is_asked_for() {
+    let Some(world) = World::mountable("settings::trim") else { return };
+    let volume = world.volume(&["b", "c", "d"], "min=1,target=4,max=4");
+    let site = Site::new(&volume);
+    let operator = token(&volume, "bob", "operator");
+    for n in 0..20 {
+        fs::write(site.mount.path(&n.to_string()), vec![n; 5000]).unwrap();
+    }
+    volume.cairn(&["sync"]).ok();
+    wait_until("all copies are there", || volume.status()["pins"]["at_target"] == 20);
+    volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
+    let trim = json!({ "operation": "trim", "wait": true });
+    let done = changed(&site, &operator, Method::POST, "/api/replication/operation", &trim);
+    assert_eq!((&done["left"], &volume.status()["pins"]["over_max"]), (&0.into(), &0.into()));
+    let again = world.cairn(&["--json", "trim", &site.mount.text(""), "--wait"]).ok().json();
+    assert_eq!((&again["scope"], &again["due"]), (&"copies above their max".into(), &0.into()));
+}
+
+#[test]
+fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
+    let Some(world) = World::mountable("settings::backend") else { return };
+    let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
+    let site = Site::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let at = |id: &str| {
+        let status = volume.status();
+        let all = status["backends"].as_array().unwrap().clone();
+        all.into_iter().find(|backend| backend["id"] == id).unwrap()
+    };
+    fs::write(site.mount.path("file"), vec![7; 300_000]).unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("it has its copy", || at("b")["copies"] == 1);
+    let set = |values: &[&str]| volume.cairn(&[&["backend", "set", "b"], values].concat());
+    set(&["price_gb_month=1000", "tier=disk", "stop=100KB"]).ok();
+    assert_eq!((&at("b")["tier"], &at("b")["copies"]), (&"disk".into(), &1.into()));
+    assert!(at("b")["cost_per_month"].as_str().unwrap().starts_with("0.3"), "{}", at("b"));
+    // It is full by its setting: the next one goes elsewhere, and after the change there.
+    fs::write(site.mount.path("next"), vec![8; 300_000]).unwrap();
+    wait_until("the other place takes it", || at("c")["copies"] == 1);
+    let change = json!({ "settings": { "stop": "", "tier": "" } });
+    let path = "/api/replication/backends/b";
+    let done = changed(&site, &admin, Method::PUT, path, &change);
+    assert_eq!(done["changed"], json!(["stop", "tier"]), "{done}");
+    assert_eq!(at("b")["tier"], json!(null));
+    fs::write(site.mount.path("third"), vec![9; 300_000]).unwrap();
+    wait_until("it takes copies again", || at("b")["copies"].as_u64() >= Some(2));
+    // What is wrong changes nothing.
+    let before = volume.cairn(&["config", "show"]).ok().stdout;
+    set(&["tear=disk"]).fails(2, &["`tear` is not a setting"]);
+    set(&["tear="]).fails(2, &["`tear` is not a setting"]);
+    set(&["id=x"]).fails(2, &["keeps its id"]);
+    set(&["as_is=1"]).fails(2, &["a backend of its own"]);
+    set(&["bandwidth=fast"]).fails(2, &["is not a size"]);
+    set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
+    assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
+    // One that is away has its price all the same, and is the same when it is back.
+    fs::rename(world.path("b"), world.path("unplugged")).unwrap();
+    set(&["priority=7"]).fails(1, &["Nothing was changed"]);
+    volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();
+    wait_until("it is seen", || at("b")["state"] == "down");
+    set(&["priority=7"]).ok();
+    fs::rename(world.path("unplugged"), world.path("b")).unwrap();
+    wait_until("it is back", || at("b")["state"] == "up");
+    drop(site);
+    let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
+    assert!(text.contains("price_gb_month=1000&priority=7"), "{text}");
+    let mount = volume.mount();
+    assert_eq!(fs::read(mount.path("third")).unwrap(), vec![9; 300_000]);
+}

@@ -1,0 +1,5 @@
+//! Real applications running on a mount.
+
+mod packages;
+mod postgres;
+mod programs;
