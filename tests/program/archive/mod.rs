@@ -4,4 +4,5 @@ mod export_import;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;
+mod round_trip;
 mod unixfs_attributes;

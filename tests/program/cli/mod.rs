@@ -1,5 +1,7 @@
 //! Command-line verbs, their output and their errors.
 
+mod bad_input;
 mod events;
+mod readme;
 mod snapshots;
 mod verbs;

@@ -3,6 +3,7 @@
 mod commit_interval;
 pub mod corruption;
 mod crash;
+mod data_loss;
 mod failpoints;
 mod ownership;
 mod recovery;

@@ -11,3 +11,4 @@ mod large_directories;
 mod names;
 mod semantics;
 mod sparse;
+mod system_calls;

@@ -3,6 +3,7 @@
 mod chromium;
 mod cloud;
 mod cluster;
+mod commands;
 mod dav;
 mod kubo;
 mod model;

@@ -1,33 +1,23 @@
 //! Every command of the README's walk-through works as it is printed.
 
-use std::process::Command;
-
-use crate::harness::{Place, can_mount, text};
+use crate::support::{World, detach};
 
 #[test]
 fn the_readmes_commands_work() {
-    if !can_mount("the_readmes_commands_work") {
-        return;
-    }
-    let readme = include_str!("../../README.md");
+    let Some(world) = World::mountable("readme::the_readmes_commands_work") else { return };
+    let readme = include_str!("../../../README.md");
     let block =
         readme.split("<!-- tested -->").nth(1).and_then(|rest| rest.split("```sh\n").nth(1));
     let block =
         block.and_then(|rest| rest.split("```").next()).expect("a tested block of commands");
-    let place = Place::new();
     let bin = std::path::Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    let output = Command::new("bash")
-        .args(["-euxc", block])
-        .env("HOME", place.dir.path())
-        .env("PATH", path)
-        .current_dir(place.dir.path())
-        .output()
-        .unwrap();
+    let output = world.command("bash").args(["-euxc", block]).env("PATH", path).output().unwrap();
     if !output.status.success() {
         for mount in ["data", "data2"] {
-            drop(Command::new("umount").arg("-l").arg(place.path(mount)).output());
+            detach(&world.path(mount));
         }
     }
-    assert!(output.status.success(), "{}", text(&output));
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
 }

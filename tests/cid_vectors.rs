@@ -1,5 +1,10 @@
 //! CIDs that independent implementations agree on: `tests/fixtures/cids.json`
 //! (generators and CIDs from IPIP-499 and cross-checked runs of other tools).
+//!
+//! This is a test binary of its own because it generates 2 GiB of input, and the program tests
+//! are compiled without optimisation.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails on unexpected input")]
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -57,7 +62,7 @@ struct Tree {
 }
 
 impl Tree {
-    fn place(&mut self, path: &str) -> (&mut Self, String) {
+    fn parent_of(&mut self, path: &str) -> (&mut Self, String) {
         let mut parts: Vec<&str> = path.split('/').collect();
         let name = parts.pop().unwrap().to_owned();
         let mut at = self;
@@ -85,7 +90,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
     let mut tree = Tree::default();
     if let Some(entries) = how["entries"].as_array() {
         for entry in entries {
-            let (at, name) = tree.place(entry["path"].as_str().unwrap());
+            let (at, name) = tree.parent_of(entry["path"].as_str().unwrap());
             if entry["dir"].as_bool() == Some(true) {
                 at.directories.entry(name).or_default();
             } else if let Some(target) = entry["symlink"].as_str() {
@@ -102,7 +107,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
         let (width, after) = rest.split_once('d').unwrap();
         let width: usize = width.parse().unwrap();
         for i in 0..numbered["count"].as_u64().unwrap() {
-            let (at, name) = tree.place(&format!("{before}{i:0width$}{after}"));
+            let (at, name) = tree.parent_of(&format!("{before}{i:0width$}{after}"));
             at.leaves.insert(name, content);
         }
     }
@@ -128,7 +133,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
 
 #[test]
 fn cids_equal_those_of_other_implementations() {
-    let text = include_str!("../fixtures/cids.json");
+    let text = include_str!("fixtures/cids.json");
     let vectors: Vec<Value> = serde_json::from_str(text).unwrap();
     // The two of 1 GiB are streamed: a few seconds, no memory.
     for vector in &vectors {

@@ -4,15 +4,16 @@ use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 
-use crate::harness::{Place, can_mount, make_tree, ok, run, same};
+use crate::support::World;
 
 #[test]
 fn files_names_and_attributes_behave_like_posix() {
-    if !can_mount("files_names_and_attributes_behave_like_posix") {
+    let Some(world) =
+        World::mountable("system_calls::files_names_and_attributes_behave_like_posix")
+    else {
         return;
-    }
-    let place = Place::new();
-    let mount = place.mount_usual(&["-o", "level=LOCAL_DURABILITY"]);
+    };
+    let mount = world.mount_new_volume(&["-o", "level=LOCAL_DURABILITY"]);
     let at = |name: &str| mount.path(name);
     fs::write(at("a"), b"hello").unwrap();
     File::options().append(true).open(at("a")).unwrap().write_all(b" world").unwrap();
@@ -75,37 +76,40 @@ fn files_names_and_attributes_behave_like_posix() {
 
     fs::set_permissions(at("a"), fs::Permissions::from_mode(0o640)).unwrap();
     assert_eq!(fs::metadata(at("a")).unwrap().mode() & 0o7777, 0o640);
-    ok("touch", &["-d", "2111-11-11T11:11:11.987654321Z", &mount.at("a")]);
+    world.run_ok("touch", &["-d", "2111-11-11T11:11:11.987654321Z", &mount.text("a")]);
     assert_eq!(fs::metadata(at("a")).unwrap().mtime_nsec(), 987_654_321);
-    ok("setfattr", &["-n", "user.k", "-v", "v", &mount.at("a")]);
-    assert!(ok("getfattr", &["-d", &mount.at("a")]).contains("user.k=\"v\""));
+    world.run_ok("setfattr", &["-n", "user.k", "-v", "v", &mount.text("a")]);
+    assert!(world.run_ok("getfattr", &["-d", &mount.text("a")]).contains("user.k=\"v\""));
+    // The path is relative because getfattr prints it, and the home's name contains "cairn".
     assert!(
-        !ok("getfattr", &["-d", "-m", "-", &mount.at("a")]).contains("cairn"),
+        !world.run_ok("getfattr", &["-d", "-m", "-", "mnt/a"]).contains("cairn"),
         "virtual xattrs are not listed"
     );
-    assert!(
-        !run("setfattr", &["-n", "user.cairn.cid", "-v", "x", &mount.at("a")]).status.success()
+    assert_ne!(
+        world.run("setfattr", &["-n", "user.cairn.cid", "-v", "x", &mount.text("a")]).code,
+        0
     );
-    ok("fallocate", &["-p", "-o", "0", "-l", "8192", &mount.at("sparse")]);
-    ok("df", &[mount.point.to_str().unwrap()]);
-    mount.umount();
+    world.run_ok("fallocate", &["-p", "-o", "0", "-l", "8192", &mount.text("sparse")]);
+    world.run_ok("df", &[mount.at.to_str().unwrap()]);
+    mount.umount().ok();
 }
 
 #[test]
 fn a_tree_comes_back_after_unmounting_and_programs_run_on_it() {
-    if !can_mount("a_tree_comes_back_after_unmounting_and_programs_run_on_it") {
+    let Some(world) =
+        World::mountable("system_calls::a_tree_comes_back_after_unmounting_and_programs_run_on_it")
+    else {
         return;
-    }
-    let place = Place::new();
-    make_tree(&place.path("tree"));
-    let mount = place.mount_usual(&[]);
-    ok("cp", &["-a", &place.at("tree"), &mount.at("copy")]);
-    same(&place.path("tree"), &mount.path("copy"));
-    let repo = mount.at("repo");
-    ok("git", &["-c", "init.defaultBranch=main", "init", "-q", &repo]);
+    };
+    world.make_sample_tree(&world.path("tree"));
+    let mount = world.mount_new_volume(&[]);
+    world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
+    world.assert_same_tree(&world.path("tree"), &mount.path("copy"));
+    let repo = mount.text("repo");
+    world.run_ok("git", &["-c", "init.defaultBranch=main", "init", "-q", &repo]);
     fs::write(mount.path("repo/file"), b"text").unwrap();
-    ok("git", &["-C", &repo, "add", "file"]);
-    ok(
+    world.run_ok("git", &["-C", &repo, "add", "file"]);
+    world.run_ok(
         "git",
         &[
             "-C",
@@ -119,24 +123,25 @@ fn a_tree_comes_back_after_unmounting_and_programs_run_on_it() {
             "one",
         ],
     );
-    ok("git", &["-C", &repo, "fsck", "--strict"]);
+    world.run_ok("git", &["-C", &repo, "fsck", "--strict"]);
     let program = "import mmap,sys\nf=open(sys.argv[1],'w+b')\nf.truncate(8192)\nm=mmap.mmap(f.fileno(),8192)\nm[4096:4101]=b'hello'\nm.flush()\nm.close()\nf.close()";
-    ok("python3", &["-c", program, &mount.at("mapped")]);
-    mount.umount();
-    let mount = place.mount("volume", "mnt", &[]);
-    same(&place.path("tree"), &mount.path("copy"));
+    world.run_ok("python3", &["-c", program, &mount.text("mapped")]);
+    mount.umount().ok();
+    let mount = world.folder("volume").mount();
+    world.assert_same_tree(&world.path("tree"), &mount.path("copy"));
     assert_eq!(&fs::read(mount.path("mapped")).unwrap()[4096..4101], b"hello");
-    ok("git", &["-C", &mount.at("repo"), "fsck", "--strict"]);
-    mount.umount();
+    world.run_ok("git", &["-C", &mount.text("repo"), "fsck", "--strict"]);
+    mount.umount().ok();
 }
 
 #[test]
 fn a_directory_is_listed_whole_while_it_is_emptied() {
-    if !can_mount("a_directory_is_listed_whole_while_it_is_emptied") {
+    let Some(world) =
+        World::mountable("system_calls::a_directory_is_listed_whole_while_it_is_emptied")
+    else {
         return;
-    }
-    let place = Place::new();
-    let mount = place.mount("volume", "mnt", &["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
+    };
+    let mount = world.folder("volume").mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     fs::create_dir(mount.path("d")).unwrap();
     for i in 0..2000 {
         fs::write(mount.path(&format!("d/{i}")), b"").unwrap();
@@ -149,5 +154,5 @@ fn a_directory_is_listed_whole_while_it_is_emptied() {
     }
     assert_eq!(seen.len(), 2000);
     fs::remove_dir(mount.path("d")).unwrap();
-    mount.umount();
+    mount.umount().ok();
 }

@@ -1,0 +1,75 @@
+//! Shorthands for tests that run `cairn` and system tools as a shell script would.
+
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use super::{Mount, PATIENCE, Run, World, run};
+
+impl World {
+    /// [`World::path`] as a command-line argument.
+    pub fn text(&self, name: &str) -> String {
+        self.path(name).to_str().unwrap().to_owned()
+    }
+
+    /// Runs any program in this home directory.
+    pub fn run(&self, program: &str, arguments: &[&str]) -> Run {
+        let mut command = self.command(program);
+        command.args(arguments);
+        run(command, PATIENCE)
+    }
+
+    /// Runs a program that must succeed, and returns its standard output.
+    #[track_caller]
+    pub fn run_ok(&self, program: &str, arguments: &[&str]) -> String {
+        self.run(program, arguments).ok().stdout
+    }
+
+    /// Runs `cairn`, which must succeed, and returns its standard output.
+    #[track_caller]
+    pub fn cairn_ok(&self, arguments: &[&str]) -> String {
+        self.cairn(arguments).ok().stdout
+    }
+
+    /// Runs `cairn`, which must exit with `code` without a panic, and returns all its output.
+    #[track_caller]
+    pub fn cairn_fails(&self, code: i32, arguments: &[&str]) -> String {
+        let run = self.cairn(arguments).fails(code, &[]);
+        let message = run.stdout + &run.stderr;
+        assert!(!message.contains("panicked"), "{message}");
+        message
+    }
+
+    /// Creates `volume` by mounting it, with the directory backends `b` and `c`.
+    pub fn mount_new_volume(&self, arguments: &[&str]) -> Mount<'_> {
+        let (b, c) = (self.backend_url("b"), self.backend_url("c"));
+        self.folder("volume").mount_with(&[&["--backend", &b, "--backend", &c], arguments].concat())
+    }
+
+    /// Creates a tree of 54 files with links, odd names, a set-user-ID bit and an xattr.
+    pub fn make_sample_tree(&self, top: &Path) {
+        let at = |name: &str| top.join(name).to_str().unwrap().to_owned();
+        fs::create_dir_all(top.join("sub/deep")).unwrap();
+        for i in 0..50 {
+            fs::write(top.join(format!("sub/file-{i}")), format!("content {i}").repeat(i * 20))
+                .unwrap();
+        }
+        fs::write(top.join("empty"), b"").unwrap();
+        let large: Vec<u8> = (0..875_000u32).flat_map(|i| (i / 7).to_le_bytes()).collect();
+        fs::write(top.join("sub/large"), large).unwrap();
+        std::os::unix::fs::symlink("sub/file-1", top.join("link")).unwrap();
+        fs::hard_link(top.join("sub/file-2"), top.join("sub/deep/hard")).unwrap();
+        fs::write(top.join(std::ffi::OsStr::from_bytes(b"bad-\xff-name")), b"x").unwrap();
+        fs::write(top.join("new\nline"), b"y").unwrap();
+        self.run_ok("chmod", &["4711", &at("sub/file-3")]);
+        self.run_ok("touch", &["-d", "1961-04-12T06:07:00.123456789Z", &at("sub/file-4")]);
+        self.run_ok("setfattr", &["-n", "user.colour", "-v", "blue", &at("sub/file-5")]);
+    }
+
+    /// Asserts that `rsync` finds no difference, including hard links, xattrs and times.
+    #[track_caller]
+    pub fn assert_same_tree(&self, a: &Path, b: &Path) {
+        let (a, b) = (format!("{}/", a.display()), format!("{}/", b.display()));
+        assert_eq!(self.run_ok("rsync", &["-aHXnci", "--delete", &a, &b]), "", "trees differ");
+    }
+}
