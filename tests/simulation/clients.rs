@@ -8,7 +8,7 @@ use cairnfs::replication::{Level, Policy};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, FileKind, Ino, Name, cid};
 
-use crate::place::{Bytes, Place, blocks};
+use crate::location::{Bytes, Place, blocks};
 use crate::policies;
 use crate::world::{Known, World, short};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairnfs::runtime::Clock;
 use cairnfs::types::{Cid, Timestamp};
 
-use crate::place::{Block, Bytes, LEAVES, Place, blocks};
+use crate::location::{Block, Bytes, LEAVES, Place, blocks};
 use crate::world::{World, short};
 
 impl World {

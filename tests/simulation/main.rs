@@ -1,17 +1,17 @@
 //! The replication core through years of failures: the code that the daemon runs,
 //! over simulated places and a simulated clock. What is checked after each event is
-//! in `check.rs`. A seed replays exactly: `CAIRN_SEED=7 CAIRN_SEEDS=1`.
+//! in `invariants.rs`. A seed replays exactly: `CAIRN_SEED=7 CAIRN_SEEDS=1`.
 
 #![expect(clippy::unwrap_used, reason = "a simulation that cannot go on fails")]
 #![expect(clippy::panic, reason = "a broken invariant ends the test")]
 
+mod administrator;
 mod cache;
-mod check;
 mod clients;
-mod collection;
 mod faults;
-mod hands;
-mod place;
+mod gc;
+mod invariants;
+mod location;
 mod policies;
 mod workers;
 mod world;

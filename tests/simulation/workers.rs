@@ -6,7 +6,7 @@ use cairnfs::replication::machine::{Content, Job, Outcome, Task};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
-use crate::place::{Bytes, blocks};
+use crate::location::{Bytes, blocks};
 use crate::world::{World, error};
 
 impl World {
@@ -100,7 +100,7 @@ impl World {
         if self.places[0].is_good(root) {
             return true;
         }
-        let in_reach = |(n, place): (usize, &crate::place::Place), block| {
+        let in_reach = |(n, place): (usize, &crate::location::Place), block| {
             (n == 0 || (n != but && place.up && place.member))
                 && place.block(&block) == Some(Bytes::Good)
         };

@@ -20,8 +20,8 @@ use cairnfs::runtime::{Clock, ManualClock};
 use cairnfs::types::{BackendId, Cid, Ino, Name, Timestamp};
 use parking_lot::RwLock;
 
-use crate::hands::{join, settings};
-use crate::place::Place;
+use crate::administrator::{join, settings};
+use crate::location::Place;
 use crate::policies;
 
 pub const GRACE: Duration = Duration::from_mins(15);

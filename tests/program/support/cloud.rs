@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use super::run::run;
-use super::store::BUCKET;
+use super::s3::BUCKET;
 use super::{World, free_port, skip, wait_until};
 
 const ACCOUNT: &str = "cairntest";

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, XattrFlags};
 
-use super::model::{Entry, FileModel, Found, Random, Tree};
+use super::crash_model::{Entry, FileModel, Found, Random, Tree};
 
 /// What an acknowledged sync means in this life of the mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use cairnfs::replication::machine::{Content, LetGo};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
-use crate::place::{Block, LEAVES, blocks};
+use crate::location::{Block, LEAVES, blocks};
 use crate::world::{HOUR, World, short};
 
 /// Of the trash, in seconds.

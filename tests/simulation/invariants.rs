@@ -9,7 +9,7 @@ use cairnfs::replication::{BackendState, Domain, Policy, TierClock, TierRule};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
-use crate::place::Place;
+use crate::location::Place;
 use crate::world::{GRACE, HOUR, World, short};
 
 impl World {

@@ -9,7 +9,7 @@ use cairnfs::replication::machine::{Fleet, Job, Outcome, Standing, Task};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, Timestamp};
 
-use crate::place::{Bytes, Place, leaves};
+use crate::location::{Bytes, Place, leaves};
 use crate::world::{World, facts, short};
 
 impl World {
