@@ -9,13 +9,13 @@ use cairnfs::replication::machine::{Fleet, Job, Outcome, Standing, Task};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, Timestamp};
 
-use crate::location::{Bytes, Place, leaves};
+use crate::location::{BlockState, Location, leaves};
 use crate::world::{World, facts, short};
 
 impl World {
     /// Something, now and then.
-    pub fn hand(&mut self) {
-        let Some(random) = &mut self.hands else { return };
+    pub fn administer(&mut self) {
+        let Some(random) = &mut self.administrator else { return };
         let what = random.u8(0..100);
         let (place, other) =
             (random.usize(1..self.places.len()), random.usize(1..self.places.len()));
@@ -34,11 +34,11 @@ impl World {
             }
             14..22 if place != other => {
                 self.note(format!("copies move from {id} to {to}"));
-                self.wish(MoveKind::Migrate, Some(id).zip(Some(to)), now);
+                self.start_migration(MoveKind::Migrate, Some(id).zip(Some(to)), now);
             }
             22..28 => {
                 self.note("places are evened out".into());
-                self.wish(MoveKind::Rebalance, None, now);
+                self.start_migration(MoveKind::Rebalance, None, now);
             }
             28..40 => {
                 let one = (what < 38).then_some(&id);
@@ -48,7 +48,8 @@ impl World {
             }
             40..48 => {
                 let all: Vec<Cid> = self.contents.keys().copied().collect();
-                let Some(root) = self.hands.as_mut().and_then(|random| random.choice(all)) else {
+                let Some(root) = self.administrator.as_mut().and_then(|random| random.choice(all))
+                else {
                     return;
                 };
                 if on {
@@ -113,7 +114,7 @@ impl World {
         self.note(format!("{id} is added"));
         self.clear(&id);
         let mut aside = std::mem::take(&mut self.places[place].aside);
-        if let Some(random) = &mut self.hands {
+        if let Some(random) = &mut self.administrator {
             aside.retain(|_, _| random.u8(0..4) > 0);
         }
         let joined = &mut self.places[place];
@@ -147,14 +148,19 @@ impl World {
         }
         let at = &mut self.places[place];
         for number in leaves(&task.root) {
-            at.leaves[number].get_or_insert(Bytes::Good);
+            at.leaves[number].get_or_insert(BlockState::Good);
         }
-        at.aside.insert(task.root, Bytes::Good);
+        at.aside.insert(task.root, BlockState::Good);
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     }
 
     /// One at a time: while there is one, it ends instead.
-    fn wish(&mut self, kind: MoveKind, way: Option<(BackendId, BackendId)>, since: Timestamp) {
+    fn start_migration(
+        &mut self,
+        kind: MoveKind,
+        way: Option<(BackendId, BackendId)>,
+        since: Timestamp,
+    ) {
         let under_way = self.machine.moves().first().map(|(number, ..)| *number);
         if let Some(number) = under_way {
             self.note("moves end".into());
@@ -211,7 +217,7 @@ impl World {
 }
 
 /// As its URL has them.
-pub fn settings(place: &Place) -> PlaceSettings {
+pub fn settings(place: &Location) -> PlaceSettings {
     let scrub = if place.audits { Scrub::Audit } else { Scrub::Full };
     let micros = |price: u64| Micros(price * 10_000);
     PlaceSettings {
@@ -224,7 +230,7 @@ pub fn settings(place: &Place) -> PlaceSettings {
 }
 
 /// A place of the volume.
-pub fn join(fleet: &mut Fleet, place: &Place, record: BackendRecord, now: Timestamp) {
+pub fn join(fleet: &mut Fleet, place: &Location, record: BackendRecord, now: Timestamp) {
     fleet.add(place.id.clone(), String::new(), settings(place), record, now);
     if place.up {
         fleet.opened(&place.id, facts(place), now);

@@ -8,9 +8,9 @@ use cairnfs::replication::{Level, Policy};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid, FileKind, Ino, Name, cid};
 
-use crate::location::{Bytes, Place, blocks};
+use crate::location::{BlockState, Location, blocks};
 use crate::policies;
-use crate::world::{Known, World, short};
+use crate::world::{TrackedContent, World, short};
 
 /// Contents at a time: enough that they meet in every lane.
 const CONTENTS: usize = 20;
@@ -89,8 +89,13 @@ impl World {
         };
         assert_eq!(self.namespace.commit_contents(&[commit]).unwrap(), [true]);
         self.places[0].put(&root, true, usize::MAX);
-        let known =
-            Known { file: (name, created.ino), policy, acked: None, losses, durable: false };
+        let known = TrackedContent {
+            file: (name, created.ino),
+            policy,
+            acked: None,
+            losses,
+            durable: false,
+        };
         self.contents.insert(root, known);
         if policy.level != Level::LocalDurability {
             self.machine.lanes().lock().hurry(&root);
@@ -198,7 +203,7 @@ impl World {
 
     /// So many good copies are there as the level promises, by the table in the documents,
     /// less those that faults took.
-    fn check_promise(&self, root: &Cid, known: &Known, possible: usize) {
+    fn check_promise(&self, root: &Cid, known: &TrackedContent, possible: usize) {
         let (policy, here) = (known.policy, usize::from(!self.cache));
         let promised = match policy.level {
             Level::LocalDurability => here,
@@ -210,7 +215,7 @@ impl World {
             Level::Progressive => 1,
         };
         let tiered = policy.level == Level::Tiered;
-        let counts = |place: &&Place| {
+        let counts = |place: &&Location| {
             place.is_good(root) && place.member && (!tiered || is_first(place, policy))
         };
         let good = self.places.iter().skip(1 - here).filter(counts);
@@ -243,14 +248,15 @@ impl World {
 
     /// Some block has no good bytes left, not even in a cache.
     pub fn is_gone(&self, root: &Cid) -> bool {
-        let good = |place: &Place, block| place.member && place.block(&block) == Some(Bytes::Good);
+        let good =
+            |place: &Location, block| place.member && place.block(&block) == Some(BlockState::Good);
         !self.places[0].is_good(root)
             && !blocks(root).all(|block| self.places.iter().any(|place| good(place, block)))
     }
 }
 
 /// Whether copies there are of a policy's first tier: the local store's are.
-fn is_first(place: &Place, policy: &Policy) -> bool {
+fn is_first(place: &Location, policy: &Policy) -> bool {
     let first = policy.tiers.first().map(|rule| rule.tier.as_str());
     place.id.is_local() || (first.is_some() && place.tier == first)
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairnfs::runtime::Clock;
 use cairnfs::types::{Cid, Timestamp};
 
-use crate::location::{Block, Bytes, LEAVES, Place, blocks};
+use crate::location::{Block, BlockState, LEAVES, Location, blocks};
 use crate::world::{World, short};
 
 impl World {
@@ -43,7 +43,7 @@ impl World {
                 });
             }
             54..62 => {
-                let rotten = self.random.bool().then_some(Bytes::Rotten);
+                let rotten = self.random.bool().then_some(BlockState::Rotten);
                 let one = self.random.usize(0..self.places.len());
                 let all: Vec<Cid> = self.places[one].truth.keys().copied().collect();
                 let Some(root) = self.random.choice(all) else { return };
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Blocks rot or go; nobody is told.
-    fn damage(&mut self, place: usize, change: impl FnOnce(&mut Place)) {
+    fn damage(&mut self, place: usize, change: impl FnOnce(&mut Location)) {
         let known = self.contents.keys().chain(self.removed.keys());
         let good: Vec<Cid> = known.filter(|r| self.places[place].is_good(r)).copied().collect();
         change(&mut self.places[place]);
@@ -138,7 +138,7 @@ impl World {
         for id in ids {
             self.fleet.write().set_draining(&id, false);
         }
-        if self.hands.is_some() {
+        if self.administrator.is_some() {
             self.release_all();
         }
     }

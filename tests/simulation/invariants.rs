@@ -9,7 +9,7 @@ use cairnfs::replication::{BackendState, Domain, Policy, TierClock, TierRule};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
-use crate::location::Place;
+use crate::location::Location;
 use crate::world::{GRACE, HOUR, World, short};
 
 impl World {
@@ -55,7 +55,7 @@ impl World {
     /// it was read there or sent again.
     fn check_doubts(&self) {
         let known = self.machine.places();
-        let lately = |place: &&Place| {
+        let lately = |place: &&Location| {
             place.up
                 && !place.audits
                 && place.doubted_at > 0
@@ -84,7 +84,7 @@ impl World {
     /// Whether it lies in a cache, where it may have gone, or at a place that the volume
     /// does not have any more.
     fn is_cached(&self, copy: &CopyRecord) -> bool {
-        let left = |place: &Place| place.id == copy.backend && !place.member;
+        let left = |place: &Location| place.id == copy.backend && !place.member;
         self.cache && copy.backend == self.places[0].id || self.places.iter().any(left)
     }
 
@@ -234,7 +234,8 @@ impl World {
         let places = self.machine.places();
         let held = places.held(&record.copies, policy.distinct);
         for rule in policy.tiers.iter().filter(|rule| self.is_wanted(rule, record)) {
-            let of_tier = |place: &&Place| place.member && place.tier == Some(rule.tier.as_str());
+            let of_tier =
+                |place: &&Location| place.member && place.tier == Some(rule.tier.as_str());
             let there = self.places.iter().filter(of_tier);
             let have: BTreeSet<&String> = there
                 .clone()
@@ -313,11 +314,11 @@ impl World {
         if policy.tiers.is_empty() {
             return places.configured(&places.held(&record.copies, Domain::Device), policy);
         }
-        let timely = |place: &&Place| {
+        let timely = |place: &&Location| {
             let rules = policy.tiers.iter().filter(|rule| place.tier == Some(rule.tier.as_str()));
             rules.clone().next().is_none() || rules.clone().any(|rule| self.is_wanted(rule, record))
         };
-        let takes = |place: &&Place| {
+        let takes = |place: &&Location| {
             places.get(&place.id).is_some_and(|known| {
                 known.holds_copies()
                     && (place.id.is_local()

@@ -9,7 +9,7 @@ pub const LEAVES: usize = 12;
 
 /// What really lies there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bytes {
+pub enum BlockState {
     Good,
     Rotten,
 }
@@ -36,7 +36,7 @@ pub fn blocks(root: &Cid) -> impl Iterator<Item = Block> {
 /// A simulated place; the first one is the local store.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a fault of its own")]
-pub struct Place {
+pub struct Location {
     pub id: BackendId,
     pub domain: String,
     pub tier: Option<&'static str>,
@@ -47,7 +47,7 @@ pub struct Place {
     /// The volume has it.
     pub member: bool,
     /// Roots that lie there while the volume does not have it.
-    pub aside: BTreeMap<Cid, Bytes>,
+    pub aside: BTreeMap<Cid, BlockState>,
     pub up: bool,
     /// Since when the daemon could know that it is away: the clock was not set since.
     pub away_at: u64,
@@ -63,8 +63,8 @@ pub struct Place {
     pub slow: u64,
     /// Reading there costs: its copies are audited.
     pub audits: bool,
-    pub truth: BTreeMap<Cid, Bytes>,
-    pub leaves: [Option<Bytes>; LEAVES],
+    pub truth: BTreeMap<Cid, BlockState>,
+    pub leaves: [Option<BlockState>; LEAVES],
     /// Blocks that faults took, or that it said to have and has not.
     pub harmed: BTreeSet<Block>,
     /// When a good copy was read there last, and when it said yes to one.
@@ -76,7 +76,7 @@ pub struct Place {
     pub condemned: BTreeMap<Block, i64>,
 }
 
-impl Place {
+impl Location {
     pub fn new(id: BackendId, domain: String) -> Self {
         Self {
             id,
@@ -105,7 +105,7 @@ impl Place {
         }
     }
 
-    pub fn block(&self, block: &Block) -> Option<Bytes> {
+    pub fn block(&self, block: &Block) -> Option<BlockState> {
         match block {
             Block::Root(root) => self.truth.get(root).copied(),
             Block::Leaf(number) => self.leaves[*number],
@@ -113,7 +113,7 @@ impl Place {
     }
 
     /// Blocks come, change and go.
-    pub fn set(&mut self, block: Block, bytes: Option<Bytes>) {
+    pub fn set(&mut self, block: Block, bytes: Option<BlockState>) {
         match (block, bytes) {
             (Block::Leaf(number), _) => self.leaves[number] = bytes,
             (Block::Root(root), Some(bytes)) => {
@@ -126,8 +126,8 @@ impl Place {
     }
 
     pub fn is_good(&self, root: &Cid) -> bool {
-        self.truth.get(root) == Some(&Bytes::Good)
-            && leaves(root).all(|number| self.leaves[number] == Some(Bytes::Good))
+        self.truth.get(root) == Some(&BlockState::Good)
+            && leaves(root).all(|number| self.leaves[number] == Some(BlockState::Good))
     }
 
     /// All blocks are there, whatever their bytes.
@@ -138,15 +138,15 @@ impl Place {
     /// Puts what is missing, a root last; `repair` replaces what is bad, too. It is cut off
     /// after `most` blocks: false then.
     pub fn put(&mut self, root: &Cid, repair: bool, most: usize) -> bool {
-        let lacks = |there: Option<Bytes>| match there {
+        let lacks = |there: Option<BlockState>| match there {
             None => true,
             // What is there with the right length is success, also when it is wrong.
-            Some(bytes) => repair && bytes == Bytes::Rotten,
+            Some(bytes) => repair && bytes == BlockState::Rotten,
         };
         let missing: Vec<Block> = blocks(root).filter(|block| lacks(self.block(block))).collect();
         for block in missing.iter().take(most) {
             self.harmed.remove(block);
-            self.set(*block, Some(Bytes::Good));
+            self.set(*block, Some(BlockState::Good));
         }
         missing.len() <= most
     }

@@ -24,13 +24,13 @@ use world::World;
 /// Seeds in the gate; `scripts/soak simulate N` runs N.
 const SEEDS: u64 = 60;
 /// The same with an administrator, and where the local store is a cache.
-const HANDS: u64 = 20;
-const CACHES: u64 = 15;
+const ADMINISTRATOR_SEEDS: u64 = 20;
+const CACHE_SEEDS: u64 = 15;
 
 /// Ends all threads when one of them found something.
-struct Last<'n>(&'n AtomicU64);
+struct StopOnPanic<'n>(&'n AtomicU64);
 
-impl Drop for Last<'_> {
+impl Drop for StopOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.store(u64::MAX / 2, Ordering::Relaxed);
@@ -55,7 +55,7 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                let _last = Last(&next);
+                let _last = StopOnPanic(&next);
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= first + seeds {
@@ -78,12 +78,12 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
 
 #[test]
 fn what_an_administrator_does_loses_nothing_and_ends_when_faults_stop() {
-    each_seed(HANDS, &World::with_hands);
+    each_seed(ADMINISTRATOR_SEEDS, &World::with_administrator);
 }
 
 #[test]
 fn a_cache_lets_go_of_nothing_that_is_not_proven_elsewhere() {
-    each_seed(CACHES, &World::with_cache);
+    each_seed(CACHE_SEEDS, &World::with_cache);
 }
 
 #[test]

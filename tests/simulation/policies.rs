@@ -23,12 +23,12 @@ const KINDS: [&str; 12] = [
     "level=PROGRESSIVE,tiers=fast:2:until=1d/slow:1:after=12h:by=access",
 ];
 
-struct Known {
+struct Policies {
     book: Arc<PolicyBook>,
     policies: BTreeMap<u32, Policy>,
 }
 
-static KNOWN: LazyLock<Known> = LazyLock::new(|| {
+static POLICIES: LazyLock<Policies> = LazyLock::new(|| {
     let (mut kept, mut policies) = (Vec::new(), BTreeMap::new());
     for (kind, rest) in (0..).zip(KINDS) {
         for (min, target, max) in (0..125).map(|n| (n / 25 + 1, n / 5 % 5 + 1, n % 5 + 1)) {
@@ -41,7 +41,7 @@ static KNOWN: LazyLock<Known> = LazyLock::new(|| {
             }
         }
     }
-    Known { book: Arc::new(PolicyBook::new(kept)), policies }
+    Policies { book: Arc::new(PolicyBook::new(kept)), policies }
 });
 
 fn number(kind: u32, (min, target, max): (u32, u32, u32)) -> u32 {
@@ -50,7 +50,7 @@ fn number(kind: u32, (min, target, max): (u32, u32, u32)) -> u32 {
 
 /// All of them by their numbers.
 pub fn book() -> Arc<PolicyBook> {
-    Arc::clone(&KNOWN.book)
+    Arc::clone(&POLICIES.book)
 }
 
 /// One of them; half of the time as most volumes have it.
@@ -61,7 +61,7 @@ pub fn any(random: &mut fastrand::Rng) -> (u32, &'static Policy) {
         let min = random.u32(1..=target);
         let kind = if random.bool() { 0 } else { random.u32(0..KINDS.len() as u32) };
         let number = number(kind, (min, target, max));
-        if let Some(policy) = KNOWN.policies.get(&number) {
+        if let Some(policy) = POLICIES.policies.get(&number) {
             return (number, policy);
         }
     }

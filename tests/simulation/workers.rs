@@ -6,7 +6,7 @@ use cairnfs::replication::machine::{Content, Job, Outcome, Task};
 use cairnfs::runtime::Clock;
 use cairnfs::types::{BackendId, Cid};
 
-use crate::location::{Bytes, blocks};
+use crate::location::{BlockState, blocks};
 use crate::world::{World, error};
 
 impl World {
@@ -100,16 +100,16 @@ impl World {
         if self.places[0].is_good(root) {
             return true;
         }
-        let in_reach = |(n, place): (usize, &crate::location::Place), block| {
+        let in_reach = |(n, place): (usize, &crate::location::Location), block| {
             (n == 0 || (n != but && place.up && place.member))
-                && place.block(&block) == Some(Bytes::Good)
+                && place.block(&block) == Some(BlockState::Good)
         };
         let reached = |block| self.places.iter().enumerate().any(|place| in_reach(place, block));
         if blocks(root).all(reached) {
             self.places[0].put(root, true, usize::MAX);
             return true;
         }
-        let stays = |block| mended && self.places[but].block(&block) == Some(Bytes::Good);
+        let stays = |block| mended && self.places[but].block(&block) == Some(BlockState::Good);
         blocks(root).all(|block| reached(block) || stays(block))
     }
 

@@ -21,7 +21,7 @@ use cairnfs::types::{BackendId, Cid, Ino, Name, Timestamp};
 use parking_lot::RwLock;
 
 use crate::administrator::{join, settings};
-use crate::location::Place;
+use crate::location::Location;
 use crate::policies;
 
 pub const GRACE: Duration = Duration::from_mins(15);
@@ -35,7 +35,7 @@ pub const SCRUB: Duration = Duration::from_hours(60);
 
 /// What the clients and the checks know of a content.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct TrackedContent {
     pub file: (Name, Ino),
     pub policy: &'static Policy,
     /// Copies that were acknowledged, once they were.
@@ -66,8 +66,8 @@ pub struct World {
     pub namespace: Arc<Namespace>,
     pub fleet: Arc<RwLock<Fleet>>,
     pub machine: Machine,
-    pub places: Vec<Place>,
-    pub contents: BTreeMap<Cid, Known>,
+    pub places: Vec<Location>,
+    pub contents: BTreeMap<Cid, TrackedContent>,
     /// Contents of files that were removed, and copies that faults took of each.
     pub removed: BTreeMap<Cid, usize>,
     running: BinaryHeap<Reverse<Running>>,
@@ -80,7 +80,7 @@ pub struct World {
     hash: u64,
     pub calm: bool,
     /// What an administrator does comes from here, in worlds that have one.
-    pub hands: Option<fastrand::Rng>,
+    pub administrator: Option<fastrand::Rng>,
     /// The local store is a cache: what it has counts for nothing, and may go.
     pub cache: bool,
     /// Commits and places when copies were last counted.
@@ -102,10 +102,10 @@ impl World {
         let mut random = fastrand::Rng::with_seed(seed);
         let backends = random.usize(1..=11);
         let domains = random.usize(1..=backends);
-        let mut places = vec![Place::new(BackendId::local(), "here".into())];
+        let mut places = vec![Location::new(BackendId::local(), "here".into())];
         for n in 0..backends {
             let domain = format!("d{}", if n < domains { n } else { random.usize(0..domains) });
-            let mut place = Place::new(format!("b{n}").parse().unwrap(), domain);
+            let mut place = Location::new(format!("b{n}").parse().unwrap(), domain);
             place.audits = random.u8(0..4) == 0;
             place.tier = *random.choice(&policies::TIERS).unwrap();
             place.gather = *random.choice(&[0, 0, 2, 60]).unwrap();
@@ -137,7 +137,7 @@ impl World {
             trace: Vec::new(),
             hash: 0,
             calm: false,
-            hands: None,
+            administrator: None,
             cache,
             counted: None,
             decoded: RefCell::default(),
@@ -145,8 +145,8 @@ impl World {
     }
 
     /// With somebody who sets places read-only, recovers them and moves copies.
-    pub fn with_hands(seed: u64) -> Self {
-        Self { hands: Some(fastrand::Rng::with_seed(!seed)), ..Self::new(seed) }
+    pub fn with_administrator(seed: u64) -> Self {
+        Self { administrator: Some(fastrand::Rng::with_seed(!seed)), ..Self::new(seed) }
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -192,7 +192,7 @@ impl World {
         let until = self.now + pause;
         self.pass(until);
         self.event();
-        self.hand();
+        self.administer();
         self.evict();
         self.pump();
         self.check();
@@ -243,7 +243,7 @@ impl World {
             if place.up {
                 // As a daemon does: one that was closed is opened again.
                 fleet.opened(&place.id, facts(place), now);
-                if self.hands.is_some() {
+                if self.administrator.is_some() {
                     fleet.set_usage(&place.id, self.usage(number));
                 }
                 if place.full {
@@ -462,14 +462,14 @@ pub fn error(kind: ErrorKind) -> BackendError {
     BackendError::new(kind, "a simulated fault")
 }
 
-pub fn facts(place: &Place) -> Facts {
+pub fn facts(place: &Location) -> Facts {
     Facts { kind: "sim".into(), domain: place.domain.clone(), durable: true, read_only: false }
 }
 
 fn open(
     engine: &Arc<MemoryEngine>,
     clock: &Arc<ManualClock>,
-    (places, cache): (&[Place], bool),
+    (places, cache): (&[Location], bool),
     seed: u64,
 ) -> (Arc<Namespace>, Arc<RwLock<Fleet>>, Machine) {
     let engine = Arc::clone(engine) as Arc<dyn Engine>;

@@ -14,8 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use self::dag::{Dag, varint};
-use crate::http::api::{Site, token};
-use crate::support::{KuboDaemon, Mount, World, http_client, wait_until};
+use crate::support::{HttpMount, KuboDaemon, Mount, World, http_client, token, wait_until};
 
 const POLICY: &str = "min=1,target=1,max=1";
 
@@ -153,7 +152,7 @@ fn http_imports_and_pin_requests_have_the_same_limits() {
     let Some(world) = World::mountable("limits::http") else { return };
     let Some(kubo) = KuboDaemon::start(&world, "limits::http") else { return };
     let volume = world.volume_on(&[kubo.url("volume")], POLICY);
-    let (site, mut dag) = (Site::new(&volume), Dag::default());
+    let (site, mut dag) = (HttpMount::new(&volume), Dag::default());
     let admin = token(&volume, "admin", "admin");
     let x = dag.raw(b"x");
     let root = hamt_bomb(&mut dag, x);

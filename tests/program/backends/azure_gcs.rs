@@ -11,7 +11,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    CLOUD_KEY, Cloud, CloudKind, Proxy, Volume, World, all_read, patient, wait_until, write_files,
+    CLOUD_KEY, Cloud, CloudKind, Proxy, Volume, World, all_read, open_with_retries, wait_until,
+    write_files,
 };
 
 const ALL: [CloudKind; 2] = [CloudKind::Azure, CloudKind::Google];
@@ -65,7 +66,7 @@ fn another_cloud_behind_a_bad_network_does_what_every_backend_does() {
             // Made by the good way: nobody is asked again while a backend is added.
             opened(&cloud.url(&prefix, ""), true);
             let spec = BackendSpec::parse(&cloud.url_by(proxy.port(), &prefix, ""), &[]).unwrap();
-            async move { patient(&spec) }
+            async move { open_with_retries(&spec) }
         };
         if let Err(violation) = wait(bridge, conformance::run(make)) {
             panic!("{violation}");

@@ -4,8 +4,8 @@ use std::fs;
 
 use crate::backends::storage_nodes::Node;
 use crate::support::{
-    ClusterPeer, KuboDaemon, Proxy, Software, Store, World, all_read, content, wait_until,
-    write_files,
+    ClusterPeer, KuboDaemon, Proxy, S3Implementation, S3Server, World, all_read, content,
+    wait_until, write_files,
 };
 
 const FILES: usize = 16;
@@ -65,9 +65,9 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
 
 #[test]
 fn a_store_of_s3_whose_answers_change_serves_no_wrong_byte_and_loses_nothing() {
-    for software in Software::under_test() {
+    for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("bit_flips::s3") else { return };
-        let Some(store) = Store::start(&world, software, "bit_flips::s3") else { continue };
+        let Some(store) = S3Server::start(&world, software, "bit_flips::s3") else { continue };
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "bits", "&id=s3");
         serves_no_wrong_byte(&world, &url, &[proxy]);

@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::support::{SECRET, Software, Store, World, has_block_of, wait_until, write_files};
+use crate::support::{
+    S3Implementation, S3Server, SECRET, World, has_block_of, wait_until, write_files,
+};
 
 #[test]
 fn other_spellings_of_a_backend_are_the_same_backend() {
@@ -66,7 +68,7 @@ fn the_copies_on_a_restored_or_replaced_backend_are_made_again() {
 fn revoked_keys_mean_unreachable_and_the_copies_are_made_elsewhere() {
     let test = "identity::revoked";
     let Some(world) = World::mountable(test) else { return };
-    let Some(store) = Store::start(&world, Software::VersityGw, test) else { return };
+    let Some(store) = S3Server::start(&world, S3Implementation::VersityGw, test) else { return };
     let volume = world.volume_on(&[store.url("p", "&id=s3"), world.backend_url("c")], "");
     volume.set(&[
         "replication.grace_s=1",

@@ -10,7 +10,7 @@ use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, 
 use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
-use crate::support::{ClusterPeer, Proxy, Volume, World, patient, wait_until};
+use crate::support::{ClusterPeer, Proxy, Volume, World, open_with_retries, wait_until};
 
 /// Both peers have to have each block.
 const EVERYWHERE: &str = "&replication_min=2&replication_max=-1";
@@ -61,7 +61,7 @@ fn a_cluster_behind_a_bad_network_does_what_every_backend_does() {
             kubo.port()
         );
         let spec = BackendSpec::parse(&url, &[]).unwrap();
-        async move { patient(&spec) }
+        async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
     assert!(rest.harmed() > 20 && kubo.harmed() > 10, "{} {}", rest.harmed(), kubo.harmed());

@@ -9,7 +9,7 @@ use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, 
 use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid, cid};
 
-use crate::support::{KuboDaemon, Mount, Proxy, Volume, World, patient, wait_until};
+use crate::support::{KuboDaemon, Mount, Proxy, Volume, World, open_with_retries, wait_until};
 
 fn backend(kubo: &KuboDaemon<'_>, folder: &str) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(&kubo.url(folder), &[]).unwrap(), true).unwrap()
@@ -62,7 +62,7 @@ fn a_kubo_behind_a_bad_network_does_what_every_backend_does() {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
         let url = kubo.url(&folder).replace(&kubo.port().to_string(), &proxy.port().to_string());
         let spec = BackendSpec::parse(&url, &[]).unwrap();
-        async move { patient(&spec) }
+        async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
     assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());

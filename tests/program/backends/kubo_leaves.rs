@@ -39,14 +39,14 @@ fn cids(blocks: &[Block]) -> Vec<Cid> {
 }
 
 /// Gives blocks; before the one at `stop` it says so and waits for leave, or fails.
-struct Shelf {
+struct PausingSource {
     blocks: Vec<Block>,
     stop: usize,
     reached: Sender<()>,
     go_on: Mutex<Receiver<()>>,
 }
 
-impl Source for Shelf {
+impl Source for PausingSource {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let at = self.blocks.iter().position(|block| block.cid == *id).unwrap();
         if at == self.stop {
@@ -62,7 +62,7 @@ impl Source for Shelf {
 fn stopping(blocks: &[Block]) -> (Leaves, Receiver<()>, Sender<()>) {
     let ((reached, stopped), (leave, go_on)) = (channel(), channel());
     let go_on = Mutex::new(go_on);
-    let shelf = Shelf { blocks: blocks.to_vec(), stop: 150, reached, go_on };
+    let shelf = PausingSource { blocks: blocks.to_vec(), stop: 150, reached, go_on };
     let rows = blocks.iter().map(|block| (block.cid, LEN)).collect();
     (Leaves::new(rows, Arc::new(shelf)), stopped, leave)
 }

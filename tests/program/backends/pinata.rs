@@ -11,8 +11,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::Block;
 
 use crate::support::{
-    FakePinata, JWT, Manner, Proxy, Volume, World, all_read, is_public, patient, wait_until,
-    write_files,
+    Behaviour, FakePinata, JWT, Proxy, Volume, World, all_read, is_public, open_with_retries,
+    wait_until, write_files,
 };
 
 fn backend(url: &str) -> Arc<dyn Backend> {
@@ -33,8 +33,9 @@ fn a_fake_of_pinata_passes_the_conformance_suite() {
     let Some(fake) = FakePinata::start(&world, "pinata::conformance") else { return };
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
-    for manner in [Manner::default(), Manner { looks: 2, ..Manner::default() }] {
-        fake.behaves(manner);
+    for behaviour in [Behaviour::default(), Behaviour { pending_polls: 2, ..Behaviour::default() }]
+    {
+        fake.set_behaviour(behaviour);
         let empty = || {
             let folder = format!("c{}", number.fetch_add(1, Ordering::Relaxed));
             let opened = backend(&fake.url(&world, &folder));
@@ -57,7 +58,7 @@ fn a_fake_of_pinata_behind_a_bad_network_does_what_every_backend_does() {
         let url =
             format!("{}&auth=file:{}", FakePinata::bare(proxy.port(), &folder), key.display());
         let spec = BackendSpec::parse(&url, &[]).unwrap();
-        async move { patient(&spec) }
+        async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
     assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());
@@ -113,7 +114,7 @@ fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
     let all: Vec<Block> = (0..110).map(|n| block(n, 1 << 20)).collect();
     let bytes = 110 << 20;
     // A piece that was taken and answered with an error is not sent again.
-    fake.behaves(Manner { breaks: 1, looks: 1, ..Manner::default() });
+    fake.set_behaviour(Behaviour { breaks: 1, pending_polls: 1, ..Behaviour::default() });
     wait(&bridge, place.put_many(&all)).unwrap();
     let (sent, begun) = fake.uploaded();
     assert!(sent > bytes && sent < bytes + 100_000 && begun == 1, "{sent} in {begun}");
@@ -122,10 +123,10 @@ fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
     }
     wait(&bridge, place.delete_many(&all.iter().map(|b| b.cid).collect::<Vec<_>>())).unwrap();
     // One that stops altogether is gone on with by the next call.
-    fake.behaves(Manner { pieces: Some(1), ..Manner::default() });
+    fake.set_behaviour(Behaviour { pieces: Some(1), ..Behaviour::default() });
     let error = wait(&bridge, place.put_many(&all)).unwrap_err();
     assert!(error.message.contains("no more pieces"), "{error}");
-    fake.behaves(Manner::default());
+    fake.set_behaviour(Behaviour::default());
     wait(&bridge, place.put_many(&all)).unwrap();
     let (again, begun) = fake.uploaded();
     assert!(again - sent < bytes + 100_000 && begun == 2, "{} in {begun}", again - sent);
@@ -138,17 +139,17 @@ fn an_archive_that_is_not_taken_in_or_becomes_something_else_is_no_copy() {
     let Some(fake) = FakePinata::start(&world, "pinata::refused") else { return };
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&fake.url(&world, "r"));
-    for (manner, kind, hint) in [
-        (Manner { refuses: true, ..Manner::default() }, ErrorKind::Other, "did not become"),
-        (Manner { mangles: true, ..Manner::default() }, ErrorKind::Corrupt, "nothing of it"),
+    for (behaviour, kind, hint) in [
+        (Behaviour { refuses: true, ..Behaviour::default() }, ErrorKind::Other, "did not become"),
+        (Behaviour { mangles: true, ..Behaviour::default() }, ErrorKind::Corrupt, "nothing of it"),
     ] {
-        fake.behaves(manner);
+        fake.set_behaviour(behaviour);
         let error = wait(&bridge, place.put(&block(1, 100))).unwrap_err();
         assert!(error.kind == kind && error.message.contains(hint), "{error}");
         let found = wait(&bridge, place.presence(&[block(1, 100).cid])).unwrap();
         assert_eq!((found, fake.files()), (vec![Presence::Absent], 0));
     }
-    fake.behaves(Manner::default());
+    fake.set_behaviour(Behaviour::default());
     wait(&bridge, place.put(&block(1, 100))).unwrap();
     assert_eq!(wait(&bridge, place.get(&block(1, 100).cid, None)).unwrap(), block(1, 100).data);
 }
@@ -168,7 +169,7 @@ fn the_keys_of_an_account_come_from_files_and_are_shown_nowhere() {
     let url = fake.url(&world, "k");
     let run = world.cairn(&["backend", "test", &url]).ok();
     assert!(run.stdout.contains("presence") && !run.stdout.contains(JWT), "{run:?}");
-    fake.behaves(Manner { key: Some("not-the-key"), ..Manner::default() });
+    fake.set_behaviour(Behaviour { key: Some("not-the-key"), ..Behaviour::default() });
     world.cairn(&["backend", "test", &url]).fails(1, &["gateway_auth="]);
     let url = format!("{url}&gateway_auth=file:{}", path.display());
     let run = world.cairn(&["backend", "test", &url]).ok();
@@ -190,9 +191,9 @@ fn a_volume_on_a_fake_of_pinata_comes_back_from_it_alone() {
     write_files(&mount.at, 0..30);
     wait_until("all are proven", || volume.copies_at("pinata") == 30 && volume.is_settled());
     // The account has lost its gateway's key, as it were, and gets it back.
-    fake.behaves(Manner { key: Some("another"), ..Manner::default() });
+    fake.set_behaviour(Behaviour { key: Some("another"), ..Behaviour::default() });
     write_files(&mount.at, 30..34);
-    fake.behaves(Manner::default());
+    fake.set_behaviour(Behaviour::default());
     volume.cairn(&["heal", "--backend", "pinata"]).ok();
     wait_until("it catches up", || volume.copies_at("pinata") == 34 && volume.is_settled());
     fs::remove_file(mount.at.join("f33")).unwrap();

@@ -12,7 +12,8 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::Block;
 
 use crate::support::{
-    ClusterPeer, KuboDaemon, Proxy, Volume, World, all_read, patient, wait_until, write_files,
+    ClusterPeer, KuboDaemon, Proxy, Volume, World, all_read, open_with_retries, wait_until,
+    write_files,
 };
 
 /// A service, and our Kubo.
@@ -78,7 +79,7 @@ fn a_pinning_service_behind_a_bad_network_does_what_every_backend_does() {
     let empty = || {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
         let spec = BackendSpec::parse(&service.url_by(proxy.port(), &folder), &[]).unwrap();
-        async move { patient(&spec) }
+        async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
     assert!(proxy.harmed() > 20, "{} were harmed", proxy.harmed());

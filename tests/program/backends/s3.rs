@@ -14,7 +14,8 @@ use cairnfs::backends::{
 use cairnfs::types::{Block, Cid, cid};
 
 use crate::support::{
-    Proxy, SECRET, Software, Store, World, all_read, patient, skip, wait_until, write_files,
+    Proxy, S3Implementation, S3Server, SECRET, World, all_read, open_with_retries, skip,
+    wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Arc<dyn Backend> {
@@ -36,10 +37,10 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Each store that is installed.
-fn with_each(test: &str, run: impl Fn(&World, Store)) {
-    for software in Software::under_test() {
+fn with_each(test: &str, run: impl Fn(&World, S3Server)) {
+    for software in S3Implementation::under_test() {
         let world = World::new();
-        if let Some(store) = Store::start(&world, software, test) {
+        if let Some(store) = S3Server::start(&world, software, test) {
             eprintln!("{software:?}");
             run(&world, store);
         }
@@ -78,7 +79,7 @@ fn a_store_behind_a_bad_network_does_what_every_backend_does() {
             // Made by the good way: nobody is asked again while a backend is added.
             opened(&store.url(&prefix, ""), true);
             let spec = BackendSpec::parse(&store.url_by(proxy.port(), &prefix, ""), &[]).unwrap();
-            async move { patient(&spec) }
+            async move { open_with_retries(&spec) }
         };
         if let Err(violation) =
             wait(conformance::run_with_names_up_to(store.software().longest_name(), make))
@@ -309,9 +310,9 @@ fn has_secret(dir: &Path) -> Option<PathBuf> {
 
 #[test]
 fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store_alone() {
-    for software in Software::under_test() {
+    for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::volume") else { return };
-        let Some(mut store) = Store::start(&world, software, "s3::volume") else { continue };
+        let Some(mut store) = S3Server::start(&world, software, "s3::volume") else { continue };
         let url = store.url("volumes", "&id=s3");
         let volume = world.volume(&[], "min=2,target=2,max=3");
         volume.cairn(&["backend", "add", &url]).ok();
@@ -325,7 +326,7 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
         all_read(&mount.at, 2 * FILES);
         let status = volume.status();
         assert_ne!(status["queue"]["pending"], 0, "{status}");
-        store.start_again();
+        store.restart();
         wait_until("it has healed", || {
             volume.copies_at("s3") == 2 * FILES as u64 && volume.is_settled()
         });
@@ -355,9 +356,9 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
 
 #[test]
 fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_copy() {
-    for software in Software::under_test() {
+    for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::old_listings") else { return };
-        let Some(store) = Store::start(&world, software, "s3::old_listings") else { continue };
+        let Some(store) = S3Server::start(&world, software, "s3::old_listings") else { continue };
         let proxy = Proxy::counting(store.port());
         let url = store.url_by(proxy.port(), "old", "&id=s3");
         let volume = world.volume_on(&[url], "min=1,target=2,max=2");
@@ -372,7 +373,7 @@ fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_cop
         };
         write_files(&mount.at, 0..16);
         wait_until("all are proven", || volume.is_settled());
-        let old = store.as_it_is();
+        let old = store.start_copy();
         proxy.list_from(Some(old.port()));
         // What it shows goes, and a part comes again; what is new it does not show.
         remove(0..16);
@@ -467,7 +468,8 @@ fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
         return skip("s3::tls", "openssl cannot be run");
     };
     let tls = Some((cert, key));
-    let Some(store) = Store::start_with(&world, Software::VersityGw, "s3::tls", tls) else {
+    let Some(store) = S3Server::start_with(&world, S3Implementation::VersityGw, "s3::tls", tls)
+    else {
         return;
     };
     let url = store.url("p", "");
@@ -479,9 +481,9 @@ fn a_store_with_a_certificate_of_ones_own_is_trusted_by_its_authority_only() {
 
 #[test]
 fn a_bucket_of_others_is_adopted_where_it_lies() {
-    for software in Software::under_test() {
+    for software in S3Implementation::under_test() {
         let Some(world) = World::mountable("s3::as_is") else { return };
-        let Some(store) = Store::start(&world, software, "s3::as_is") else { continue };
+        let Some(store) = S3Server::start(&world, software, "s3::as_is") else { continue };
         let volume = world.volume(&["b"], "min=1,target=2,max=3");
         let mount = volume.mount();
         write_files(&mount.at, 0..FILES);

@@ -18,7 +18,7 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    Sshd, Volume, World, all_read, detach, patient, skip, wait_until, write_files,
+    Sshd, Volume, World, all_read, detach, open_with_retries, skip, wait_until, write_files,
 };
 
 fn opened(url: &str, create: bool) -> Result<Arc<dyn Backend>, BackendError> {
@@ -39,7 +39,7 @@ fn block(seed: u32, len: usize) -> Block {
 
 /// What happens to a connection after so many bytes in both directions.
 #[derive(Debug, Clone, Copy)]
-enum Harm {
+enum Fault {
     Ended,
     Flipped,
     Silent,
@@ -50,13 +50,13 @@ enum Harm {
 const BYTES_BEFORE_HARM: [usize; 4] = [7_000, 3_000_000, 300_000, 3_000_000];
 
 /// A way to a server on which no connection lasts.
-struct Way {
+struct FaultyProxy {
     port: u16,
     harmed: Arc<AtomicUsize>,
     ended: Arc<AtomicBool>,
 }
 
-impl Way {
+impl FaultyProxy {
     fn to(server: u16) -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
@@ -71,9 +71,9 @@ impl Way {
                 let most = BYTES_BEFORE_HARM[number % BYTES_BEFORE_HARM.len()];
                 // Both rarer kinds can cost a deadline: a bit of a packet's length is silence too.
                 let harm = match number {
-                    6 => Harm::Silent,
-                    2 | 9 | 12 => Harm::Flipped,
-                    _ => Harm::Ended,
+                    6 => Fault::Silent,
+                    2 | 9 | 12 => Fault::Flipped,
+                    _ => Fault::Ended,
                 };
                 let left = Arc::new(AtomicUsize::new(most));
                 for (mut from, mut to) in [
@@ -95,7 +95,7 @@ impl Way {
     }
 }
 
-impl Drop for Way {
+impl Drop for FaultyProxy {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::Release);
         drop(TcpStream::connect(("127.0.0.1", self.port)));
@@ -104,7 +104,7 @@ impl Drop for Way {
 
 fn carry(
     (from, to): (&mut TcpStream, &mut TcpStream),
-    harm: Harm,
+    harm: Fault,
     (left, count): (&AtomicUsize, &AtomicUsize),
 ) {
     let mut part = vec![0; 16 << 10];
@@ -113,10 +113,10 @@ fn carry(
         if taken.is_err() {
             count.fetch_add(1, Ordering::Relaxed);
             match harm {
-                Harm::Ended => return,
-                Harm::Flipped => part[len / 2] ^= 4,
+                Fault::Ended => return,
+                Fault::Flipped => part[len / 2] ^= 4,
                 // Until somebody hangs up.
-                Harm::Silent => {
+                Fault::Silent => {
                     while matches!(from.read(&mut part), Ok(1..)) {}
                     return;
                 }
@@ -147,17 +147,17 @@ fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
     let world = World::new();
     let Some(server) = Sshd::start(&world, "sftp::network") else { return };
     let bridge = Bridge::start(2).unwrap();
-    let way = Way::to(server.port());
+    let proxy = FaultyProxy::to(server.port());
     let number = AtomicUsize::new(0);
     let empty = || {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
         // Made by the good way: nobody is asked again while a backend is added.
         backend(&server.url(&folder));
-        let spec = BackendSpec::parse(&server.url_by(way.port, &folder), &[]).unwrap();
-        async move { patient(&spec) }
+        let spec = BackendSpec::parse(&server.url_by(proxy.port, &folder), &[]).unwrap();
+        async move { open_with_retries(&spec) }
     };
     wait(&bridge, conformance::run(empty)).unwrap();
-    let harmed = way.harmed.load(Ordering::Relaxed);
+    let harmed = proxy.harmed.load(Ordering::Relaxed);
     assert!(harmed > 10, "{harmed} were harmed");
 }
 

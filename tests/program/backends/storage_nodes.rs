@@ -11,10 +11,9 @@ use cairnfs::backends::{BackendSpec, conformance};
 use reqwest::Method;
 
 use crate::backends::s3::certificates;
-use crate::http::api::{Site, token};
 use crate::support::{
-    Proxy, Run, World, all_read, content, free_port, http_client, patient, run, skip, wait_until,
-    write_files,
+    HttpMount, Proxy, Run, World, all_read, content, free_port, http_client, open_with_retries,
+    run, skip, token, wait_until, write_files,
 };
 
 const TOKEN: &str = "0123456789-token-of-a-test";
@@ -167,7 +166,7 @@ fn a_node_behind_a_bad_network_does_what_every_backend_does() {
             let proxy = Proxy::start(node.port);
             let spec = BackendSpec::parse(&node.url_by(proxy.port()), &[]).unwrap();
             nodes.push((node, proxy));
-            async move { tokio::task::block_in_place(|| patient(&spec)) }
+            async move { tokio::task::block_in_place(|| open_with_retries(&spec)) }
         };
         if let Err(violation) = runtime.block_on(conformance::run(made)) {
             panic!("{violation}");
@@ -245,7 +244,7 @@ fn nodes_are_listed_asked_and_recovered_over_http() {
     let mut node = Node::start(&world, "n1");
     let volume = world.volume(&["b"], "min=1,target=2");
     volume.cairn(&["backend", "add", &node.url()]).ok();
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let operator = token(&volume, "op", "operator");
     let ask = |method: Method, path: &str| site.by(&operator, method, path, "");
     let listed = ask(Method::GET, "/api/nodes").json();

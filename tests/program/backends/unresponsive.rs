@@ -11,12 +11,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{PATIENCE, Volume, World, detach, skip, wait_until};
 
 /// A directory that can be made to hang.
-struct Hanging {
+struct HangingDirectory {
     bindfs: Child,
     at: PathBuf,
 }
 
-impl Hanging {
+impl HangingDirectory {
     fn new(world: &World, test: &str) -> Option<Self> {
         if Command::new("bindfs").arg("--version").output().is_err() {
             skip(test, "bindfs is not installed");
@@ -46,7 +46,7 @@ impl Hanging {
     }
 }
 
-impl Drop for Hanging {
+impl Drop for HangingDirectory {
     fn drop(&mut self) {
         self.go_on();
         detach(&self.at);
@@ -77,9 +77,9 @@ fn volume<'w>(world: &'w World, policy: &str, probe: u32) -> Volume<'w> {
 }
 
 /// Programs that do not outlive their test.
-struct Ended<const N: usize>([Child; N]);
+struct KillOnDrop<const N: usize>([Child; N]);
 
-impl<const N: usize> Drop for Ended<N> {
+impl<const N: usize> Drop for KillOnDrop<N> {
     fn drop(&mut self) {
         for child in &mut self.0 {
             child.kill().unwrap_or(());
@@ -126,7 +126,7 @@ fn has_len(path: &Path, len: u64) -> bool {
 fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
     let test = "unresponsive::a_signal_ends_what_waits";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = volume.mount();
     let source = world.path("source");
@@ -214,7 +214,7 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
     const CLOSES: usize = 300;
     let test = "unresponsive::waiting_closes_hold_up_nothing";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = volume.mount();
     fs::write(mount.path("warm"), b"cached").unwrap();
@@ -253,7 +253,7 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
 fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() {
     let test = "unresponsive::a_read_that_waits";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     let bytes: Vec<u8> =
@@ -304,7 +304,7 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
 fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_a_signal() {
     let test = "unresponsive::cids_of_directories_that_wait";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     fs::create_dir_all(mount.path("a/b")).unwrap();
@@ -335,7 +335,7 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
         \x20   threading.Thread(target=ask, args=(('.', 'a', 'a/b')[n % 3],)).start()\n";
     let told = world.path("told");
     let words = ["python3", "-c", asks, mount.at.to_str().unwrap(), told.to_str().unwrap()];
-    let mut busy = Ended([writer, start(&world, &words)]);
+    let mut busy = KillOnDrop([writer, start(&world, &words)]);
     let answers = || fs::metadata(&told).map_or(0, |meta| meta.len());
     wait_until("they are answered", || answers() > 300);
     hanging.hang();
@@ -380,7 +380,7 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
     const BUDGET: u64 = 128 << 20;
     let test = "unresponsive::writes_that_wait";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let config = lost.dir.join("cairn.toml");
     let text = fs::read_to_string(&config).unwrap();
@@ -414,7 +414,7 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
     let count = WRITES.to_string();
     let words =
         ["python3", "-c", script, mount.at.to_str().unwrap(), told.to_str().unwrap(), &count];
-    let mut busy = Ended([start(&world, &words)]);
+    let mut busy = KillOnDrop([start(&world, &words)]);
     wait_until("all have begun", || has_len(&told, WRITES as u64));
     let memory = || lost.status()["memory"].clone();
     let (mut last, mut same) = (0, 0);
@@ -447,7 +447,7 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
 fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
     let test = "unresponsive::a_volume_with_a_stuck_backend";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let volume = volume(&world, "min=1,target=2,max=2", 1);
     volume.cairn(&["backend", "add", &world.backend_url("good")]).ok();
     let mount = volume.mount();
@@ -494,7 +494,7 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
 fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
     let test = "unresponsive::a_volume_is_recovered";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let volume = world.volume(&["hanging/b", "c"], "min=1,target=3,max=3");
     let mount = volume.mount();
     fs::write(mount.path("precious"), b"on all").unwrap();
@@ -524,7 +524,7 @@ fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
 fn readahead_that_waits_for_a_backend_does_not_block_local_reads() {
     let test = "unresponsive::readahead";
     let Some(world) = World::mountable(test) else { return };
-    let Some(hanging) = Hanging::new(&world, test) else { return };
+    let Some(hanging) = HangingDirectory::new(&world, test) else { return };
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     let names: Vec<String> = (0..40).map(|n| format!("cold-{n}")).collect();
@@ -547,7 +547,7 @@ fn readahead_that_waits_for_a_backend_does_not_block_local_reads() {
         input.is_ok_and(|path| path.starts_with(&mount.at)) && sleeps(child)
     };
     wait_until("all readers wait", || readers.iter().all(is_reading));
-    let mut reader = Ended([start(&world, &["cat", &mount.text("local")])]);
+    let mut reader = KillOnDrop([start(&world, &["cat", &mount.text("local")])]);
     wait_until("the local file is read", || reader.0[0].try_wait().unwrap().is_some());
     assert!(reader.0[0].wait().unwrap().success());
     assert!(readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()));

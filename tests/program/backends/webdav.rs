@@ -12,7 +12,7 @@ use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid};
 
 use crate::support::{
-    DAV_SECRET, DavKind, DavServer, Proxy, Volume, World, all_read, http_client, patient,
+    DAV_SECRET, DavKind, DavServer, Proxy, Volume, World, all_read, http_client, open_with_retries,
     wait_until, write_files,
 };
 
@@ -67,7 +67,7 @@ fn a_webdav_server_behind_a_bad_network_does_what_every_backend_does() {
         // Made by the good way: nobody is asked again while a backend is added.
         opened(&server.url(&folder, ""), true);
         let spec = BackendSpec::parse(&server.url_by(proxy.port(), &folder, ""), &[]).unwrap();
-        async move { patient(&spec) }
+        async move { open_with_retries(&spec) }
     };
     if let Err(violation) = wait(&bridge, conformance::run(make)) {
         panic!("{violation}");

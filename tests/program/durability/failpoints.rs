@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Where a point is met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Where {
+enum Scenario {
     /// While files are written and collected.
     Work,
     /// At the mount after a crash at this other point.
@@ -37,19 +37,21 @@ enum Where {
     FastForward,
 }
 
-fn place_of(point: &str) -> Where {
+fn place_of(point: &str) -> Scenario {
     match point {
-        "store.recover.cut" => Where::Opening("store.pack.appended"),
-        "store.recover.discarded" => Where::Opening("store.staging.spilled"),
-        "vfs.adopt.adopted" | "vfs.adopt.persisted" => Where::Opening("vfs.fsync.recorded"),
-        _ if point.starts_with("metadata.log.") => Where::Log,
-        _ if point.starts_with("daemon.import.") => Where::Import,
-        _ if point.starts_with("daemon.remove.") => Where::Remove,
-        _ if point.starts_with("daemon.replace.") || point == "daemon.move.begun" => Where::Replace,
-        _ if point.starts_with("daemon.end.") => Where::Unmount,
-        _ if point.starts_with("recover.") => Where::Recover,
-        _ if point.starts_with("rebuild.") => Where::FastForward,
-        _ => Where::Work,
+        "store.recover.cut" => Scenario::Opening("store.pack.appended"),
+        "store.recover.discarded" => Scenario::Opening("store.staging.spilled"),
+        "vfs.adopt.adopted" | "vfs.adopt.persisted" => Scenario::Opening("vfs.fsync.recorded"),
+        _ if point.starts_with("metadata.log.") => Scenario::Log,
+        _ if point.starts_with("daemon.import.") => Scenario::Import,
+        _ if point.starts_with("daemon.remove.") => Scenario::Remove,
+        _ if point.starts_with("daemon.replace.") || point == "daemon.move.begun" => {
+            Scenario::Replace
+        }
+        _ if point.starts_with("daemon.end.") => Scenario::Unmount,
+        _ if point.starts_with("recover.") => Scenario::Recover,
+        _ if point.starts_with("rebuild.") => Scenario::FastForward,
+        _ => Scenario::Work,
     }
 }
 
@@ -426,7 +428,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
     let world = World::new();
     let place = place_of(point);
     // Of a place that is taken away, files are looked at.
-    let stays = !matches!(place, Where::Remove | Where::Replace);
+    let stays = !matches!(place, Scenario::Remove | Scenario::Replace);
     let has = point.starts_with("backend.pack.") || (stays && number % 2 == 1);
     let archives = has.then_some(if number % 4 < 2 { "car" } else { "parquet" });
     let mut case = Case::new(&world, seed, archives);
@@ -440,10 +442,10 @@ fn die_at(point: &str, number: usize, seed: u64) {
         case.make_cache();
     }
     match place {
-        Where::Work => {
+        Scenario::Work => {
             case.die_at_work(&armed);
         }
-        Where::Opening(before) => {
+        Scenario::Opening(before) => {
             // What it finds may have lost its last name: then there is nothing to do.
             let reached = (3..10).any(|hit| {
                 case.die_at_work(&format!("{before}:{hit}"));
@@ -457,7 +459,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             assert!(reached, "{point} was not reached");
             case.expect_death(point);
         }
-        Where::Log => {
+        Scenario::Log => {
             case.mount_armed(None).ok();
             case.begin();
             case.work(Duration::from_millis(500));
@@ -467,14 +469,14 @@ fn die_at(point: &str, number: usize, seed: u64) {
             assert_ne!(died.code, 0, "{point} was not reached: {died:?}");
             case.expect_death(point);
         }
-        Where::Import => {
+        Scenario::Import => {
             case.mount_armed(Some(point)).ok();
             case.begin();
             case.work(Duration::from_millis(500));
             case.import();
             case.expect_death(point);
         }
-        Where::Remove => {
+        Scenario::Remove => {
             case.mount_armed(Some(point)).ok();
             case.begin();
             case.work(Duration::from_millis(500));
@@ -485,7 +487,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.check();
             case.comes_back_empty();
         }
-        Where::Replace => {
+        Scenario::Replace => {
             case.mount_armed(Some(point)).ok();
             case.begin();
             case.work(Duration::from_millis(500));
@@ -497,7 +499,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             assert!(case.volume.status()["backends"].to_string().contains("b3"));
             case.kill();
         }
-        Where::Unmount => {
+        Scenario::Unmount => {
             case.mount_armed(Some(point)).ok();
             case.begin();
             case.work(Duration::from_millis(500));
@@ -505,8 +507,8 @@ fn die_at(point: &str, number: usize, seed: u64) {
             drop(case.volume.world.cairn(&[Path::new("umount"), &case.at()]));
             case.expect_death(point);
         }
-        Where::FastForward => case.die_fast_forwarding(&armed),
-        Where::Recover => {
+        Scenario::FastForward => case.die_fast_forwarding(&armed),
+        Scenario::Recover => {
             case.mount_armed(None).ok();
             case.begin();
             case.work(Duration::from_millis(500));
@@ -518,7 +520,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.kill();
         }
     }
-    if place != Where::Recover {
+    if place != Scenario::Recover {
         case.mount_armed(None).ok();
         case.check();
         case.has_no_part_of_an_import(point == "daemon.import.named");
@@ -533,7 +535,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.kill();
         }
     }
-    case.lose((place == Where::Recover).then_some(point));
+    case.lose((place == Scenario::Recover).then_some(point));
     // It waits for some collections: not in every case.
     if number.is_multiple_of(3) {
         case.mount_armed(None).ok();

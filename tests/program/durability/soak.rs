@@ -52,7 +52,7 @@ enum Fault {
 
 /// The second backend: on a small disk of its own behind a filesystem that can
 /// be stopped, where that can be had; else a plain directory.
-struct Second {
+struct FaultyBackend {
     place: PathBuf,
     disk: PathBuf,
     bindfs: Option<Child>,
@@ -61,7 +61,7 @@ struct Second {
     fault: Fault,
 }
 
-impl Second {
+impl FaultyBackend {
     fn new(world: &World) -> Self {
         let (place, disk) = (world.make_dir("b2"), world.make_dir("b2.disk"));
         let root = rustix::process::geteuid().is_root();
@@ -161,7 +161,7 @@ impl Second {
     }
 }
 
-impl Drop for Second {
+impl Drop for FaultyBackend {
     fn drop(&mut self) {
         if let Some(mut child) = self.bindfs.take() {
             drop((child.kill(), child.wait()));
@@ -191,7 +191,7 @@ enum Death {
 
 struct Soak<'w> {
     volume: Volume<'w>,
-    second: Second,
+    second: FaultyBackend,
     writers: Vec<Writer>,
     random: Random,
     python: bool,
@@ -214,7 +214,7 @@ impl Drop for Soak<'_> {
 
 impl<'w> Soak<'w> {
     fn new(world: &'w World, seed: u64) -> Self {
-        let second = Second::new(world);
+        let second = FaultyBackend::new(world);
         let volume = world.volume(&["b1", "b2"], "min=2,target=3,max=3");
         let writers = (0..WRITERS).map(|n| Writer::new(&format!("w{n}"), seed * 100 + n)).collect();
         let python = Command::new("python3").arg("--version").output().is_ok();

@@ -11,97 +11,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairnfs::api::{Job, answers};
-use reqwest::header::{CONTENT_TYPE, HeaderMap, LOCATION, SET_COOKIE};
-use reqwest::{Method, redirect};
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, LOCATION, SET_COOKIE};
 use rustix::fs::XattrFlags;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
 use crate::backends::s3::certificates;
-use crate::support::{Mount, Volume, World, detach, http_client, run, skip, wait_until};
+use crate::support::{HttpMount, HttpResponse, World, detach, run, skip, token, wait_until};
 
-/// A mount that answers over HTTP.
-pub struct Site<'w> {
-    pub mount: Mount<'w>,
-    pub url: String,
-    pub viewer: String,
-    runtime: Runtime,
-    client: reqwest::Client,
-}
-
-/// Status, head and body.
-pub struct Got {
-    pub status: u16,
-    pub head: HeaderMap,
-    pub body: String,
-}
-
-impl Got {
-    pub fn json(&self) -> Value {
-        serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
-    }
-
-    /// Is a problem of this kind, which says what to do.
-    pub fn is(&self, status: u16, code: &str) {
-        let said = self.json();
-        assert_eq!((self.status, &said["code"]), (status, &code.into()), "{said}");
-        assert_eq!(self.head[CONTENT_TYPE], "application/problem+json");
-        assert_eq!(said["status"], status);
-        assert!(said["hint"].as_str().is_some_and(|hint| !hint.is_empty()), "{said}");
-    }
-}
-
-pub fn token(volume: &Volume<'_>, name: &str, role: &str) -> String {
-    let made = volume.cairn(&["--json", "token", "create", name, "--role", role]).ok().json();
-    made["token"].as_str().unwrap().to_owned()
-}
-
-impl<'w> Site<'w> {
-    pub fn new(volume: &Volume<'w>) -> Self {
-        let mount = volume.mount_with(&["--http", "127.0.0.1:0"]);
-        let opened = volume.cairn(&["open"]).ok().stdout;
-        let (url, _) = opened.split_once("/sign-in").unwrap();
-        drop(http_client());
-        let client = reqwest::Client::builder().no_proxy().redirect(redirect::Policy::none());
-        Self {
-            mount,
-            url: url.to_owned(),
-            viewer: token(volume, "viewer", "viewer"),
-            runtime: Runtime::new().unwrap(),
-            client: client.build().unwrap(),
-        }
-    }
-
-    pub fn ask(&self, method: Method, path: &str, head: &[(&str, &str)], body: &str) -> Got {
-        self.runtime.block_on(async {
-            let mut request = self.client.request(method, format!("{}{path}", self.url));
-            for (name, value) in head {
-                request = request.header(*name, *value);
-            }
-            let answer = request.body(body.to_owned()).send().await.unwrap();
-            let (status, head) = (answer.status().as_u16(), answer.headers().clone());
-            Got { status, head, body: answer.text().await.unwrap() }
-        })
-    }
-
-    /// The cookie of a browser that gave a token.
-    pub fn sign_in(&self, token: &str) -> String {
-        let kind = ("content-type", "application/x-www-form-urlencoded");
-        let head = [("origin", self.url.as_str()), kind];
-        let got = self.ask(Method::POST, "/sign-in", &head, &format!("token={token}"));
-        got.head[SET_COOKIE].to_str().unwrap().split(';').next().unwrap().to_owned()
-    }
-
-    /// With a token.
-    pub fn by(&self, token: &str, method: Method, path: &str, body: &str) -> Got {
-        let token = format!("Bearer {token}");
-        let head = [("authorization", token.as_str()), ("content-type", "application/json")];
-        self.ask(method, path, &head, body)
-    }
-
-    fn get(&self, path: &str) -> Got {
+impl HttpMount<'_> {
+    fn get(&self, path: &str) -> HttpResponse {
         self.by(&self.viewer, Method::GET, path, "")
     }
 
@@ -168,7 +89,7 @@ fn settled(mut value: Value) -> Value {
 fn the_api_answers_as_the_command_line_does() {
     let Some(world) = World::mountable("api::answers") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 3_000_000]).unwrap();
     fs::write(site.mount.path("empty"), "").unwrap();
@@ -227,7 +148,7 @@ fn the_api_answers_as_the_command_line_does() {
 fn every_route_of_the_document_answers_and_asks_who_comes() {
     let Some(world) = World::mountable("api::document") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let document = site.get("/api/openapi.json").json();
     let public = BTreeSet::from(["/healthz", "/readyz"]);
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -267,7 +188,7 @@ fn every_route_of_the_document_answers_and_asks_who_comes() {
 fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() {
     let Some(world) = World::mountable("api::tokens") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let operator = token(&volume, "ann", "operator");
     let post = |token: &str| site.by(token, Method::POST, "/api/replication/status", "");
     post(&site.viewer).is(403, "forbidden");
@@ -310,7 +231,7 @@ fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() 
 fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
     let Some(world) = World::mountable("api::browser") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     fs::write(site.mount.path("<b>file"), "one").unwrap();
     let first = site.ask(Method::GET, "/", &[("accept", "text/html")], "");
     assert_eq!((first.status, &first.head[LOCATION]), (303, &"/sign-in".parse().unwrap()));
@@ -381,7 +302,13 @@ fn it_listens_for_strangers_only_with_a_token_and_certificates_and_ends_with_the
 }
 
 /// What came of a change: at once, or of its job when that has ended.
-pub fn changed(site: &Site<'_>, token: &str, method: Method, path: &str, body: &Value) -> Value {
+pub fn changed(
+    site: &HttpMount<'_>,
+    token: &str,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> Value {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let got = site.by(token, method, path, &body);
     if got.status == 200 {
@@ -400,7 +327,7 @@ pub fn changed(site: &Site<'_>, token: &str, method: Method, path: &str, body: &
 fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
     let Some(world) = World::mountable("api::operations") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 300_000]).unwrap();
     let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
@@ -487,7 +414,7 @@ fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
 fn a_change_with_a_key_is_made_once_over_http() {
     let Some(world) = World::mountable("api::key") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let bearer = format!("Bearer {}", token(&volume, "ann", "admin"));
     let add = |name: &str| {
         let head = [
@@ -510,7 +437,7 @@ fn a_change_with_a_key_is_made_once_over_http() {
 fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
     let Some(world) = World::mountable("api::files") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let (operator, admin) = (token(&volume, "op", "operator"), token(&volume, "ann", "admin"));
     fs::create_dir(site.mount.path("d")).unwrap();
     let path = "/api/files/d/a%20b%ff";
@@ -556,14 +483,14 @@ fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
 fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
     let Some(world) = World::mountable("api::replace") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
     let ask = |method: Method, path: &str, matching: Option<&str>, body: &str| {
         let mut head = vec![("authorization", admin.as_str())];
         head.extend(matching.map(|tag| ("if-match", tag)));
         site.ask(method, &format!("/api/files/{path}"), &head, body)
     };
-    let tag = |got: &Got| got.head["etag"].to_str().unwrap().to_owned();
+    let tag = |got: &HttpResponse| got.head["etag"].to_str().unwrap().to_owned();
     fs::create_dir(site.mount.path("d")).unwrap();
     let here = site.mount.path("d/file");
     fs::write(&here, "first").unwrap();
@@ -614,25 +541,26 @@ fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
 fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
     let Some(world) = World::mountable("api::pieces") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
     fs::create_dir(site.mount.path("d")).unwrap();
-    let ask = |site: &Site<'_>, method: Method, path: &str, head: &[(&str, &str)], body: &str| {
-        let mut all = vec![("authorization", admin.as_str()), ("tus-resumable", "1.0.0")];
-        all.extend(head);
-        site.ask(method, path, &all, body)
-    };
+    let ask =
+        |site: &HttpMount<'_>, method: Method, path: &str, head: &[(&str, &str)], body: &str| {
+            let mut all = vec![("authorization", admin.as_str()), ("tus-resumable", "1.0.0")];
+            all.extend(head);
+            site.ask(method, path, &all, body)
+        };
     // `d/a b`
     let to = ("upload-metadata", "filename eA==,path ZC9hIGI=");
     let begun = ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "10")], "");
     assert_eq!(begun.status, 201, "{}", begun.body);
     let at = begun.head[LOCATION].to_str().unwrap().to_owned();
     assert!(begun.head.contains_key("upload-expires"));
-    let piece = |site: &Site<'_>, from: &str, body: &str| {
+    let piece = |site: &HttpMount<'_>, from: &str, body: &str| {
         let kind = ("content-type", "application/offset+octet-stream");
         ask(site, Method::PATCH, &at, &[kind, ("upload-offset", from)], body)
     };
-    let offset = |got: &Got| got.head["upload-offset"].to_str().unwrap().to_owned();
+    let offset = |got: &HttpResponse| got.head["upload-offset"].to_str().unwrap().to_owned();
     assert_eq!(offset(&piece(&site, "0", "0123")), "4");
     piece(&site, "9", "9").is(409, "busy");
     piece(&site, "4", "4567890").is(400, "usage");
@@ -646,12 +574,12 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
     );
     stream.write_all(head.as_bytes()).unwrap();
     drop(stream);
-    let far = |site: &Site<'_>| offset(&ask(site, Method::HEAD, &at, &[], ""));
+    let far = |site: &HttpMount<'_>| offset(&ask(site, Method::HEAD, &at, &[], ""));
     wait_until("what came is kept", || far(&site) == "6");
-    let Site { mount, .. } = site;
+    let HttpMount { mount, .. } = site;
     mount.kill();
     volume.cairn(&["token", "revoke", "viewer"]).ok();
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     assert_eq!(far(&site), "6");
     assert!(!site.mount.path("d/a b").exists());
     let last = piece(&site, "6", "6789");
@@ -681,7 +609,7 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
 fn a_tree_leaves_and_comes_back_as_an_archive_over_http() {
     let Some(world) = World::mountable("api::archive") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
     fs::create_dir_all(site.mount.path("d/below")).unwrap();
     fs::write(site.mount.path("d/below/file"), vec![7; 1_500_000]).unwrap();
@@ -735,7 +663,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
     let text = text.replace("cert = \"\"", &format!("cert = \"{}\"", cert.display()));
     let text = text.replace("key = \"\"", &format!("key = \"{}\"", key.display()));
     fs::write(&settings, text).unwrap();
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let is_trusted = |(_, _, ca): &(PathBuf, PathBuf, PathBuf)| {
         let ca = reqwest::Certificate::from_pem(&fs::read(ca).unwrap()).unwrap();
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([ca]).build().unwrap();
@@ -752,7 +680,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
 fn events_come_as_they_happen_and_go_on_where_a_client_was() {
     let Some(world) = World::mountable("api::stream") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let first = |head: &[(&str, &str)]| {
         site.runtime.block_on(async {
             let at = format!("{}/api/events/stream?kind=policy_set", site.url);

@@ -8,8 +8,7 @@ use std::time::Duration;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::http::api::{Site, token};
-use crate::support::{Volume, World, run, skip};
+use crate::support::{HttpMount, Volume, World, run, skip, token};
 
 fn token_of(volume: &Volume<'_>, name: &str, role: &str, user: &str) -> String {
     let words = ["--json", "token", "create", name, "--role", role, "--user", user];
@@ -23,7 +22,7 @@ fn a_token_of_a_user_reads_and_writes_as_that_user_does() {
         return skip("authorization::user", "only root gives files to others");
     }
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let reader = token_of(&volume, "reader", "operator", "nobody");
     let writer = token_of(&volume, "writer", "admin", "nobody");
     let others = token(&volume, "others", "operator");
@@ -91,7 +90,7 @@ fn run_in(world: &World, of: &Command) -> i32 {
 fn archives_of_trees_and_backends_leave_and_come_back() {
     let Some(world) = World::mountable("authorization::archives") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/large"), vec![7; 3_000_000]).unwrap();

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::http::api::Site;
-use crate::support::{Chromium, LOOKS, Volume, World, skip, wait_until};
+use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, skip, wait_until};
 
 /// A name that fits no column.
 const LONG: &str = "minutes of the general assembly of the society for the care of very long file names, \
@@ -36,7 +35,7 @@ fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
     let Some(rules) = rules(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };
     let volume = world.volume(&["b", "a-backend-whose-name-is-rather-long"], "min=2,target=3");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     fs::create_dir_all(site.mount.path("a/b")).unwrap();
     fs::write(site.mount.path(LONG), "some text").unwrap();
     for number in 0..30 {
@@ -68,18 +67,18 @@ fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
         ("problem", "/backends/none"),
     ];
     let mut wrong = Vec::new();
-    for look in LOOKS {
-        browser.look(look);
+    for viewport in VIEWPORTS {
+        browser.set_viewport(viewport);
         for (name, path) in pages {
-            let at = format!("{name}-{}", look.name);
+            let at = format!("{name}-{}", viewport.name);
             browser.open(&format!("{}{path}", site.url));
-            browser.picture(&at);
+            browser.screenshot(&at);
             let wide = browser.run("return document.documentElement.scrollWidth - innerWidth");
             if wide.as_i64().unwrap() > 0 {
                 wrong.push(format!("{at}: {wide} px wider than its window"));
             }
             // At night only colours are others, and on a phone only places.
-            let asked = match look.name {
+            let asked = match viewport.name {
                 "light" => json!({}),
                 "dark" => json!({ "runOnly": ["color-contrast"] }),
                 _ => continue,
@@ -103,7 +102,7 @@ fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
     let Some(browser) = Chromium::start(&world, TEST) else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2");
     volume.probe_often();
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
     enter(&browser, &volume);
     assert!(browser.text().contains("There are no files yet"));
@@ -164,7 +163,7 @@ fn a_person_changes_settings_copies_in_bulk_and_empties_a_backend() {
     let Some(world) = World::mountable(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
     let copies = |id: &str| {
         let status = volume.status();
@@ -201,7 +200,7 @@ fn all_is_reached_by_keys_alone_and_forms_work_without_scripts() {
     let Some(world) = World::mountable(TEST) else { return };
     let Some(browser) = Chromium::start(&world, TEST) else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     enter(&browser, &volume);
     let (tab, enter_key) = ("\u{e004}", "\u{e007}");
     browser.press(&[tab]);

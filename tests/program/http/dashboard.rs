@@ -6,17 +6,16 @@ use reqwest::Method;
 use reqwest::header::LOCATION;
 use serde_json::Value;
 
-use crate::http::api::{Got, Site, token};
-use crate::support::World;
+use crate::support::{HttpMount, HttpResponse, World, token};
 
 /// Somebody who has signed in.
 struct Browser<'s> {
-    site: &'s Site<'s>,
+    site: &'s HttpMount<'s>,
     cookie: String,
 }
 
 impl Browser<'_> {
-    fn get(&self, path: &str) -> Got {
+    fn get(&self, path: &str) -> HttpResponse {
         self.site.ask(Method::GET, path, &[("cookie", &self.cookie)], "")
     }
 
@@ -26,7 +25,7 @@ impl Browser<'_> {
         got.body
     }
 
-    fn post(&self, path: &str, form: &str) -> Got {
+    fn post(&self, path: &str, form: &str) -> HttpResponse {
         let head = [
             ("cookie", self.cookie.as_str()),
             ("origin", self.site.url.as_str()),
@@ -47,7 +46,7 @@ impl Browser<'_> {
 fn every_page_is_whole_without_scripts_and_offers_what_its_reader_may_do() {
     let Some(world) = World::mountable("dashboard::pages") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
     let admin = token(&volume, "ann", "admin");
     let admin = Browser { site: &site, cookie: site.sign_in(&admin) };
@@ -108,7 +107,7 @@ fn every_page_is_whole_without_scripts_and_offers_what_its_reader_may_do() {
 fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     let Some(world) = World::mountable("dashboard::forms") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let cookie = site.sign_in(&token(&volume, "ann", "admin"));
     let admin = Browser { site: &site, cookie };
     fs::write(site.mount.path("file"), "some text").unwrap();

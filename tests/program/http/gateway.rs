@@ -23,7 +23,7 @@ pub struct Gateway {
 }
 
 /// Status, head and body.
-type Got = (u16, HeaderMap, Vec<u8>);
+type HttpResponse = (u16, HeaderMap, Vec<u8>);
 
 impl Gateway {
     fn start(world: &World, volume: &Volume<'_>, more: &[&str]) -> Self {
@@ -45,11 +45,17 @@ impl Gateway {
         Self { url, runtime: Runtime::new().unwrap(), client, child, _said: said }
     }
 
-    fn get_with(&self, path: &str, head: &[(&str, &str)]) -> Got {
+    fn get_with(&self, path: &str, head: &[(&str, &str)]) -> HttpResponse {
         self.ask(Method::GET, path, head, "")
     }
 
-    pub fn ask(&self, method: Method, path: &str, head: &[(&str, &str)], body: &str) -> Got {
+    pub fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        head: &[(&str, &str)],
+        body: &str,
+    ) -> HttpResponse {
         self.runtime.block_on(async {
             let mut request = self.client.request(method, format!("{}{path}", self.url));
             for (name, value) in head {
@@ -61,7 +67,7 @@ impl Gateway {
         })
     }
 
-    fn get(&self, path: &str) -> Got {
+    fn get(&self, path: &str) -> HttpResponse {
         self.get_with(path, &[])
     }
 

@@ -5,8 +5,7 @@ use std::fs;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::http::api::{Site, token};
-use crate::support::{KuboDaemon, World, wait_until};
+use crate::support::{HttpMount, KuboDaemon, World, token, wait_until};
 
 #[test]
 fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
@@ -18,7 +17,7 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
         return;
     };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = token(&volume, "kubo", "admin");
     let ask = |method: Method, path: &str, body: &str| site.by(&admin, method, path, body);
     let wanted = json!({ "cid": "bafkqaaa" }).to_string();

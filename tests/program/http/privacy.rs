@@ -13,9 +13,10 @@ use cairnfs::types::{Block, Cid};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::http::api::{Site, token};
 use crate::http::gateway::Gateway;
-use crate::support::{KuboDaemon, Mount, Run, Volume, World, run, skip, wait_until};
+use crate::support::{
+    HttpMount, KuboDaemon, Mount, Run, Volume, World, run, skip, token, wait_until,
+};
 
 const NOBODY: u32 = 65534;
 const POLICY: &str = "min=1,target=2";
@@ -225,7 +226,7 @@ fn node_without_tokens_serves_only_its_user() {
 fn user_token_reveals_only_what_its_user_can_see() {
     let Some(world) = shared_world("privacy::api") else { return };
     let volume = world.volume(&["a"], POLICY);
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     fill(&site.mount);
     volume.cairn(&["sync"]).ok();
     let words = ["--json", "token", "create", "n", "--role", "admin", "--user", "nobody"];
@@ -391,7 +392,7 @@ fn public_backend_warns_until_accepted() {
     let at = world.make_dir("mnt");
     warned(volume.cairn(&["mount", at.to_str().unwrap(), "--backend", &url("two")]), "two");
     volume.mounted().umount().ok();
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     warned(volume.cairn(&["backend", "add", &url("three")]), "three");
     let accepted = volume.cairn(&["backend", "add", &format!("{}&public=1", url("four"))]).ok();
     assert!(!accepted.stderr.contains("is public"), "{accepted:?}");

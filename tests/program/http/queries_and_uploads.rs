@@ -6,14 +6,13 @@ use cairnfs::api::answers;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::http::api::{Site, token};
-use crate::support::{World, wait_until};
+use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
 fn the_metadata_is_asked_in_sql_by_the_verb_and_over_http() {
     let Some(world) = World::mountable("api::sql") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 3000]).unwrap();
@@ -69,7 +68,7 @@ fn a_question_ends_with_who_asked_it() {
 fn files_of_a_form_are_added_to_a_directory() {
     let Some(world) = World::mountable("api::form") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
     fs::create_dir(site.mount.path("d e")).unwrap();
     let part = |head: &str, body: &str| {
@@ -113,7 +112,7 @@ fn files_of_a_form_are_added_to_a_directory() {
 fn pins_are_sorted_and_found_by_their_age() {
     let Some(world) = World::mountable("api::sorted") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     for (name, len) in [("a", 30), ("b", 50), ("c", 10), ("d", 40), ("e", 20)] {
         fs::write(site.mount.path(name), vec![b'x'; len * 1000]).unwrap();
     }
@@ -157,7 +156,7 @@ fn pins_are_sorted_and_found_by_their_age() {
 fn a_status_over_http_has_what_was_done_before_it_was_asked_for() {
     let Some(world) = World::mountable("api::fresh") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let at = site.mount.text("");
     let viewer = token(&volume, "grafana", "viewer");
     let status = || site.by(&viewer, Method::GET, "/api/replication/status", "").json();

@@ -4,14 +4,13 @@ use std::fs;
 
 use reqwest::Method;
 
-use crate::http::api::{Site, token};
-use crate::support::World;
+use crate::support::{HttpMount, World, token};
 
 #[test]
 fn who_is_refused_while_still_sending_reads_why() {
     let Some(world) = World::mountable("rejected_requests::sending") else { return };
     let volume = world.volume(&[], "min=1,target=1");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let (admin, viewer) = (token(&volume, "ann", "admin"), token(&volume, "eve", "viewer"));
     fs::write(site.mount.path("file"), "it stands there").unwrap();
     let long = "more than any buffer on the way holds ".repeat(200_000);

@@ -6,17 +6,16 @@ use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::http::api::token;
 use crate::http::gateway::Gateway;
-use crate::support::{Volume, World, wait_until};
+use crate::support::{Volume, World, token, wait_until};
 
 /// The API, asked by an admin.
-struct Served {
+struct AdminClient {
     api: Gateway,
     admin: String,
 }
 
-impl Served {
+impl AdminClient {
     fn new(world: &World, volume: &Volume<'_>, name: &str) -> Self {
         let words = ["serve", "--http", "127.0.0.1:0", "--volume", &volume.text()];
         let api = Gateway::run(world, &words);
@@ -45,7 +44,7 @@ impl Served {
 fn a_volume_is_served_over_http_without_a_mount() {
     let world = World::new();
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
-    let served = Served::new(&world, &volume, "ann");
+    let served = AdminClient::new(&world, &volume, "ann");
     assert!(volume.cairn(&["open"]).ok().stdout.starts_with(&served.api.url));
     served.put("/api/files/one", "first", 201);
     served.put("/api/files/one?replace=true", "second", 200);
@@ -69,7 +68,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
     assert_eq!(served.api.end(Signal::INT), 0);
     // It was closed as by an unmount, and the next one has it all.
     assert!(!volume.dir.join("control.sock").exists());
-    let served = Served::new(&world, &volume, "ben");
+    let served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     volume.cairn(&["umount"]).ok();
     assert_eq!(volume.cairn(&["--json", "fsck"]).ok().json()["problems"], 0);
@@ -82,14 +81,14 @@ fn a_mount_that_has_no_dashboard_gets_one_for_a_while() {
     let mount = volume.mount();
     fs::write(mount.at.join("one"), "first").unwrap();
     volume.cairn(&["open"]).fails(2, &["cairn serve --http"]);
-    let served = Served::new(&world, &volume, "ann");
+    let served = AdminClient::new(&world, &volume, "ann");
     assert_eq!(served.get("/api/files/one"), "first");
     served.put("/api/files/one?replace=true", "second", 200);
     assert_eq!(fs::read(mount.at.join("one")).unwrap(), b"second", "the kernel knew the old one");
     served.api.end(Signal::TERM);
     wait_until("the dashboard is gone", || volume.cairn(&["open"]).code == 2);
     // The mount goes on, and the next one ends with it.
-    let mut served = Served::new(&world, &volume, "ben");
+    let mut served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     mount.umount().ok();
     wait_until("it has ended", || !served.api.is_running());

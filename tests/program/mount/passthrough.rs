@@ -14,14 +14,14 @@ const OPTION: &str = "passthrough=unverified";
 const LEAF: usize = 1 << 20;
 
 /// The file `large`, also in a snapshot.
-struct Kept<'w> {
+struct SnapshotFixture<'w> {
     mount: Mount<'w>,
     volume: Volume<'w>,
     bytes: Vec<u8>,
     frozen: PathBuf,
 }
 
-impl Kept<'_> {
+impl SnapshotFixture<'_> {
     fn read_requests(&self) -> u64 {
         counted(&self.volume).get("read").copied().unwrap_or(0)
     }
@@ -49,7 +49,7 @@ impl Kept<'_> {
     }
 }
 
-fn with_passthrough(test: &str, body: impl FnOnce(Kept<'_>)) {
+fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
     let Some(world) = World::mountable(test) else { return };
     if !rustix::process::geteuid().is_root() {
         return skip(test, "passthrough needs root");
@@ -63,7 +63,7 @@ fn with_passthrough(test: &str, body: impl FnOnce(Kept<'_>)) {
     // In one piece: a child of another test would inherit a descriptor of ours, and its close commits.
     fs::write(world.path("large"), &bytes).unwrap();
     assert!(world.command("cp").arg("large").arg(&mount.at).status().unwrap().success());
-    let mut kept = Kept { mount, volume, bytes, frozen: PathBuf::new() };
+    let mut kept = SnapshotFixture { mount, volume, bytes, frozen: PathBuf::new() };
     kept.frozen = kept.snapshot("first");
     body(kept);
 }
@@ -142,9 +142,9 @@ fn a_rotten_byte_passes_through_until_the_copy_is_read_back() {
 }
 
 /// Detached when it is dropped.
-struct Over(PathBuf);
+struct DetachOnDrop(PathBuf);
 
-impl Drop for Over {
+impl Drop for DetachOnDrop {
     fn drop(&mut self) {
         detach(&self.0);
     }
@@ -159,7 +159,7 @@ fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
     ] {
         with_passthrough("passthrough::disks", |mut kept| {
             kept.mount.umount().ok();
-            let segments = Over(kept.volume.dir.join("store/segments"));
+            let segments = DetachOnDrop(kept.volume.dir.join("store/segments"));
             let mut command = kept.volume.world.command("sh");
             command.args(["-c", &format!("cp -r $0 old && {disk}")]).arg(&segments.0);
             run(command, Duration::from_mins(1)).ok();

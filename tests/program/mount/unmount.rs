@@ -189,7 +189,7 @@ fn walk(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
 
 /// How a mount comes to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum UnmountMethod {
     Umount,
     Helper,
     Lazy,
@@ -202,7 +202,7 @@ enum Way {
 
 #[test]
 fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
-    use Way::{Abort, Force, Helper, Kill, Lazy, Suspend, Term, Umount};
+    use UnmountMethod::{Abort, Force, Helper, Kill, Lazy, Suspend, Term, Umount};
     let Some(world) = World::mountable("unmount::however_a_mount_ends") else { return };
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let is_root = rustix::process::geteuid().is_root();

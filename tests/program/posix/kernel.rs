@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 
-use crate::http::api::{Site, token};
-use crate::support::{Volume, World, run, skip};
+use crate::support::{HttpMount, Volume, World, run, skip, token};
 
 #[test]
 fn inotify_tells_of_each_change_through_the_mount() {
@@ -213,7 +212,7 @@ fn a_name_that_is_missed_again_and_again_costs_few_requests() {
 fn a_name_that_was_just_missed_is_there_as_soon_as_anything_has_made_it() {
     let Some(world) = World::mountable("kernel::made") else { return };
     let volume = world.volume(&["b"], "min=2,target=2");
-    let (site, admin) = (Site::new(&volume), token(&volume, "writer", "admin"));
+    let (site, admin) = (HttpMount::new(&volume), token(&volume, "writer", "admin"));
     let appears = |name: &str, make: &dyn Fn(&str)| {
         let path = site.mount.path(name);
         (0..5).for_each(|_| assert!(!path.try_exists().unwrap()));

@@ -11,8 +11,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::{FIXTURES, unpack};
-use crate::http::api::Site;
-use crate::support::{Run, World, run, wait_until};
+use crate::support::{HttpMount, Run, World, run, wait_until};
 
 /// The rows of one kind: their third column, grouped by their second.
 fn released(kind: &str) -> BTreeMap<String, Vec<String>> {
@@ -95,7 +94,7 @@ fn config_keys_keep_their_defaults() {
 #[test]
 fn json_keys_exit_codes_routes_and_metrics_remain() {
     let Some(world) = World::mountable("release::interface") else { return };
-    let site = Site::new(&unpack(&world, "unmounted"));
+    let site = HttpMount::new(&unpack(&world, "unmounted"));
     for (command, paths) in released("json") {
         // Some keys appear once a backend has been probed.
         wait_until(&format!("`{command}` has its keys"), || {

@@ -5,14 +5,14 @@ use std::fs;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::http::api::{Site, changed, token};
-use crate::support::{World, wait_until};
+use crate::http::api::changed;
+use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
 fn settings_hold_at_once_and_are_kept() {
     let Some(world) = World::mountable("settings::set") else { return };
     let volume = world.volume(&["b"], "min=1,target=2");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let (admin, operator) = (token(&volume, "ann", "admin"), token(&volume, "bob", "operator"));
     let path = "/api/replication/settings";
     let given = json!({
@@ -92,7 +92,7 @@ fn by_hand_nothing_is_healed_until_it_is_asked_for() {
 fn what_is_more_than_max_is_trimmed_when_it_is_asked_for() {
     let Some(world) = World::mountable("settings::trim") else { return };
     let volume = world.volume(&["b", "c", "d"], "min=1,target=4,max=4");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let operator = token(&volume, "bob", "operator");
     for n in 0..20 {
         fs::write(site.mount.path(&n.to_string()), vec![n; 5000]).unwrap();
@@ -111,7 +111,7 @@ fn what_is_more_than_max_is_trimmed_when_it_is_asked_for() {
 fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     let Some(world) = World::mountable("settings::backend") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,prefer=b");
-    let site = Site::new(&volume);
+    let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
     let at = |id: &str| {
         let status = volume.status();

@@ -15,21 +15,21 @@ use super::{World, http_client, skip, wait_until};
 
 /// Ends a command that hangs. It replaces the driver's 30 seconds for a script, which an
 /// accessibility audit exceeds on a loaded machine.
-const HANG: Duration = Duration::from_mins(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How a page is looked at.
 #[derive(Debug, Clone, Copy)]
-pub struct Look {
+pub struct Viewport {
     pub name: &'static str,
     pub width: u32,
     pub is_dark: bool,
 }
 
 /// A desk, the same at night, and a phone.
-pub const LOOKS: [Look; 3] = [
-    Look { name: "light", width: 1280, is_dark: false },
-    Look { name: "dark", width: 1280, is_dark: true },
-    Look { name: "phone", width: 360, is_dark: false },
+pub const VIEWPORTS: [Viewport; 3] = [
+    Viewport { name: "light", width: 1280, is_dark: false },
+    Viewport { name: "dark", width: 1280, is_dark: true },
+    Viewport { name: "phone", width: 360, is_dark: false },
 ];
 
 /// One browser with one window.
@@ -78,7 +78,7 @@ impl Chromium {
         // Pages follow events: their connections never end.
         let wanted = json!({
             "goog:chromeOptions": options, "pageLoadStrategy": "eager",
-            "timeouts": { "script": HANG.as_secs() * 1000 },
+            "timeouts": { "script": COMMAND_TIMEOUT.as_secs() * 1000 },
         });
         let made =
             browser.call(Method::POST, "", &json!({ "capabilities": { "alwaysMatch": wanted } }));
@@ -89,7 +89,7 @@ impl Chromium {
 
     fn call(&self, method: Method, path: &str, body: &Value) -> Value {
         let request = self.client.request(method, format!("{}{path}", self.session));
-        let request = request.timeout(HANG).body(body.to_string());
+        let request = request.timeout(COMMAND_TIMEOUT).body(body.to_string());
         let answer = self.runtime.block_on(async { request.send().await.unwrap().text().await });
         let answer: Value = serde_json::from_str(&answer.unwrap()).unwrap();
         let value = answer["value"].clone();
@@ -106,13 +106,13 @@ impl Chromium {
         self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
     }
 
-    pub fn look(&self, look: Look) {
-        let phone = look.width < 700;
+    pub fn set_viewport(&self, viewport: Viewport) {
+        let phone = viewport.width < 700;
         let size = json!({
-            "width": look.width, "height": 800, "deviceScaleFactor": 1, "mobile": phone,
+            "width": viewport.width, "height": 800, "deviceScaleFactor": 1, "mobile": phone,
         });
         self.devtools("Emulation.setDeviceMetricsOverride", &size);
-        let scheme = if look.is_dark { "dark" } else { "light" };
+        let scheme = if viewport.is_dark { "dark" } else { "light" };
         let scheme = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.devtools("Emulation.setEmulatedMedia", &scheme);
     }
@@ -165,7 +165,7 @@ impl Chromium {
     }
 
     /// A picture of the whole page, for who wants to look: `target/tmp/screenshots`.
-    pub fn picture(&self, name: &str) {
+    pub fn screenshot(&self, name: &str) {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         fs::create_dir_all(&dir).unwrap();
         let root = "document.documentElement";

@@ -149,7 +149,7 @@ fn is_between(old: &[u8], new: &[u8], bytes: &[u8]) -> bool {
 
 /// What lies in a writer's directory.
 #[derive(Default)]
-pub struct Found {
+pub struct DirectoryContents {
     directories: BTreeSet<String>,
     links: BTreeMap<String, String>,
     files: BTreeMap<String, u64>,
@@ -159,7 +159,7 @@ pub struct Found {
     xattrs: HashMap<u64, BTreeMap<String, Vec<u8>>>,
 }
 
-impl Found {
+impl DirectoryContents {
     pub fn read(top: &Path) -> Result<Self, String> {
         let mut found = Self::default();
         found.read_below(top, "").map_err(|e| format!("{}: {e}", top.display()))?;

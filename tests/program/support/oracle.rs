@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, XattrFlags};
 
-use super::crash_model::{Entry, FileModel, Found, Random, Tree};
+use super::crash_model::{DirectoryContents, Entry, FileModel, Random, Tree};
 
 /// What an acknowledged sync means in this life of the mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -581,7 +581,7 @@ impl Writer {
             Some(InFlight::Bytes(id)) => cut_off = Some(id),
             None => {}
         }
-        let found = Found::read(&self.dir(mount))?;
+        let found = DirectoryContents::read(&self.dir(mount))?;
         let ids = self.matching(&found, &trees)?;
         if let Some(reason) = found.unreadable.values().next() {
             return Err(format!("{}/{reason}\n  {}", self.name, self.trail()));
@@ -615,7 +615,7 @@ impl Writer {
             Some(InFlight::Bytes(id)) => cut_off = Some(id),
             None => {}
         }
-        let found = Found::read(&self.dir(mount))?;
+        let found = DirectoryContents::read(&self.dir(mount))?;
         // The newest first: of two that fit, the one with more is meant. Two trees may
         // have the same names for other files (one was replaced, one made anew).
         let trees: Vec<Tree> = self.trees.iter().rev().cloned().collect();
@@ -689,7 +689,11 @@ impl Writer {
     }
 
     /// Finds the tree that is there; which inode each file is.
-    fn matching(&mut self, found: &Found, trees: &[Tree]) -> Result<BTreeMap<u64, u64>, String> {
+    fn matching(
+        &mut self,
+        found: &DirectoryContents,
+        trees: &[Tree],
+    ) -> Result<BTreeMap<u64, u64>, String> {
         let mut reasons = Vec::new();
         for tree in trees {
             match found.is(tree) {

@@ -27,9 +27,9 @@ const BODY_MAX: usize = 300 << 20;
 
 /// What it does beside what it is asked.
 #[derive(Debug, Clone, Default)]
-pub struct Manner {
+pub struct Behaviour {
     /// Files have no CID until they were looked at so often.
-    pub looks: u32,
+    pub pending_polls: u32,
     /// The gateway wants this key.
     pub key: Option<&'static str>,
     /// Archives vanish when they are taken in.
@@ -47,10 +47,10 @@ struct File {
     root: String,
     name: String,
     keyvalues: Value,
-    looks: u32,
+    pending_polls: u32,
 }
 
-struct Partial {
+struct PartialUpload {
     bytes: Vec<u8>,
     len: usize,
     fields: HashMap<String, String>,
@@ -60,9 +60,9 @@ struct Account {
     kubo: String,
     gateway: String,
     client: reqwest::Client,
-    manner: Mutex<Manner>,
+    behaviour: Mutex<Behaviour>,
     files: Mutex<Vec<File>>,
-    partials: Mutex<HashMap<String, Partial>>,
+    partials: Mutex<HashMap<String, PartialUpload>>,
     number: AtomicU64,
     /// Bytes of archives that came, and uploads that were begun.
     sent: AtomicU64,
@@ -85,7 +85,7 @@ impl<'w> FakePinata<'w> {
             kubo: format!("http://127.0.0.1:{}/api/v0", kubo.port()),
             gateway: kubo.gateway(),
             client: http_client(),
-            manner: Mutex::default(),
+            behaviour: Mutex::default(),
             files: Mutex::default(),
             partials: Mutex::default(),
             number: AtomicU64::new(0),
@@ -109,8 +109,8 @@ impl<'w> FakePinata<'w> {
         self.port
     }
 
-    pub fn behaves(&self, manner: Manner) {
-        *self.account.manner.lock() = manner;
+    pub fn set_behaviour(&self, behaviour: Behaviour) {
+        *self.account.behaviour.lock() = behaviour;
     }
 
     /// A backend's URL, without `auth=`.
@@ -164,7 +164,7 @@ fn bare(status: StatusCode, headers: &[(&'static str, String)]) -> Response {
 
 impl File {
     fn json(&self) -> Value {
-        let cid = if self.looks > 0 { "pending" } else { &self.root };
+        let cid = if self.pending_polls > 0 { "pending" } else { &self.root };
         json!({
             "id": self.id, "name": self.name, "cid": cid, "size": 1, "number_of_files": 1,
             "mime_type": "directory", "group_id": null, "keyvalues": self.keyvalues,
@@ -188,7 +188,7 @@ impl Account {
         if !has("network", "public") || !has("car", "true") {
             return Err(refuse(StatusCode::BAD_REQUEST, "network and car are not as they should"));
         }
-        let manner = self.manner.lock().clone();
+        let behaviour = self.behaviour.lock().clone();
         let boundary = "b0undary-0f-the-fake";
         let mut form = format!(
             "--{boundary}\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a\"\r\n\
@@ -211,7 +211,7 @@ impl Account {
             return Err(refuse(StatusCode::BAD_REQUEST, &format!("not whole: {text}")));
         }
         let mut root = root["Cid"]["/"].as_str().unwrap().to_owned();
-        if manner.mangles {
+        if behaviour.mangles {
             root = cairnfs::types::cid::of_raw(&archive).to_string();
         }
         let mut files = self.files.lock();
@@ -223,9 +223,10 @@ impl Account {
         let keyvalues = fields.get("keyvalues").map(|text| serde_json::from_str(text).unwrap());
         let name = fields.get("name").or(fields.get("filename")).cloned().unwrap_or_default();
         let keyvalues = keyvalues.unwrap_or_default();
-        let file = File { id: self.id(), root, name, keyvalues, looks: manner.looks };
+        let file =
+            File { id: self.id(), root, name, keyvalues, pending_polls: behaviour.pending_polls };
         let json = file.json();
-        if !manner.refuses {
+        if !behaviour.refuses {
             files.push(file);
         }
         Ok(json)
@@ -235,7 +236,7 @@ impl Account {
         let mut files = self.files.lock();
         let wanted = query.get("cid");
         for file in files.iter_mut().filter(|file| wanted == Some(&file.root)) {
-            file.looks = file.looks.saturating_sub(1);
+            file.pending_polls = file.pending_polls.saturating_sub(1);
         }
         let from: usize = query.get("pageToken").map_or(0, |text| text.parse().unwrap());
         let fits = |file: &&File| {
@@ -243,7 +244,7 @@ impl Account {
                 let of = key.strip_prefix("keyvalues[").and_then(|key| key.strip_suffix(']'));
                 match (of, key.as_str()) {
                     (Some(key), _) => file.keyvalues[key].as_str() == Some(value),
-                    (None, "cid") => file.looks == 0 && file.root == *value,
+                    (None, "cid") => file.pending_polls == 0 && file.root == *value,
                     _ => true,
                 }
             })
@@ -277,7 +278,7 @@ impl Account {
                 respond(StatusCode::OK, &json!({ "data": files[at].json() }))
             }
             _ => {
-                files[at].looks = files[at].looks.saturating_sub(1);
+                files[at].pending_polls = files[at].pending_polls.saturating_sub(1);
                 respond(StatusCode::OK, &json!({ "data": files[at].json() }))
             }
         }
@@ -300,15 +301,15 @@ impl Account {
         let id = self.id();
         let location = format!("http://{}/v3/files/{id}", text("host"));
         self.begun.fetch_add(1, Ordering::Relaxed);
-        self.partials.lock().insert(id, Partial { bytes: Vec::new(), len, fields });
+        self.partials.lock().insert(id, PartialUpload { bytes: Vec::new(), len, fields });
         bare(StatusCode::CREATED, &[("location", location)])
     }
 
     async fn piece(&self, id: &str, headers: &HeaderMap, body: Bytes) -> Response {
         assert!(body.len() < 50_000_000, "pieces are below 50 MB");
         {
-            let mut manner = self.manner.lock();
-            if let Some(left) = &mut manner.pieces {
+            let mut behaviour = self.behaviour.lock();
+            if let Some(left) = &mut behaviour.pieces {
                 if *left == 0 {
                     return refuse(StatusCode::INTERNAL_SERVER_ERROR, "no more pieces");
                 }
@@ -336,9 +337,9 @@ impl Account {
                 Err(refused) => return refused,
             }
         }
-        let mut manner = self.manner.lock();
-        if manner.breaks > 0 {
-            manner.breaks -= 1;
+        let mut behaviour = self.behaviour.lock();
+        if behaviour.breaks > 0 {
+            behaviour.breaks -= 1;
             return refuse(StatusCode::INTERNAL_SERVER_ERROR, "taken, and broken off");
         }
         // That of an archive that is not taken in yet is none.
@@ -348,12 +349,12 @@ impl Account {
 
     /// As a restricted one: what is below the root of a file of the account.
     async fn gateway(&self, path: &str, headers: &HeaderMap, query: &str) -> Response {
-        let key = self.manner.lock().key;
+        let key = self.behaviour.lock().key;
         if key.is_some_and(|key| headers.get("x-pinata-gateway-token").is_none_or(|h| h != key)) {
             return refuse(StatusCode::UNAUTHORIZED, "no key");
         }
         let root = path.split('/').nth(2).unwrap_or_default();
-        if !self.files.lock().iter().any(|file| file.root == root && file.looks == 0) {
+        if !self.files.lock().iter().any(|file| file.root == root && file.pending_polls == 0) {
             return refuse(StatusCode::FORBIDDEN, "not pinned to the account of this gateway");
         }
         let accept = headers["accept"].to_str().unwrap();

@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const FIRST: u32 = 10_000;
 const COUNT: u32 = 22_000;
 
-static ASKED: AtomicU32 = AtomicU32::new(0);
+static PORTS_TRIED: AtomicU32 = AtomicU32::new(0);
 
 /// An unused port that no other test is given while this process runs.
 pub fn free_port() -> u16 {
     for _ in 0..COUNT {
         // Processes begin far from each other.
         let begin = std::process::id().wrapping_mul(7919);
-        let number = begin.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed)) % COUNT;
+        let number = begin.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT;
         let port = u16::try_from(FIRST + number).unwrap();
         // An abstract socket is a lock that the kernel releases when the process ends.
         let name = SocketAddr::from_abstract_name(format!("cairn-test-port-{port}")).unwrap();

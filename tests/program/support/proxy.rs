@@ -15,9 +15,9 @@ use cairnfs::backends::{Backend, BackendError, BackendSpec, Operation, open};
 
 /// One request of so many is harmed, and nothing that is asked is harmed twice: a call of
 /// many requests comes through when it is made again often enough.
-const EACH: u64 = 13;
+const FAULT_INTERVAL: u64 = 13;
 /// One answer of so many has another bit.
-const EACH_FLIPPED: u64 = 5;
+const FLIP_INTERVAL: u64 = 5;
 /// One harm of so many is silence, which takes all of a deadline, and another one is an
 /// answer that does not come to its end within it.
 const SILENT: u64 = 100;
@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_mins(1);
 
 /// What is done to a request.
 #[derive(Debug, Clone, Copy)]
-enum Harm {
+enum Fault {
     /// The connection ends before anything is handed on.
     Reset,
     /// It is carried out, and the connection ends without a word.
@@ -48,7 +48,7 @@ enum Harm {
     Flip,
 }
 
-impl Harm {
+impl Fault {
     const QUICK: [Self; 6] = [
         Self::Reset,
         Self::Swallowed,
@@ -61,12 +61,12 @@ impl Harm {
 
 /// What was asked, and what was harmed.
 #[derive(Default)]
-struct Counts {
+struct ProxyState {
     asked: u64,
     harmed: BTreeSet<u64>,
     /// Requests by method.
     methods: BTreeMap<String, u64>,
-    way: Way,
+    mode: Mode,
     /// The server that listings come from, when it is another one, and how many did.
     listings: Option<u16>,
     listed: u64,
@@ -74,36 +74,36 @@ struct Counts {
 
 /// What a proxy does.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Way {
-    /// Each [`Harm`] in turn.
+enum Mode {
+    /// Each [`Fault`] in turn.
     #[default]
-    Harm,
+    Fault,
     /// It counts, and nothing else.
     Count,
     /// It changes a bit of some answers.
     Flip,
 }
 
-impl Counts {
-    fn harm(&mut self, request: &Request) -> Option<Harm> {
+impl ProxyState {
+    fn fault(&mut self, request: &Request) -> Option<Fault> {
         self.asked += 1;
         *self.methods.entry(request.method.clone()).or_default() += 1;
-        let due = match self.way {
-            Way::Harm => self.asked.is_multiple_of(EACH),
-            Way::Count => false,
-            Way::Flip => self.asked.is_multiple_of(EACH_FLIPPED),
+        let due = match self.mode {
+            Mode::Fault => self.asked.is_multiple_of(FAULT_INTERVAL),
+            Mode::Count => false,
+            Mode::Flip => self.asked.is_multiple_of(FLIP_INTERVAL),
         };
         if !due || !self.harmed.insert(request.print) {
             return None;
         }
-        if self.way == Way::Flip {
-            return Some(Harm::Flip);
+        if self.mode == Mode::Flip {
+            return Some(Fault::Flip);
         }
         let number = self.harmed.len() as u64;
-        let quick = Harm::QUICK[(number % Harm::QUICK.len() as u64) as usize];
+        let quick = Fault::QUICK[(number % Fault::QUICK.len() as u64) as usize];
         Some(match number % SILENT {
-            0 => Harm::Silence,
-            DRIPPING => Harm::Drip,
+            0 => Fault::Silence,
+            DRIPPING => Fault::Drip,
             _ => quick,
         })
     }
@@ -112,7 +112,7 @@ impl Counts {
 /// A running proxy; it ends with its test.
 pub struct Proxy {
     port: u16,
-    counts: Arc<Mutex<Counts>>,
+    counts: Arc<Mutex<ProxyState>>,
     ended: Arc<AtomicBool>,
     listener: Option<JoinHandle<()>>,
 }
@@ -120,17 +120,17 @@ pub struct Proxy {
 impl Proxy {
     /// In front of a server on this port of loopback.
     pub fn start(server: u16) -> Self {
-        Self::start_with(server, Way::Harm)
+        Self::start_with(server, Mode::Fault)
     }
 
     /// One that does no harm and counts.
     pub fn counting(server: u16) -> Self {
-        Self::start_with(server, Way::Count)
+        Self::start_with(server, Mode::Count)
     }
 
     /// From now on it changes bits, or does not any more.
     pub fn flip(&self, flips: bool) {
-        self.counts.lock().unwrap().way = if flips { Way::Flip } else { Way::Count };
+        self.counts.lock().unwrap().mode = if flips { Mode::Flip } else { Mode::Count };
     }
 
     /// From now on an S3 server on another port says what is listed.
@@ -148,11 +148,11 @@ impl Proxy {
         self.counts.lock().unwrap().methods.clone()
     }
 
-    fn start_with(server: u16, way: Way) -> Self {
+    fn start_with(server: u16, mode: Mode) -> Self {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        let (counts, ended) = (Arc::<Mutex<Counts>>::default(), Arc::<AtomicBool>::default());
-        counts.lock().unwrap().way = way;
+        let (counts, ended) = (Arc::<Mutex<ProxyState>>::default(), Arc::<AtomicBool>::default());
+        counts.lock().unwrap().mode = mode;
         let (seen, end) = (Arc::clone(&counts), Arc::clone(&ended));
         let listen = move || {
             for client in socket.incoming().map_while(Result::ok) {
@@ -190,14 +190,14 @@ impl Drop for Proxy {
 }
 
 /// Asks again as long as a queue would; so often it has to be enough.
-struct Patient;
+struct RetryTemporary;
 
 /// A call ends at its first failure, and each of its requests may be harmed once: of
 /// hundreds of them in one call, as many tries are needed at the worst.
-const TRIES: usize = 1000;
+const ATTEMPTS_MAX: usize = 1000;
 
 #[async_trait]
-impl Around for Patient {
+impl Around for RetryTemporary {
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -207,7 +207,7 @@ impl Around for Patient {
         let mut tries = 1;
         loop {
             match attempt().await {
-                Err(error) if error.is_temporary() && tries < TRIES => {
+                Err(error) if error.is_temporary() && tries < ATTEMPTS_MAX => {
                     eprintln!("{}: {error}", operation.as_str());
                 }
                 other => return other,
@@ -218,9 +218,9 @@ impl Around for Patient {
 }
 
 /// A backend with a deadline of its own, whose failures that may pass are waited out.
-pub fn patient(spec: &BackendSpec) -> Arc<dyn Backend> {
+pub fn open_with_retries(spec: &BackendSpec) -> Arc<dyn Backend> {
     let mut opened = open(spec, true);
-    for _ in 1..TRIES {
+    for _ in 1..ATTEMPTS_MAX {
         match opened {
             Err(error) if error.is_temporary() => opened = open(spec, true),
             other => {
@@ -230,32 +230,32 @@ pub fn patient(spec: &BackendSpec) -> Arc<dyn Backend> {
         }
     }
     let timed = Wrapped::new(opened.unwrap(), Timeout::new(DEADLINE));
-    Arc::new(Wrapped::new(Arc::new(timed), Patient))
+    Arc::new(Wrapped::new(Arc::new(timed), RetryTemporary))
 }
 
 /// One request a connection: the server is asked to end it after its answer.
-fn serve(mut client: TcpStream, server: u16, counts: &Mutex<Counts>) -> io::Result<()> {
+fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::Result<()> {
     client.set_read_timeout(Some(PATIENCE))?;
     let request = Request::read(&mut client)?;
-    let (harm, server) = {
+    let (fault, server) = {
         let mut counts = counts.lock().unwrap();
         let other = counts.listings.filter(|_| request.lists);
         counts.listed += u64::from(other.is_some());
-        (counts.harm(&request), other.unwrap_or(server))
+        (counts.fault(&request), other.unwrap_or(server))
     };
-    match harm {
-        Some(Harm::Reset) => return Ok(()),
-        Some(Harm::Silence) => {
+    match fault {
+        Some(Fault::Reset) => return Ok(()),
+        Some(Fault::Silence) => {
             // Until it hangs up.
             return client.read(&mut [0]).map(drop);
         }
-        Some(Harm::Status(status)) => {
+        Some(Fault::Status(status)) => {
             return client.write_all(
                 format!("HTTP/1.1 {status} no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
                     .as_bytes(),
             );
         }
-        Some(Harm::Swallowed | Harm::Half | Harm::Drip | Harm::Flip) | None => {}
+        Some(Fault::Swallowed | Fault::Half | Fault::Drip | Fault::Flip) | None => {}
     }
     let mut upstream = TcpStream::connect(("127.0.0.1", server))?;
     upstream.set_read_timeout(Some(PATIENCE))?;
@@ -269,10 +269,10 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<Counts>) -> io::Resu
     if answer.is_empty() {
         return sent;
     }
-    match harm {
-        Some(Harm::Swallowed) => Ok(()),
-        Some(Harm::Half) => client.write_all(&answer[..answer.len() / 2]),
-        Some(Harm::Drip) => {
+    match fault {
+        Some(Fault::Swallowed) => Ok(()),
+        Some(Fault::Half) => client.write_all(&answer[..answer.len() / 2]),
+        Some(Fault::Drip) => {
             client.set_read_timeout(Some(DRIP))?;
             for byte in answer {
                 client.write_all(&[byte])?;
@@ -284,7 +284,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<Counts>) -> io::Resu
             }
             Ok(())
         }
-        Some(Harm::Flip) => {
+        Some(Fault::Flip) => {
             let head = answer.windows(4).position(|part| part == b"\r\n\r\n").unwrap_or(0) + 4;
             let at = head + (request.print % (answer.len() - head).max(1) as u64) as usize;
             if let Some(byte) = answer.get_mut(at) {

@@ -15,14 +15,14 @@ pub const SECRET: &str = "cairn-test-secret-0123456789";
 
 /// Whose software it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Software {
+pub enum S3Implementation {
     /// <https://github.com/s3s-project/s3s>
     S3sFs,
     /// <https://github.com/versity/versitygw>
     VersityGw,
 }
 
-impl Software {
+impl S3Implementation {
     /// The gate uses one server. `scripts/soak long` sets `CAIRN_LONG` and uses both.
     pub fn under_test() -> Vec<Self> {
         let second = std::env::var_os("CAIRN_LONG").map(|_| Self::S3sFs);
@@ -47,8 +47,8 @@ impl Software {
 }
 
 /// A running store; it ends with its test.
-pub struct Store {
-    software: Software,
+pub struct S3Server {
+    software: S3Implementation,
     dir: PathBuf,
     port: u16,
     child: Option<Child>,
@@ -56,15 +56,15 @@ pub struct Store {
     tls: Option<(PathBuf, PathBuf)>,
 }
 
-impl Store {
+impl S3Server {
     /// `None` where it is not installed (an error in CI).
-    pub fn start(world: &World, software: Software, test: &str) -> Option<Self> {
+    pub fn start(world: &World, software: S3Implementation, test: &str) -> Option<Self> {
         Self::start_with(world, software, test, None)
     }
 
     pub fn start_with(
         world: &World,
-        software: Software,
+        software: S3Implementation,
         test: &str,
         tls: Option<(PathBuf, PathBuf)>,
     ) -> Option<Self> {
@@ -82,21 +82,21 @@ impl Store {
         fs::set_permissions(&keys, fs::Permissions::from_mode(0o600)).unwrap();
         let port = free_port();
         let mut store = Self { software, dir, port, child: None, tls };
-        store.start_again();
+        store.restart();
         Some(store)
     }
 
     /// After [`Self::kill`]: the same store at the same address.
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         assert!(self.child.is_none(), "it runs");
         let (data, port) = (self.dir.join("data"), self.port);
         let mut command = Command::new(self.software.program());
         match self.software {
-            Software::S3sFs => {
+            S3Implementation::S3sFs => {
                 command.args(["--host", "127.0.0.1", "--port", &port.to_string()]);
                 command.args(["--access-key", KEY, "--secret-key", SECRET]).arg(data);
             }
-            Software::VersityGw => {
+            S3Implementation::VersityGw => {
                 command.env("ROOT_ACCESS_KEY", KEY).env("ROOT_SECRET_KEY", SECRET);
                 command.args(["--port", &format!("127.0.0.1:{port}"), "--quiet"]);
                 if let Some((cert, key)) = &self.tls {
@@ -112,7 +112,7 @@ impl Store {
     }
 
     /// Another one that has what this one has now, and stays so.
-    pub fn as_it_is(&self) -> Self {
+    pub fn start_copy(&self) -> Self {
         let dir = self.dir.join("as-it-was");
         fs::create_dir(&dir).unwrap();
         // With the attributes that a server keeps beside its objects.
@@ -121,7 +121,7 @@ impl Store {
         assert!(copied.success());
         let port = free_port();
         let mut store = Self { software: self.software, dir, port, child: None, tls: None };
-        store.start_again();
+        store.restart();
         store
     }
 
@@ -158,7 +158,7 @@ impl Store {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    pub fn software(&self) -> Software {
+    pub fn software(&self) -> S3Implementation {
         self.software
     }
 
@@ -188,7 +188,7 @@ fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-impl Drop for Store {
+impl Drop for S3Server {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
