@@ -10,31 +10,29 @@
 //!
 //! Not here: bytes of files, placement of copies, permissions of callers.
 
+mod catalog;
 pub mod checkpoint;
-mod embedded;
 mod engine;
 mod error;
 mod events;
 mod history;
 pub(crate) mod keys;
-mod memory;
 mod namespace;
 mod records;
-mod run;
 #[cfg(test)]
 mod tests;
 
-pub use self::embedded::EmbeddedEngine;
+pub use self::engine::embedded::EmbeddedEngine;
 #[cfg(any(test, fuzzing))]
-pub use self::embedded::fuzz_log;
-pub use self::engine::{Commit, Engine, Reader, Transaction, transact};
+pub use self::engine::embedded::fuzz_log;
+pub use self::engine::memory::{MemoryEngine, MemoryState};
+pub use self::engine::traits::{Commit, Engine, Reader, Transaction, transact};
 pub use self::error::MetadataError;
 pub use self::events::{
     EventFile, EventKind, EventLog, EventPage, EventQuery, NumberedEvent, Retention, Severity,
     check_event_file, check_events_of,
 };
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
-pub use self::memory::{MemoryEngine, MemoryState};
 pub use self::namespace::{
     Change, ContentCommit, Created, DirectoryPage, EventRecord, KeepStrictest, MarkToken,
     Namespace, NewNode, PinOrder, PinPage, PinRow, Problem, QuotaLimits, QuotaUsage, Removed,

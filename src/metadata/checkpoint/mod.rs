@@ -6,8 +6,10 @@
 //! What is here writes and reads files; when, and where copies go, is the
 //! checkpointer's business.
 
+pub(super) mod dirty_marks;
 mod manifest;
 mod read;
+mod restore;
 mod sql;
 mod tables;
 mod write;

@@ -11,6 +11,7 @@ mod file;
 mod kind;
 mod log;
 mod query;
+pub(super) mod unsealed;
 
 pub use self::file::{EventFile, check_event_file, check_events_of};
 pub use self::kind::{EventKind, Severity};

@@ -1,8 +1,8 @@
 use std::ops::ControlFlow;
 
-use super::tree::order_key;
+use super::entries::order_key;
 use super::{MAX_DEPTH, Namespace};
-use crate::metadata::engine::Reader;
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, OrderRecord, damaged, decode};

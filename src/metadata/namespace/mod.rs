@@ -7,32 +7,17 @@
 //! slip between a checkpoint's snapshot and its marks.
 
 mod acl;
-mod backends;
-mod check;
-mod contents;
-mod copy;
-mod coverage;
 mod directory;
-mod events;
+mod entries;
+mod fsck;
 mod inodes;
-mod load;
-mod marks;
-mod moves;
-mod notes;
 mod orphans;
-mod paths;
+mod path_finder;
 mod permissions;
-mod pins;
-mod policies;
-mod problem;
 mod quota;
-mod quota_count;
 mod rename;
-mod repair;
 mod snapshots;
-mod staged;
-mod stats;
-mod tree;
+mod tree_copy;
 mod xattrs;
 
 use std::ops::ControlFlow;
@@ -41,33 +26,33 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-pub use self::contents::ContentCommit;
-pub use self::copy::TreeCounts;
-pub(crate) use self::coverage::{Coverage, Holders};
 pub use self::directory::DirectoryPage;
-pub use self::events::EventRecord;
-#[cfg(test)]
-pub(crate) use self::events::NoteRecord;
+pub use self::entries::{Created, NewNode, Removed};
+pub use self::fsck::problem::Problem;
 pub use self::inodes::SetAttributes;
-pub use self::marks::{Change, MarkToken};
-pub(crate) use self::notes::Note;
-pub(crate) use self::paths::PathFinder;
+pub(crate) use self::path_finder::PathFinder;
 pub(crate) use self::permissions::{Principal, TreeCheck};
-pub use self::pins::{PinOrder, PinPage, PinRow, Risk};
-pub use self::policies::{KeepStrictest, merge_policies};
-pub use self::problem::Problem;
 #[cfg(test)]
-pub(crate) use self::quota::OrphanRecord;
-pub(crate) use self::quota::UsageRecord;
-pub use self::quota::{QuotaLimits, QuotaUsage};
+pub(crate) use self::quota::ledger::OrphanRecord;
+pub(crate) use self::quota::ledger::UsageRecord;
+pub use self::quota::ledger::{QuotaLimits, QuotaUsage};
 pub use self::rename::RenameMode;
 pub use self::snapshots::{FOLDER as SNAPSHOTS_FOLDER, SnapshotNote};
-pub use self::stats::Stats;
-pub use self::tree::{Created, NewNode, Removed};
+pub use self::tree_copy::TreeCounts;
+pub use super::catalog::contents::ContentCommit;
+pub(crate) use super::catalog::coverage::{Coverage, Holders};
+pub(crate) use super::catalog::notes::Note;
+pub use super::catalog::pins::{PinOrder, PinPage, PinRow, Risk};
+pub use super::catalog::policies::{KeepStrictest, merge_policies};
+pub use super::catalog::stats::Stats;
+pub use super::checkpoint::dirty_marks::{Change, MarkToken};
+pub use super::events::unsealed::EventRecord;
+#[cfg(test)]
+pub(crate) use super::events::unsealed::NoteRecord;
 
-use self::quota::{Charges, Quotas, adrift};
-use self::stats::{Delta, TrustedSince};
-use super::engine::{Commit, Engine, Transaction};
+use self::quota::ledger::{Charges, Quotas, adrift};
+use super::catalog::stats::{Delta, TrustedSince};
+use super::engine::traits::{Commit, Engine, Transaction};
 use super::error::MetadataError;
 use super::keys;
 use super::records::{InodeRecord, Stored, decode, encode};
@@ -98,75 +83,75 @@ pub(super) const FIRST_COOKIE: u64 = 16;
 pub(super) const MAX_DEPTH: usize = 1 << 20;
 
 /// Numbers that only the commit lock's holder moves.
-struct Sequenced {
-    coverage: Coverage,
-    stats: Stats,
+pub(crate) struct Sequenced {
+    pub(super) coverage: Coverage,
+    pub(super) stats: Stats,
     /// Part of every mark's key; rises with each checkpoint's snapshot.
-    epoch: u64,
+    pub(super) epoch: u64,
     /// Inodes that were marked lately, each with the epoch, at its number modulo the length: a
     /// file is changed several times in a row, and its directory with each file.
-    marked: Vec<(u64, u64)>,
+    pub(super) marked: Vec<(u64, u64)>,
     /// The first epoch whose marks are not all taken.
-    marks_taken: u64,
+    pub(super) marks_taken: u64,
     /// Of the next event.
-    event: u64,
+    pub(super) event: u64,
     /// The first event that is not taken.
-    events_taken: u64,
+    pub(super) events_taken: u64,
     /// The first event that is a row and in no file.
-    events_sealed: u64,
+    pub(super) events_sealed: u64,
     /// How many events are rows.
-    event_rows: u64,
+    pub(super) event_rows: u64,
     /// Bytes of contents that lost their last reference since the start.
-    released: u64,
+    pub(super) released: u64,
 }
 
 /// The POSIX tree over an engine.
 pub struct Namespace {
-    engine: Arc<dyn Engine>,
-    sequenced: Mutex<Sequenced>,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) sequenced: Mutex<Sequenced>,
     /// Rises with each commit, once [`Namespace::stats`] has it.
-    commits: AtomicU64,
-    numbers: Mutex<std::ops::Range<u64>>,
-    quotas: Quotas,
+    pub(super) commits: AtomicU64,
+    pub(super) numbers: Mutex<std::ops::Range<u64>>,
+    pub(super) quotas: Quotas,
     /// Held while a snapshot is made or removed.
-    snapshots: Mutex<()>,
+    pub(super) snapshots: Mutex<()>,
     /// Set by who knows what policies are.
-    strictest: OnceLock<KeepStrictest>,
+    pub(super) strictest: OnceLock<KeepStrictest>,
 }
 
 /// A transaction with what it will change in counters and marks.
-pub(super) struct Tx<'t> {
-    tree: &'t Namespace,
-    inner: &'t mut dyn Transaction,
-    delta: Delta,
-    charges: Charges,
-    marked: Vec<Vec<u8>>,
+pub(crate) struct Tx<'t> {
+    pub(super) tree: &'t Namespace,
+    pub(super) inner: &'t mut dyn Transaction,
+    pub(super) delta: Delta,
+    pub(super) charges: Charges,
+    pub(super) marked: Vec<Vec<u8>>,
     /// Of backends with copies of contents that it changes.
-    trusted_since: TrustedSince,
+    pub(super) trusted_since: TrustedSince,
 }
 
 impl Tx<'_> {
-    fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+    pub(super) fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
         self.inner.get(key)?.map(|value| decode(key, &value)).transpose()
     }
 
     /// Sets a row that checkpoints record.
-    fn put<T: Stored>(&mut self, key: Vec<u8>, row: &T) {
+    pub(super) fn put<T: Stored>(&mut self, key: Vec<u8>, row: &T) {
         self.inner.put(&key, &encode(row));
         self.marked.push(key);
     }
 
     /// Removes a row that checkpoints record.
-    fn remove(&mut self, key: Vec<u8>) {
+    pub(super) fn remove(&mut self, key: Vec<u8>) {
         self.inner.delete(&key);
         self.marked.push(key);
     }
 
-    fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub(super) fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         self.get(&keys::inode(ino))?.ok_or(MetadataError::NotFound)
     }
 
-    fn directory(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub(super) fn directory(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         let inode = self.inode(ino)?;
         match inode.kind {
             FileKind::Directory => Ok(inode),
@@ -174,12 +159,12 @@ impl Tx<'_> {
         }
     }
 
-    fn put_inode(&mut self, ino: Ino, inode: &InodeRecord) {
+    pub(super) fn put_inode(&mut self, ino: Ino, inode: &InodeRecord) {
         self.put(keys::inode(ino), inode);
     }
 
     /// The first key below `prefix`.
-    fn first_below(&self, prefix: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub(super) fn first_below(&self, prefix: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let mut first = None;
         self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, _| {
             first = Some(key.to_vec());
@@ -189,7 +174,7 @@ impl Tx<'_> {
     }
 
     /// All keys and values below `prefix`.
-    fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+    pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
         let mut rows = Vec::new();
         self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, value| {
             rows.push((key.to_vec(), value.to_vec()));
@@ -225,8 +210,9 @@ impl Namespace {
         // Before format 4 an event's row went when a checkpoint had it.
         let of_old = if format < 4 { events_taken } else { 0 };
         let events_sealed = number(keys::EVENTS_SEALED)?.max(of_old).max(1);
-        let last_epoch = marks::last_epoch(engine.as_ref(), marks_taken)?;
-        let (event, event_rows) = events::rows_from(engine.as_ref(), events_sealed, events_taken)?;
+        let last_epoch = super::checkpoint::dirty_marks::last_epoch(engine.as_ref(), marks_taken)?;
+        let (event, event_rows) =
+            super::events::unsealed::rows_from(engine.as_ref(), events_sealed, events_taken)?;
         let sequenced = Sequenced {
             coverage: Coverage::default(),
             stats,
@@ -275,7 +261,7 @@ impl Namespace {
     fn initialise(&self, now: Timestamp) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.inner.put(keys::FORMAT, &encode(&FORMAT));
-            let root = tree::new_inode(&NewNode {
+            let root = entries::new_inode(&NewNode {
                 kind: FileKind::Directory,
                 mode: 0o755,
                 // Who makes the volume owns its root.
@@ -316,7 +302,7 @@ impl Namespace {
     /// Runs `body` in a transaction until it commits. One that keeps losing
     /// takes the commit lock before it begins: then nobody else can commit. Waits
     /// for the engine before, never under the lock.
-    fn run<T>(
+    pub(super) fn run<T>(
         &self,
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
@@ -343,12 +329,12 @@ impl Namespace {
         }
     }
 
-    fn begin(&self) -> Result<Begun<'_>, MetadataError> {
+    pub(super) fn begin(&self) -> Result<Begun<'_>, MetadataError> {
         let generation = self.quotas.generation();
         Ok(Begun { inner: self.engine.begin()?, generation })
     }
 
-    fn attempt<T>(
+    pub(super) fn attempt<T>(
         &self,
         begun: &mut Begun<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
@@ -366,7 +352,7 @@ impl Namespace {
         Ok((value, Changes { delta, charges, marked }))
     }
 
-    fn commit(
+    pub(super) fn commit(
         &self,
         sequenced: &mut Sequenced,
         begun: Begun<'_>,
@@ -441,13 +427,13 @@ impl Namespace {
 }
 
 /// A transaction and the quotas' generation that it began in.
-struct Begun<'e> {
-    inner: Box<dyn Transaction + 'e>,
-    generation: u64,
+pub(crate) struct Begun<'e> {
+    pub(super) inner: Box<dyn Transaction + 'e>,
+    pub(super) generation: u64,
 }
 
 /// What a body changes beside its rows.
-struct Changes {
+pub(crate) struct Changes {
     delta: Delta,
     charges: Charges,
     marked: Vec<Vec<u8>>,

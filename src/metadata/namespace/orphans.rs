@@ -1,8 +1,8 @@
 //! Files that are created without a name, and the quota charges of inodes that have none.
 
 use super::Namespace;
-use super::quota::{Chain, orphan_row};
-use super::tree::{Created, NewNode, inherit};
+use super::entries::{Created, NewNode, inherit};
+use super::quota::ledger::{Chain, orphan_row};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::types::{FileKind, Ino};

@@ -1,4 +1,4 @@
-use super::tree::{
+use super::entries::{
     NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
 };

@@ -10,8 +10,8 @@ use std::ops::ControlFlow;
 
 use serde::{Deserialize, Serialize};
 
-use super::copy::{Copier, CopyProgress, Numbers, Place, TreeCounts};
-use super::tree::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::tree_copy::{Copier, CopyProgress, Numbers, Place, TreeCounts};
 use super::{FIRST_COOKIE, MAX_LINKS, Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;

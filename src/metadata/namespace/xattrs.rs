@@ -1,7 +1,7 @@
 use std::ops::ControlFlow;
 
 use super::Namespace;
-use crate::metadata::engine::Reader;
+use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::types::{Ino, Timestamp};

@@ -1,0 +1,12 @@
+//! The tables beside the POSIX tree: contents and their replicas, pins, backends, policies,
+//! migration jobs, staged files and volume-wide counters.
+
+pub(super) mod backends;
+pub(super) mod contents;
+pub(super) mod coverage;
+mod migrations;
+pub(super) mod notes;
+pub(super) mod pins;
+pub(super) mod policies;
+mod staged;
+pub(super) mod stats;

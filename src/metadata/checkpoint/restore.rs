@@ -1,0 +1,182 @@
+use std::ops::ControlFlow;
+
+use super::dirty_marks::Change;
+use crate::metadata::catalog::contents::ContentChange;
+use crate::metadata::catalog::stats::Delta;
+use crate::metadata::engine::row_buffer::scan_ahead;
+use crate::metadata::engine::traits::Commit;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::namespace::{Begun, Namespace, Tx};
+use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
+use crate::types::{Cid, FileKind, Ino};
+
+/// Names whose links one transaction counts.
+const PAGE: usize = 1024;
+/// Numbers passed over after a recovery: what was made and removed again, or made
+/// since the checkpoint, left no row, and no number comes twice.
+const GAP: u64 = 1 << 32;
+
+impl Namespace {
+    /// Loads rows of a recovered checkpoint into an empty tree; derived rows
+    /// (order, parents, orphans, counters, numbers) are made again. Each row
+    /// comes once, as it last was. None is marked: their checkpoint has them.
+    ///
+    /// # Errors
+    /// Of the iterator; `Storage`. Then the tree is not to be used.
+    pub fn load_rows(
+        &self,
+        rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
+    ) -> Result<u64, MetadataError> {
+        let (mut highest, mut linked) = (Ino::ROOT.0, false);
+        let count = self.load_in_bulk(&mut rows.inspect(|change| {
+            if let Ok(Change::Inode(ino, inode)) = change {
+                linked |= inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
+                if !ino.is_frozen() {
+                    highest = highest.max(ino.0);
+                }
+            }
+        }))?;
+        let next = highest.saturating_add(GAP);
+        self.run(|tx| {
+            tx.inner.put(keys::NEXT_INO, &encode(&next));
+            Ok(())
+        })?;
+        *self.numbers.lock() = next..next;
+        if linked {
+            self.count_links()?;
+        }
+        self.recount_quotas()?;
+        Ok(count)
+    }
+
+    /// The part of [`Namespace::load_rows`] that is all there is to do for contents: they may be
+    /// loaded by another thread than the other rows.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn load_in_bulk(
+        &self,
+        rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
+    ) -> Result<u64, MetadataError> {
+        let (mut begun, mut count) = (self.begin_bulk()?, 0);
+        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+            for row in &mut *rows {
+                load(tx, &row?)?;
+                tx.marked.clear();
+                count += 1;
+            }
+            Ok(())
+        })?;
+        // The counters follow: their lock would keep the other thread waiting.
+        alone(begun.inner.commit()?)?;
+        self.run(|tx| {
+            tx.delta.clone_from(&changes.delta);
+            Ok(count)
+        })
+    }
+
+    /// As [`Namespace::update_all_contents`], in a tree that was loaded and that nobody uses yet:
+    /// all in one commit, which all others wait for, and none is marked. For what each recovery
+    /// works out anew.
+    ///
+    /// # Errors
+    /// `Storage`, `Contended`.
+    pub fn update_loaded_contents(
+        &self,
+        change: &mut ContentChange<'_>,
+    ) -> Result<u64, MetadataError> {
+        let mut sequenced = self.sequenced.lock();
+        let (mut begun, mut count) = (self.begin_bulk()?, 0);
+        let ((), changes) = self.attempt(&mut begun, &mut |tx| {
+            let any_waits = tx.first_below(&[keys::QUEUE])?.is_some();
+            scan_ahead(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
+                let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+                let row = if any_waits { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
+                tx.update_content(&root, (&decode(key, value)?, row.as_ref()), change)?;
+                tx.marked.clear();
+                count += 1;
+                Ok(())
+            })
+        })?;
+        alone(self.commit(&mut sequenced, begun, &changes)?).map(|()| count)
+    }
+
+    fn begin_bulk(&self) -> Result<Begun<'_>, MetadataError> {
+        Ok(Begun { generation: self.quotas.generation(), inner: self.engine.begin_bulk()? })
+    }
+
+    /// Counts the names per parent of every inode with several links.
+    fn count_links(&self) -> Result<(), MetadataError> {
+        let mut start = vec![keys::DENTRY];
+        loop {
+            let mut page = Vec::new();
+            self.engine.snapshot()?.scan(&start, &[keys::DENTRY + 1], &mut |key, value| {
+                page.push((key.to_vec(), value.to_vec()));
+                if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            self.run(|tx| {
+                for (key, value) in &page {
+                    let dentry: DentryRecord = decode(key, value)?;
+                    let Some(parent) = keys::number_in(key) else { continue };
+                    // A name without an inode is a finding of `check`, not a
+                    // reason to recover nothing.
+                    let inode: Option<InodeRecord> = match dentry.kind {
+                        FileKind::Directory => None,
+                        _ => tx.get(&keys::inode(dentry.ino))?,
+                    };
+                    if inode.is_some_and(|inode| inode.nlink > 1) {
+                        let key = keys::under(keys::PARENT, dentry.ino, &parent.to_be_bytes());
+                        let count = tx.get::<u32>(&key)?.unwrap_or(0);
+                        tx.inner.put(&key, &encode(&(count + 1)));
+                    }
+                }
+                Ok(())
+            })?;
+            let Some((last, _)) = page.pop() else { return Ok(()) };
+            start = last;
+            start.push(0);
+        }
+    }
+}
+
+/// Of a commit that nobody was to come between.
+fn alone(commit: Commit) -> Result<(), MetadataError> {
+    match commit {
+        Commit::Done => Ok(()),
+        Commit::Conflict => Err(MetadataError::Contended),
+    }
+}
+
+fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {
+    match change {
+        Change::Inode(ino, Some(inode)) => {
+            // The root of an empty tree is replaced.
+            let before = (*ino == Ino::ROOT).then(|| tx.inode(*ino)).transpose()?;
+            if !ino.is_frozen() {
+                Delta::inode(&mut tx.delta, before.as_ref(), Some(inode));
+            }
+            if inode.nlink == 0 {
+                tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);
+            }
+            tx.put_inode(*ino, inode);
+        }
+        Change::Dentry(parent, name, Some(dentry)) => {
+            let order = keys::under(keys::ORDER, *parent, &dentry.cookie.to_be_bytes());
+            let row = OrderRecord { name: name.clone(), ino: dentry.ino, kind: dentry.kind };
+            tx.inner.put(&order, &encode(&row));
+            tx.put(keys::under(keys::DENTRY, *parent, name.as_bytes()), dentry);
+        }
+        Change::Xattr(ino, name, Some(value)) => {
+            tx.inner.put(&keys::under(keys::XATTR, *ino, name), value);
+        }
+        Change::Content(root, Some(record)) => {
+            tx.count_content(None, Some(record))?;
+            tx.index_pin(root, (None, None), (Some(record), None));
+            tx.put(keys::of_cid(keys::CONTENT, root), record);
+        }
+        // Deletions are resolved by the reader; events have `load_events`.
+        _ => {}
+    }
+    Ok(())
+}

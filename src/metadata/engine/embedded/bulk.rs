@@ -1,0 +1,80 @@
+//! A transaction of any size: sorted on the disk, and written as tables, past log and
+//! memtable (decision 0027).
+
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
+
+use super::external_sort::Sorter;
+use super::lsm_tree::{View, is_of_blocks};
+use super::{EmbeddedEngine, storage};
+use crate::metadata::engine::row_buffer::Row;
+use crate::metadata::engine::traits::{Commit, Reader, Transaction};
+use crate::metadata::error::MetadataError;
+
+pub(super) struct Bulk<'e> {
+    engine: &'e EmbeddedEngine,
+    view: View<'e>,
+    /// The first failure is kept for the commit.
+    rows: io::Result<Sorter>,
+}
+
+impl<'e> Bulk<'e> {
+    pub fn new(engine: &'e EmbeddedEngine) -> Self {
+        Self { engine, view: engine.view(), rows: Sorter::new(&engine.dir) }
+    }
+
+    fn push(&mut self, row: Row<'_>) {
+        if is_of_blocks(row.0) {
+            self.rows = Err(io::Error::other("the block index is not written in bulk"));
+        } else if let Ok(Err(error)) = self.rows.as_mut().map(|rows| rows.push(row)) {
+            self.rows = Err(error);
+        }
+    }
+}
+
+impl Reader for Bulk<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.view.get(key)
+    }
+
+    fn scan(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), MetadataError> {
+        self.view.scan(start, end, visit)
+    }
+}
+
+impl Transaction for Bulk<'_> {
+    fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.push((key, Some(value)));
+    }
+
+    fn delete(&mut self, key: &[u8]) {
+        self.push((key, None));
+    }
+
+    fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
+        let Self { engine, view, rows } = *self;
+        drop(view);
+        engine.space.admit(false)?;
+        let write = || {
+            let mut tables = engine.tree.rows.start_ingestion()?;
+            rows?.merge(|(key, value)| match value {
+                Some(value) => tables.write(key, value),
+                None => tables.write_tombstone(key),
+            })?;
+            Ok(tables)
+        };
+        let tables = write().map_err(|error| storage(&error))?;
+        engine.loaded.store(true, Ordering::Relaxed);
+        engine.conflicts.overrule(|| {
+            // Tables are durable at once, and no earlier commit may be lost or replayed over them.
+            engine.tree.empty_log()?;
+            tables.finish().map(|()| Commit::Done).map_err(|error| storage(&error))
+        })
+    }
+}

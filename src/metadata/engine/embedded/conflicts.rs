@@ -1,0 +1,258 @@
+//! Which commits a transaction must be compared with when it ends.
+//!
+//! fjall's own optimistic transactions keep what every commit wrote for as long as
+//! any snapshot is open, and look through all of it at each commit: while a
+//! checkpoint reads a large volume, commits become slower and slower and memory
+//! grows by a kilobyte each (measured: 1 GiB for a million files made beside two
+//! checkpoints). Here only running transactions count, and they are short.
+//!
+//! Three things make it serializable, in the order of the commits:
+//! - commits come one at a time, each with its check, under one lock;
+//! - snapshots are taken under that lock, too: each sees the commits up to a number;
+//! - what a commit wrote is kept while a transaction runs that did not see it, and
+//!   a transaction that is older than what is kept is a conflict.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use fjall::Slice;
+use parking_lot::Mutex;
+
+use super::versioned_rows::{NOW, Rows};
+
+/// Bytes of rows that are kept for running transactions; one that is so slow that
+/// they do not suffice begins again.
+const KEPT_BYTES: usize = 8 << 20;
+/// What a commit takes beside its rows.
+const COMMIT_BYTES: usize = 1024;
+
+/// What a transaction has read.
+#[derive(Default)]
+pub(super) struct Reads {
+    /// Also those that were not there.
+    pub keys: Rows,
+    /// First key, and the first key after it; whole, even if the scan ended early.
+    pub ranges: Vec<(Slice, Slice)>,
+}
+
+impl Reads {
+    /// The fewer are looked for among the more: a create beside the commit of hundreds of files
+    /// holds the lock for its own few keys.
+    fn meet(&self, written: &Rows) -> bool {
+        let mut sides = [&self.keys, written];
+        sides.sort_by_key(|keys| keys.len());
+        let is_written = |(start, end): &(Slice, Slice)| {
+            written.iter().any(|(key, _)| (&**start..&**end).contains(&key))
+        };
+        sides[0].iter().any(|(key, _)| sides[1].get(key, NOW).is_some())
+            || self.ranges.iter().any(is_written)
+    }
+}
+
+/// What one commit wrote.
+struct Written {
+    number: u64,
+    rows: Arc<Rows>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct State {
+    /// Commits so far, also those whose write failed: it may have left something.
+    commits: u64,
+    /// What was written by commits that running transactions did not see, oldest
+    /// first.
+    written: VecDeque<Written>,
+    /// Bytes of it.
+    bytes: usize,
+    /// The newest commit that was dropped though a transaction may not have seen it.
+    forgotten: u64,
+    /// Running transactions, by the number of commits that they saw.
+    running: BTreeMap<u64, usize>,
+}
+
+/// The transactions that run, and what was committed beside them.
+#[derive(Default)]
+pub(super) struct Conflicts {
+    state: Mutex<State>,
+}
+
+/// A running transaction; ends when it is dropped.
+pub(super) struct Running<'c> {
+    conflicts: &'c Conflicts,
+    saw: u64,
+}
+
+impl Conflicts {
+    /// Begins a transaction on the snapshot that `take` takes.
+    pub fn begin<S>(&self, take: impl FnOnce() -> S) -> (Running<'_>, S) {
+        let mut state = self.state.lock();
+        let snapshot = take();
+        let saw = state.commits;
+        *state.running.entry(saw).or_default() += 1;
+        drop(state);
+        (Running { conflicts: self, saw }, snapshot)
+    }
+
+    /// Commits more than can be compared: all transactions that run begin again.
+    pub fn overrule<T>(&self, write: impl FnOnce() -> T) -> T {
+        let mut state = self.state.lock();
+        state.commits += 1;
+        state.forgotten = state.commits;
+        write()
+    }
+
+    /// Takes a snapshot while nothing is being committed.
+    pub fn between_commits<S>(&self, take: impl FnOnce() -> S) -> S {
+        let _state = self.state.lock();
+        take()
+    }
+}
+
+impl State {
+    fn is_changed(&self, saw: u64, reads: &Reads) -> bool {
+        let unseen = self.written.partition_point(|written| written.number <= saw);
+        saw < self.forgotten
+            || self.written.range(unseen..).any(|written| reads.meet(&written.rows))
+    }
+
+    fn note(&mut self, rows: &Arc<Rows>) {
+        self.commits += 1;
+        // Nobody else runs: nobody will ask.
+        if self.running.values().sum::<usize>() <= 1 {
+            return;
+        }
+        let bytes = rows.bytes() + COMMIT_BYTES;
+        self.bytes += bytes;
+        self.written.push_back(Written { number: self.commits, rows: Arc::clone(rows), bytes });
+        while self.bytes > KEPT_BYTES
+            && let Some(oldest) = self.written.pop_front()
+        {
+            self.bytes -= oldest.bytes;
+            self.forgotten = self.forgotten.max(oldest.number);
+        }
+    }
+
+    fn end(&mut self, saw: u64) {
+        if let Some(count) = self.running.get_mut(&saw) {
+            *count -= 1;
+            if *count == 0 {
+                self.running.remove(&saw);
+            }
+        }
+        let oldest = self.running.first_key_value().map_or(u64::MAX, |(saw, _)| *saw);
+        while let Some(seen) = self.written.pop_front_if(|written| written.number <= oldest) {
+            self.bytes -= seen.bytes;
+        }
+    }
+}
+
+impl Running<'_> {
+    /// Commits `rows` by `write`, unless something of `reads` has changed since
+    /// the beginning: then `None`. One at a time.
+    pub fn commit<E>(
+        self,
+        reads: &Reads,
+        rows: Rows,
+        write: impl FnOnce(&Rows) -> Result<(), E>,
+    ) -> Result<Option<()>, E> {
+        let rows = Arc::new(rows);
+        let mut state = self.conflicts.state.lock();
+        if state.is_changed(self.saw, reads) {
+            drop(state);
+            return Ok(None);
+        }
+        // Before the write: one that fails or panics may have written a part.
+        state.note(&rows);
+        write(&rows)?;
+        drop(state);
+        Ok(Some(()))
+    }
+}
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.conflicts.state.lock().end(self.saw);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows(keys: &[&str]) -> Rows {
+        let mut rows = Rows::default();
+        keys.iter().for_each(|key| rows.put((key.as_bytes(), None)));
+        rows
+    }
+
+    fn commit(running: Running<'_>, reads: &[&str], writes: &[&str]) -> bool {
+        let reads = Reads { keys: rows(reads), ranges: Vec::new() };
+        running.commit(&reads, rows(writes), |_| Ok::<(), ()>(())).unwrap().is_some()
+    }
+
+    #[test]
+    fn only_what_was_read_and_changed_since_is_a_conflict() {
+        let conflicts = Conflicts::default();
+        let (one, two, three) =
+            (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+        assert!(commit(one, &["a"], &["a", "b"]));
+        assert!(!commit(two, &["b"], &["c"]));
+        assert!(commit(three, &["c"], &["a"]), "blind writes do not conflict");
+        let after = conflicts.begin(|| ()).0;
+        assert!(commit(after, &["a", "b"], &["a"]), "it saw them");
+    }
+
+    #[test]
+    fn a_range_conflicts_with_a_key_inside_only() {
+        let conflicts = Conflicts::default();
+        let reads = Reads { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
+        for (written, met) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
+            let (reader, writer) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+            assert!(commit(writer, &[], &[written]));
+            let done = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
+            assert_eq!(done.is_none(), met, "{written}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_kept_once_no_transaction_is_older() {
+        let conflicts = Conflicts::default();
+        for _ in 0..100 {
+            let (one, two) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+            assert!(commit(one, &[], &["a"]));
+            drop(two);
+        }
+        let state = conflicts.state.lock();
+        assert!(state.written.is_empty() && state.running.is_empty());
+    }
+
+    #[test]
+    fn a_write_that_fails_or_panics_may_have_written_a_part() {
+        let conflicts = Conflicts::default();
+        let [one, two, three] = std::array::from_fn(|_| conflicts.begin(|| ()).0);
+        assert!(one.commit(&Reads::default(), rows(&["a"]), |_| Err(())).is_err());
+        assert!(!commit(two, &["a"], &["b"]));
+        let panics = || three.commit::<()>(&Reads::default(), rows(&["a"]), |_| panic!("torn"));
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).unwrap_err();
+        assert!(commit(conflicts.begin(|| ()).0, &["a"], &["a"]), "and nothing is locked");
+        assert!(conflicts.state.lock().written.is_empty());
+    }
+
+    #[test]
+    fn a_transaction_older_than_what_is_kept_is_a_conflict() {
+        let conflicts = Conflicts::default();
+        let (old, idle) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
+        let long = "n".repeat(1 << 20);
+        for _ in 0..100 {
+            assert!(commit(conflicts.begin(|| ()).0, &["b"], &[&long]));
+            assert!(conflicts.state.lock().bytes <= KEPT_BYTES);
+        }
+        let young = conflicts.begin(|| ()).0;
+        assert!(!commit(old, &["a"], &["a"]), "nobody knows whether it was changed");
+        assert!(commit(young, &["a"], &["a"]));
+        drop(idle);
+        let state = conflicts.state.lock();
+        assert!(state.written.is_empty() && state.bytes == 0);
+    }
+}

@@ -1,0 +1,149 @@
+//! An external merge sort of rows: any number of them, in bounded memory.
+
+use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::metadata::engine::row_buffer::{Row, Run};
+
+/// Bytes that are sorted in memory.
+const RUN_BYTES: usize = if cfg!(test) { 4096 } else { 16 << 20 };
+/// Bytes of each run that a merge holds: a thousandth of all.
+const CHUNK_BYTES: usize = if cfg!(test) { 256 } else { 16 << 10 };
+
+/// Whole rows in the file.
+struct Chunk {
+    offset: u64,
+    len: usize,
+    /// The file is never synced, so nothing else tells of pages that the disk did not take.
+    hash: u64,
+}
+
+pub(super) struct Sorter {
+    file: File,
+    written: u64,
+    runs: Vec<VecDeque<Chunk>>,
+    held: Run,
+    /// Where held rows begin, by the first two bytes of their keys. Rows of one table or index
+    /// mostly come in order, and sorting them apart from the others costs next to nothing.
+    starts: BTreeMap<u16, Vec<u32>>,
+}
+
+impl Sorter {
+    /// With a file that has no name, on the disk of `dir`.
+    pub fn new(dir: &Path) -> io::Result<Self> {
+        let (runs, held, starts) = Default::default();
+        Ok(Self { file: tempfile::tempfile_in(dir)?, written: 0, runs, held, starts })
+    }
+
+    pub fn push(&mut self, row: Row<'_>) -> io::Result<()> {
+        let first = u16::from_be_bytes([0, 1].map(|at| row.0.get(at).copied().unwrap_or(0)));
+        self.starts.entry(first).or_default().push(self.held.0.len() as u32);
+        self.held.push(row);
+        if self.held.0.len() < RUN_BYTES { Ok(()) } else { self.spill() }
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        let row = |start: &u32| self.held.row_at(*start as usize).map(|(row, _)| row);
+        for starts in self.starts.values_mut() {
+            starts.sort_by_key(|start| row(start).map(|(key, _)| key));
+        }
+        let mut file = io::BufWriter::with_capacity(RUN_BYTES / 16, &self.file);
+        let mut rows = self.starts.values().flatten().filter_map(row).peekable();
+        let (mut chunks, mut chunk) = (VecDeque::new(), Run::default());
+        while let Some(row) = rows.next() {
+            if rows.peek().is_none_or(|later| later.0 != row.0) {
+                chunk.push(row);
+            }
+            let len = chunk.0.len();
+            if len >= CHUNK_BYTES || rows.peek().is_none() {
+                file.write_all(&chunk.0)?;
+                chunks.push_back(Chunk { offset: self.written, len, hash: xxh3_64(&chunk.0) });
+                self.written += len as u64;
+                chunk.0.clear();
+            }
+        }
+        self.runs.push(chunks);
+        self.held.0.clear();
+        self.starts.clear();
+        file.flush()
+    }
+
+    /// Visits the last row of each key, in the order of the keys, of which none is empty.
+    pub fn merge<E: From<io::Error>>(
+        mut self,
+        mut visit: impl FnMut(Row<'_>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.spill()?;
+        let newest_first = self.runs.into_iter().rev();
+        let mut cursors: Vec<Cursor> =
+            newest_first.map(|chunks| Cursor { chunks, rows: Run::default(), at: 0 }).collect();
+        let mut heads = BinaryHeap::new();
+        for (age, cursor) in cursors.iter_mut().enumerate() {
+            heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), age))));
+        }
+        let mut last = Vec::new();
+        while let Some(mut head) = heads.peek_mut() {
+            let Reverse((key, age)) = &mut *head;
+            let cursor = &mut cursors[*age];
+            if let Some(row) = cursor.take().filter(|_| *key != last) {
+                visit(row)?;
+            }
+            std::mem::swap(key, &mut last);
+            match cursor.key(&self.file)? {
+                Some(next) => next.clone_into(key),
+                None => drop(PeekMut::pop(head)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What is left of a run.
+struct Cursor {
+    chunks: VecDeque<Chunk>,
+    rows: Run,
+    at: usize,
+}
+
+impl Cursor {
+    /// Of the row that is taken next.
+    fn key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
+        if self.at == self.rows.0.len()
+            && let Some(chunk) = self.chunks.pop_front()
+        {
+            self.rows.0.resize(chunk.len, 0);
+            file.read_exact_at(&mut self.rows.0, chunk.offset)?;
+            if xxh3_64(&self.rows.0) != chunk.hash {
+                return Err(io::Error::other("the disk gave other bytes back than it was given"));
+            }
+            self.at = 0;
+        }
+        Ok(self.rows.row_at(self.at).map(|((key, _), _)| key))
+    }
+
+    fn take(&mut self) -> Option<Row<'_>> {
+        let (row, next) = self.rows.row_at(self.at)?;
+        self.at = next;
+        Some(row)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_that_the_disk_changed_are_an_error() {
+        let mut sorter = Sorter::new(&std::env::temp_dir()).unwrap();
+        sorter.push((b"key", Some(&[1; RUN_BYTES]))).unwrap();
+        sorter.file.write_all_at(&[0], 100).unwrap();
+        sorter.merge::<io::Error>(|_| panic!("it was taken")).unwrap_err();
+    }
+}

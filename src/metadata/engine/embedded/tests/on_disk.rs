@@ -1,0 +1,200 @@
+//! The log's files: their bytes, a crash between two of them, and what came before them.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+
+use super::*;
+use crate::metadata::tests::copy_folder;
+
+const GOLDEN: &[u8] = include_bytes!("../../../../../tests/fixtures/golden/metadata-1.log");
+
+fn open(dir: &Path) -> Result<EmbeddedEngine, MetadataError> {
+    EmbeddedEngine::open_sized(dir, 1 << 20, 1 << 20)
+}
+
+/// Commit `number` sets the same 100 rows of both keyspaces, and is a fifth of a megabyte.
+fn commit(engine: &EmbeddedEngine, number: u8) {
+    let mut tx = engine.begin().unwrap();
+    for row in 0..200 {
+        tx.put(&keys::number([b'k', keys::BLOCK][row % 2], row as u64), &[number; 1000]);
+    }
+    assert_eq!(tx.commit().unwrap(), Commit::Done);
+}
+
+/// The commit that the engine in `dir` is at; it is whole.
+fn last_commit(dir: &Path) -> u8 {
+    let engine = open(dir).unwrap();
+    let found = [b'k', keys::BLOCK].map(|table| firsts(&engine.view(), table)).concat();
+    assert_eq!(found, [found[0]; 200], "parts of two commits");
+    found[0]
+}
+
+/// Commits 1 to 14 in three files, of which no table was written.
+fn three_files(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
+    let engine = open(dir).unwrap();
+    engine.tree.stop();
+    for number in 1..=14 {
+        commit(&engine, number);
+        if number == persisted {
+            engine.persist().unwrap();
+        }
+    }
+    copy_folder(dir, crashed);
+    assert_eq!(logs(crashed).len(), 3);
+    logs(crashed)
+}
+
+fn cut(path: &Path, by: u64) {
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.set_len(file.metadata().unwrap().len() - by).unwrap();
+}
+
+#[test]
+fn the_log_has_the_bytes_of_its_first_version_and_they_are_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    set(&engine, b'k', 0..3, Some(b"one"));
+    engine.persist().unwrap();
+    set(&engine, b'k', 1..2, None);
+    drop(engine);
+    assert_eq!(fs::read(&logs(dir.path())[0]).unwrap(), GOLDEN);
+    assert_eq!(firsts(&open(dir.path()).unwrap().view(), b'k'), b"oo");
+}
+
+#[test]
+fn small_syncs_leave_the_length_of_the_log_alone_and_the_end_takes_the_zeros_away() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    let lengths = [(); 20].map(|()| {
+        set(&engine, b'k', 0..1, Some(&[1; 4096]));
+        engine.persist().unwrap();
+        logged_bytes(dir.path())
+    });
+    assert_eq!(lengths, [lengths[0]; 20]);
+    drop(engine);
+    assert!(logged_bytes(dir.path()) < 21 * 4096);
+}
+
+#[test]
+fn files_behind_one_that_is_torn_count_for_nothing_and_never_come_back() {
+    for (torn, last) in [(0, 5), (1, 11), (2, 13)] {
+        let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        cut(&three_files(live.path(), crashed.path(), 2)[torn], 1);
+        assert_eq!(last_commit(crashed.path()), last);
+        // It ends where the lost one did, and the next file began.
+        commit(&open(crashed.path()).unwrap(), 99);
+        assert_eq!(last_commit(crashed.path()), 99);
+    }
+}
+
+#[test]
+fn a_file_that_was_durable_and_is_short_or_gone_is_damage() {
+    let harms: [fn(&Path); 2] = [|path| cut(path, 1), |path| fs::remove_file(path).unwrap()];
+    for (harmed, harm) in [0, 1].into_iter().flat_map(|file| harms.map(|harm| (file, harm))) {
+        let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        harm(&three_files(live.path(), crashed.path(), 13)[harmed]);
+        let before = logged_bytes(crashed.path());
+        assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
+        assert_eq!(logged_bytes(crashed.path()), before, "it is left as it is");
+    }
+}
+
+#[test]
+fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
+    let [live, before, after] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    three_files(live.path(), before.path(), 14);
+    copy_folder(before.path(), after.path());
+    open(after.path()).unwrap().tree.empty_log().unwrap();
+    assert_eq!(logged_bytes(after.path()), 0);
+    // Fjall numbers keyspaces as they are made: tables of `blocks` (2), then of `rows` (1).
+    for written in [&[][..], &["2"], &["2", "1"]] {
+        let crashed = tempfile::tempdir().unwrap();
+        copy_folder(before.path(), crashed.path());
+        fs::write(crashed.path().join(logs(after.path())[0].file_name().unwrap()), "").unwrap();
+        for folder in written.iter().map(|number| Path::new("keyspaces").join(number)) {
+            fs::remove_dir_all(crashed.path().join(&folder)).unwrap();
+            copy_folder(&after.path().join(&folder), &crashed.path().join(&folder));
+        }
+        assert_eq!(last_commit(crashed.path()), 14, "{written:?}");
+        assert_eq!(logs(crashed.path()).len(), 1, "what tables have is removed");
+    }
+}
+
+#[test]
+fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    commit(&engine, 1);
+    let (tables, away) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
+    fs::rename(&tables, &away).unwrap();
+    for refused in [engine.tree.empty_log(), engine.persist(), put(&engine, b"x").map(drop)] {
+        assert!(refused.unwrap_err().to_string().contains("a table was not written"));
+    }
+    drop(engine);
+    fs::rename(&away, &tables).unwrap();
+    assert_eq!(last_commit(dir.path()), 1);
+}
+
+#[test]
+fn a_commit_that_the_log_refuses_is_not_seen_and_what_it_left_hides_no_later_one() {
+    let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let engine = open(live.path()).unwrap();
+    commit(&engine, 1);
+    let full = fs::File::options().write(true).open("/dev/full").unwrap();
+    let file = engine.tree.log.swap(Arc::new(full));
+    assert!(matches!(put(&engine, b"x"), Err(MetadataError::NoSpace)));
+    assert_eq!(engine.get(b"x").unwrap(), None);
+    // A disk that fills takes the beginning of a record: here of one that is longer than the next.
+    let (end, first) = (engine.tree.log.newest().end, fs::read(&logs(live.path())[0]).unwrap());
+    file.write_all_at(&first[..first.len() / 2], end).unwrap();
+    engine.tree.log.swap(file);
+    assert_eq!(put(&engine, b"y").unwrap(), Commit::Done);
+    engine.persist().unwrap();
+    copy_folder(live.path(), crashed.path());
+    assert_eq!(last_commit(crashed.path()), 1);
+    let engine = open(crashed.path()).unwrap();
+    assert_eq!([b"x", b"y"].map(|key| engine.get(key).unwrap().is_some()), [false, true]);
+}
+
+#[test]
+fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_is_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    commit(&engine, 1);
+    engine.persist().unwrap();
+    // It takes all bytes, keeps none, and cannot be synced.
+    let lossy = fs::File::options().write(true).open("/dev/null").unwrap();
+    let file = engine.tree.log.swap(Arc::new(lossy));
+    commit(&engine, 2);
+    let failed = engine.persist();
+    engine.tree.log.swap(file);
+    for refused in [failed, engine.persist(), put(&engine, b"x").map(drop), engine.tree.empty_log()]
+    {
+        assert!(refused.unwrap_err().to_string().contains("a sync failed"));
+    }
+    drop(engine);
+    assert_eq!(last_commit(dir.path()), 1);
+}
+
+#[test]
+fn the_journal_of_an_earlier_version_is_taken_over_once_also_with_a_torn_tail() {
+    let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let database = Database::builder(live.path()).open().unwrap();
+    let [rows, blocks] =
+        ["rows", "blocks"].map(|name| database.keyspace(name, Default::default).unwrap());
+    for (number, len) in [(1, 10), (2, 10), (3, 3000)] {
+        let mut batch = database.batch();
+        for row in (0..200).step_by(2) {
+            batch.insert(&rows, keys::number(b'k', row), vec![number; len]);
+            batch.insert(&blocks, keys::number(keys::BLOCK, row + 1), vec![number; len]);
+        }
+        batch.commit().unwrap();
+    }
+    copy_folder(live.path(), crashed.path());
+    let journal = fs::File::options().write(true).open(crashed.path().join("0.jnl")).unwrap();
+    journal.write_all_at(&[0; 4096], 100 << 12).unwrap();
+    assert_eq!(last_commit(crashed.path()), 2);
+    assert_eq!(journal.metadata().unwrap().len(), 0);
+    commit(&open(crashed.path()).unwrap(), 4);
+    assert_eq!(last_commit(crashed.path()), 4);
+}

@@ -1,0 +1,349 @@
+//! The write-ahead log: one write a commit, one flush for all who sync at a time.
+//!
+//! It is one stream of records in files that are named by the position of their first byte;
+//! `src/docs/format.md` has the bytes. Each record says up to where the stream was durable when it
+//! was written: that tells damage of what was acknowledged from the torn tail of a power cut.
+
+#[cfg(any(test, fuzzing))]
+pub(super) mod fuzz;
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{poisoned, storage};
+use crate::metadata::engine::row_buffer::{Row, Run};
+use crate::metadata::error::MetadataError;
+use crate::runtime::{failpoint, replace_file};
+
+const VERSION: u8 = 1;
+/// Version, length of the rows, and the durable position.
+const HEAD: usize = 13;
+/// Zeros that are written ahead of small syncs. Those then change no block map and no length,
+/// which halves their time (decision 0032).
+static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+/// A sync of more bytes gains too little by them.
+const SMALL_SYNC: u64 = 32 << 10;
+/// A larger buffer is not kept for the next record.
+const KEPT_BYTES: usize = 1 << 20;
+
+/// See the module.
+pub(super) struct Log {
+    dir: PathBuf,
+    folder: File,
+    state: Mutex<State>,
+    synced: Condvar,
+}
+
+struct State {
+    /// The newest file, and the position of its first byte.
+    file: Arc<File>,
+    start: u64,
+    /// Earlier files with bytes that no sync has taken up.
+    unsynced: Vec<Arc<File>>,
+    /// Positions: behind the last record, behind the zeros, and behind what is durable.
+    end: u64,
+    zeroed: u64,
+    durable: u64,
+    /// The start of the newest file whose name is durable.
+    named: u64,
+    is_syncing: bool,
+    /// Why nothing is taken any more.
+    failed: Option<String>,
+    record: Run,
+}
+
+struct Record<'b> {
+    rows: &'b [u8],
+    len: usize,
+}
+
+/// What [`Log::open`] finds.
+pub(super) enum Replayed<'r> {
+    /// The rows of a commit as a [`Run`] has them.
+    Commit(&'r [u8]),
+    /// The next file begins at this position.
+    File(u64),
+}
+
+/// A record is good at its own position only. The highest bit is set: none ends in a zero.
+fn checksum(bytes: &[u8], position: u64) -> [u8; 8] {
+    (xxh3_64_with_seed(bytes, position) | 1 << 63).to_le_bytes()
+}
+
+/// The record that `bytes` begin with, if it is whole and says that the log was durable up to
+/// `at_least`.
+fn record_in(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
+    let (&[VERSION, l0, l1, l2, l3, ref durable @ ..], rest) = bytes.split_first_chunk::<HEAD>()?
+    else {
+        return None;
+    };
+    if !(at_least..=position).contains(&u64::from_le_bytes(*durable)) {
+        return None;
+    }
+    let (rows, rest) = rest.split_at_checked(u32::from_le_bytes([l0, l1, l2, l3]) as usize)?;
+    let summed = HEAD + rows.len();
+    let is_whole = *rest.first_chunk()? == checksum(&bytes[..summed], position);
+    is_whole.then_some(Record { rows, len: summed + 8 })
+}
+
+fn path_of(dir: &Path, start: u64) -> PathBuf {
+    dir.join(format!("{start:016x}.log"))
+}
+
+/// Where the files begin, in order.
+fn starts_in(dir: &Path) -> io::Result<Vec<u64>> {
+    let mut starts = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        let digits = name.to_str().and_then(|name| name.strip_suffix(".log"));
+        starts.extend(digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()));
+    }
+    starts.sort_unstable();
+    Ok(starts)
+}
+
+pub(super) fn failure(error: io::Error) -> MetadataError {
+    storage(&error.into())
+}
+
+/// Of a file whose bytes from `at` on cannot be read, though a sync had covered them.
+pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
+    MetadataError::Unopenable(format!(
+        "{} is damaged at byte {at}: the bytes from there on were durable once, and are not what was written",
+        path.display()
+    ))
+}
+
+/// Ends a file where `tail` begins, which is kept beside it.
+pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
+    let (file, kept) =
+        (File::options().read(true).write(true).open(path)?, path.with_extension("torn"));
+    let mut bytes = vec![0; (tail.end - tail.start) as usize];
+    file.read_exact_at(&mut bytes, tail.start)?;
+    replace_file(&kept, &bytes, 0o600)?;
+    failpoint::reach("metadata.log.set_aside");
+    file.set_len(tail.start)?;
+    failpoint::reach("metadata.log.cut");
+    tracing::warn!(
+        bytes = bytes.len(), kept = %kept.display(),
+        "the machine stopped amid a write: what was not synced is set aside"
+    );
+    file.sync_all()
+}
+
+/// The file that begins at `start` has whole records up to `end`. What follows there and in
+/// `later` files was never synced and is set aside, or it is damage and nothing is changed.
+fn drop_tail(dir: &Path, (start, end): (u64, u64), later: &[u64]) -> Result<(), MetadataError> {
+    let mut tails = Vec::new();
+    for (first, whole) in later.iter().map(|first| (*first, 0)).chain([(start, end - start)]) {
+        let path = path_of(dir, first);
+        let bytes = std::fs::read(&path).map_err(failure)?;
+        let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
+        if (whole..len).any(|at| record_in(&bytes[at as usize..], first + at, end + 1).is_some()) {
+            return Err(damaged(&path_of(dir, start), end - start));
+        }
+        tails.push((path, whole..len, first != start));
+    }
+    for (path, tail, is_later) in tails {
+        if !tail.is_empty() {
+            set_aside(&path, tail).map_err(failure)?;
+        }
+        if is_later {
+            std::fs::remove_file(&path).map_err(failure)?;
+        }
+    }
+    Ok(())
+}
+
+impl Log {
+    /// Replays the commits from the position `from` on, and makes them durable. `None`: tables
+    /// have nothing of it yet, and it is begun if there is none.
+    ///
+    /// # Errors
+    /// `Unopenable` when what was durable is damaged or gone; `Storage`, `NoSpace`.
+    pub fn open(
+        dir: &Path,
+        from: Option<u64>,
+        replay: &mut dyn FnMut(Replayed<'_>),
+    ) -> Result<Self, MetadataError> {
+        let (mut start, mut starts) = (from.unwrap_or(0), starts_in(dir).map_err(failure)?);
+        if from.is_none() && starts.is_empty() {
+            File::create_new(path_of(dir, start)).map_err(failure)?;
+        } else if !starts.contains(&start) {
+            let path = path_of(dir, start);
+            return Err(MetadataError::Unopenable(format!("{} is gone", path.display())));
+        }
+        let first = start;
+        let (file, end) = loop {
+            starts.retain(|later| *later > start);
+            let path = path_of(dir, start);
+            let (bytes, mut end) = (std::fs::read(&path).map_err(failure)?, start);
+            while let Some(record) = record_in(&bytes[(end - start) as usize..], end, 0) {
+                end += record.len as u64;
+                replay(Replayed::Commit(record.rows));
+            }
+            let goes_on = starts.first() == Some(&end);
+            if !goes_on {
+                drop_tail(dir, (start, end), &starts)?;
+            }
+            let file = File::options().write(true).open(&path).map_err(failure)?;
+            file.sync_data().map_err(failure)?;
+            if !goes_on {
+                break (Arc::new(file), end);
+            }
+            start = end;
+            replay(Replayed::File(start));
+        };
+        let folder = File::open(dir).map_err(failure)?;
+        folder.sync_all().map_err(failure)?;
+        let state = Mutex::new(State {
+            file,
+            start,
+            unsynced: Vec::new(),
+            end,
+            zeroed: end,
+            durable: end,
+            named: start,
+            is_syncing: false,
+            failed: None,
+            record: Run::default(),
+        });
+        let log = Self { dir: dir.to_owned(), folder, state, synced: Condvar::new() };
+        log.remove_before(first);
+        Ok(log)
+    }
+
+    /// The positions of the records in the newest file.
+    pub fn newest(&self) -> Range<u64> {
+        let state = self.state.lock();
+        state.start..state.end
+    }
+
+    fn sound(&self) -> Result<MutexGuard<'_, State>, MetadataError> {
+        let state = self.state.lock();
+        state.failed.as_deref().map(poisoned).map_or(Ok(state), Err)
+    }
+
+    /// Goes on in `file`, which may be one that fails; the one before.
+    #[cfg(test)]
+    pub fn swap(&self, file: Arc<File>) -> Arc<File> {
+        std::mem::replace(&mut self.state.lock().file, file)
+    }
+
+    /// Whether it takes commits.
+    pub fn check(&self) -> Result<(), MetadataError> {
+        self.sound().map(drop)
+    }
+
+    /// Nothing is taken from now on, for this reason.
+    pub fn poison(&self, reason: String) {
+        self.state.lock().failed.get_or_insert(reason);
+    }
+
+    /// Hands a commit of less than 4 GiB to the operating system. After an error it is not
+    /// in the log, and later ones may be.
+    pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<(), MetadataError> {
+        let state = &mut *self.sound()?;
+        let mut record = std::mem::take(&mut state.record);
+        record.0.clear();
+        record.0.extend([VERSION, 0, 0, 0, 0]);
+        record.0.extend(state.durable.to_le_bytes());
+        rows.for_each(|row| record.push(row));
+        let len = (record.0.len() - HEAD) as u32;
+        record.0[1..5].copy_from_slice(&len.to_le_bytes());
+        record.0.extend(checksum(&record.0, state.end));
+        // What a failure leaves is no record: it is written over, or a torn tail.
+        state.file.write_all_at(&record.0, state.end - state.start).map_err(failure)?;
+        state.end += record.0.len() as u64;
+        if record.0.capacity() <= KEPT_BYTES {
+            state.record = record;
+        }
+        Ok(())
+    }
+
+    /// Goes on in a new file; the position of its first byte. The newest must not be empty.
+    pub fn rotate(&self) -> Result<u64, MetadataError> {
+        let state = &mut *self.sound()?;
+        let file = File::create_new(path_of(&self.dir, state.end)).map_err(failure)?;
+        state.unsynced.push(std::mem::replace(&mut state.file, Arc::new(file)));
+        (state.start, state.zeroed) = (state.end, state.end);
+        Ok(state.start)
+    }
+
+    /// Returns when all that was appended or begun before the call is durable. One caller flushes
+    /// for all, and commits go on meanwhile. A failure poisons: the kernel tells of it once.
+    pub fn sync(&self) -> Result<(), MetadataError> {
+        let mut state = self.state.lock();
+        let wanted = (state.end, state.start);
+        loop {
+            if let Some(reason) = &state.failed {
+                return Err(poisoned(reason));
+            }
+            if state.durable >= wanted.0 && state.named >= wanted.1 {
+                return Ok(());
+            }
+            if state.is_syncing {
+                self.synced.wait(&mut state);
+                continue;
+            }
+            state.is_syncing = true;
+            state.zero_ahead();
+            let (end, start, is_named) = (state.end, state.start, state.named == state.start);
+            let mut files = std::mem::take(&mut state.unsynced);
+            files.push(Arc::clone(&state.file));
+            let result = MutexGuard::unlocked(&mut state, || {
+                failpoint::reach("metadata.persist.begun");
+                files.iter().try_for_each(|file| file.sync_data())?;
+                failpoint::reach("metadata.persist.ended");
+                if is_named { Ok(()) } else { self.folder.sync_all() }
+            });
+            match result {
+                Ok(()) => (state.durable, state.named) = (end, start),
+                Err(error) => state.failed = Some(format!("a sync failed: {error}")),
+            }
+            state.is_syncing = false;
+            self.synced.notify_all();
+        }
+    }
+
+    /// Syncs, and says so by a record without rows: damage of the last commits is known as such.
+    pub fn close(&self) -> Result<(), MetadataError> {
+        self.sync()?;
+        self.append(std::iter::empty())?;
+        let state = self.state.lock();
+        state.file.set_len(state.end - state.start).map_err(failure)
+    }
+
+    /// Removes the files that tables have all of. One that stays goes the next time.
+    pub fn remove_before(&self, position: u64) {
+        let removed = starts_in(&self.dir).and_then(|starts| {
+            let mut done = starts.into_iter().filter(|start| *start < position);
+            done.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
+        });
+        if let Err(error) = removed {
+            tracing::warn!(%error, "a file of the metadata's log stays, though tables have it");
+        }
+    }
+}
+
+impl State {
+    fn zero_ahead(&mut self) {
+        let is_small = self.end > self.start && self.end - self.durable <= SMALL_SYNC;
+        if !is_small || self.zeroed > self.end + SMALL_SYNC {
+            return;
+        }
+        let from = self.zeroed.max(self.end);
+        // Also after a failure: it is not tried again at each sync.
+        self.zeroed = from + ZEROS.len() as u64;
+        if let Err(error) = self.file.write_all_at(&ZEROS, from - self.start) {
+            tracing::debug!(%error, "the log grows with each sync");
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Finds the paths of files by their content, for messages and listings.
+//!
+//! There is no index from contents to inodes, so a lookup scans the inode table. The scan is
+//! bounded, and its results are cached.
+
+use std::collections::{HashMap, HashSet, hash_map};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quick_cache::sync::Cache;
+
+use super::Namespace;
+use crate::metadata::checkpoint::Table;
+use crate::metadata::checkpoint::dirty_marks::Change;
+use crate::metadata::error::MetadataError;
+use crate::metadata::records::PinState;
+use crate::types::{Cid, Ino, Name, printable_path};
+
+/// Inodes that one lookup reads at most.
+const SCAN_LIMIT: usize = 2_000_000;
+const PAGE: usize = 1024;
+const CACHE_ENTRIES: usize = 4096;
+/// How long a content whose file was not found is not searched for again.
+const RETRY_MISS: Duration = Duration::from_mins(1);
+
+/// A directory, and a name in it.
+type Entry = (Ino, Name);
+
+#[derive(Clone)]
+enum Cached {
+    Found(Entry),
+    Missed(Instant),
+}
+
+/// Maps contents to the path of one file that has them.
+pub(crate) struct PathFinder {
+    namespace: Arc<Namespace>,
+    cache: Cache<Cid, Cached>,
+}
+
+impl PathFinder {
+    pub fn new(namespace: Arc<Namespace>) -> Self {
+        Self { namespace, cache: Cache::new(CACHE_ENTRIES) }
+    }
+
+    /// Printable paths from the volume's root. Contents without a named file are left out.
+    pub fn paths(
+        &self,
+        roots: impl IntoIterator<Item = Cid>,
+    ) -> Result<HashMap<Cid, String>, MetadataError> {
+        let (mut entries, mut wanted) = (Vec::new(), HashSet::new());
+        for root in roots {
+            match self.cache.get(&root) {
+                Some(Cached::Found(entry)) if self.content_of(&entry)? == Some(root) => {
+                    entries.push((root, entry));
+                }
+                Some(Cached::Missed(at)) if at.elapsed() < RETRY_MISS => {}
+                _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
+                    self.cache.insert(root, Cached::Missed(Instant::now()));
+                    wanted.insert(root);
+                }
+                _ => {}
+            }
+        }
+        for (directory, files) in self.scan(wanted)? {
+            entries.extend(self.names_in(directory, files)?);
+        }
+        let (mut directories, mut paths) = (HashMap::new(), HashMap::new());
+        for (root, (directory, name)) in entries {
+            let parent = match directories.entry(directory) {
+                hash_map::Entry::Occupied(known) => known.into_mut(),
+                hash_map::Entry::Vacant(new) => {
+                    new.insert(unless_removed(self.namespace.path_of(directory))?.flatten())
+                }
+            };
+            if let Some(parent) = parent {
+                let parent = parent.strip_suffix(b"/").unwrap_or(parent);
+                paths.insert(root, printable_path(&[parent, b"/", name.as_bytes()].concat()));
+            }
+            self.cache.insert(root, Cached::Found((directory, name)));
+        }
+        Ok(paths)
+    }
+
+    /// The first `limit` contents below their minimum of copies, the riskiest first.
+    pub fn riskiest(&self, limit: usize) -> Result<Vec<Cid>, MetadataError> {
+        let mut roots = Vec::new();
+        for (_, root) in self.namespace.waiting_page(None)?.into_iter().take(limit) {
+            let record = self.namespace.content(&root)?;
+            roots.extend(record.is_some_and(|one| one.pin == PinState::BelowMin).then_some(root));
+        }
+        Ok(roots)
+    }
+
+    fn content_of(&self, (directory, name): &Entry) -> Result<Option<Cid>, MetadataError> {
+        let entry = self.namespace.lookup(*directory, name);
+        let inode = unless_removed(entry.and_then(|entry| self.namespace.inode(entry.ino)))?;
+        Ok(inode.and_then(|inode| inode.content))
+    }
+
+    /// One inode for each wanted content, grouped by parent directory.
+    fn scan(
+        &self,
+        mut wanted: HashSet<Cid>,
+    ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>, MetadataError> {
+        let (mut found, mut scanned) = (HashMap::<_, HashMap<_, _>>::new(), 0);
+        if wanted.is_empty() {
+            return Ok(found);
+        }
+        self.namespace.each_row(&[Table::Inodes], &mut |row| {
+            if let Change::Inode(ino, Some(inode)) = row
+                && let Some(root) = inode.content
+                && inode.nlink > 0
+                && wanted.remove(&root)
+            {
+                found.entry(inode.parent).or_default().insert(ino, root);
+            }
+            scanned += 1;
+            if wanted.is_empty() || scanned == SCAN_LIMIT {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
+        Ok(found)
+    }
+
+    /// Lists a directory once to find the names of `files`.
+    fn names_in(
+        &self,
+        directory: Ino,
+        mut files: HashMap<Ino, Cid>,
+    ) -> Result<Vec<(Cid, Entry)>, MetadataError> {
+        let (mut found, mut after) = (Vec::new(), 0);
+        while let Some(page) =
+            unless_removed(self.namespace.read_directory(directory, after, PAGE))?
+        {
+            for (name, entry) in page.entries {
+                after = entry.cookie;
+                found.extend(files.remove(&entry.ino).map(|root| (root, (directory, name))));
+            }
+            if page.last || files.is_empty() {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Files and directories may be removed while a lookup runs.
+fn unless_removed<T>(result: Result<T, MetadataError>) -> Result<Option<T>, MetadataError> {
+    match result {
+        Err(MetadataError::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,257 @@
+//! Copies a part of the tree as it was at one moment: names, attributes, and what files
+//! refer to. No byte of a file is read or written.
+//!
+//! Whatever is cut off leaves a tree that is sound: a directory's row counts the entries
+//! that it has so far.
+
+use std::collections::HashMap;
+
+use super::entries::{count_link, dentry_key, order_key};
+use super::{FIRST_COOKIE, Namespace, Tx, directory, xattrs};
+use crate::metadata::engine::traits::Reader;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{
+    DentryRecord, InodeRecord, OrderRecord, Stored, damaged, decode, encode,
+};
+use crate::types::{FileKind, Ino, Name, Timestamp};
+
+/// Entries that one transaction makes at most.
+const PAGE: usize = 512;
+
+/// What a copy has, hard links once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TreeCounts {
+    /// Regular files, links and special nodes.
+    pub files: u64,
+    /// Directories, the top included.
+    pub directories: u64,
+    /// Sum of the sizes of regular files.
+    pub bytes: u64,
+}
+
+/// Told after each page; an error ends the copy.
+pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
+
+/// Where the numbers of copies come from.
+pub(crate) enum Numbers {
+    /// Those of a snapshot.
+    Snapshot(u64),
+    /// New ones, in the living tree below this directory; and of what has several links,
+    /// those that were given out.
+    Living(Ino, HashMap<Ino, Ino>),
+}
+
+/// A name for an inode, at a place that is reserved for it.
+pub(crate) struct Place {
+    pub parent: Ino,
+    pub name: Name,
+    pub cookie: u64,
+}
+
+struct Entry {
+    place: Place,
+    ino: Ino,
+    /// It may have come by another name.
+    linked: bool,
+    inode: InodeRecord,
+    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+pub(crate) struct Copier<'c, 'p> {
+    tree: &'c Namespace,
+    /// The moment.
+    from: &'c dyn Reader,
+    numbers: Numbers,
+    now: Timestamp,
+    entries: Vec<Entry>,
+    /// Directories whose entries are to be copied, each with its copy.
+    stack: Vec<(Ino, Ino)>,
+    counts: TreeCounts,
+    progress: CopyProgress<'p>,
+}
+
+impl<'c, 'p> Copier<'c, 'p> {
+    pub fn new(
+        tree: &'c Namespace,
+        from: &'c dyn Reader,
+        numbers: Numbers,
+        now: Timestamp,
+        progress: CopyProgress<'p>,
+    ) -> Self {
+        let (entries, stack) = (Vec::new(), Vec::new());
+        Self { tree, from, numbers, now, entries, stack, counts: TreeCounts::default(), progress }
+    }
+
+    /// Copies `top` with all below it to a place; the number that it has there.
+    pub fn copy(mut self, top: Ino, place: Place) -> Result<(Ino, TreeCounts), MetadataError> {
+        let copied = self.add(top, place)?;
+        if let (Numbers::Snapshot(_), Some(entry)) = (&self.numbers, self.entries.first_mut()) {
+            self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
+        }
+        while let Some((from, to)) = self.stack.pop() {
+            let mut after = 0;
+            loop {
+                let page = directory::page(self.from, from, after, PAGE)?;
+                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+                for (name, dentry) in page.entries {
+                    self.add(dentry.ino, Place { parent: to, name, cookie: dentry.cookie })?;
+                }
+                if page.last {
+                    break;
+                }
+            }
+        }
+        self.write()?;
+        Ok((copied, self.counts))
+    }
+
+    fn row<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+        self.from.get(key)?.map(|value| decode(key, &value)).transpose()
+    }
+
+    fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino, MetadataError> {
+        match &mut self.numbers {
+            Numbers::Snapshot(number) => Ok(ino.in_snapshot(*number)),
+            Numbers::Living(_, given) => {
+                if let Some(known) = given.get(&ino) {
+                    return Ok(*known);
+                }
+                let new = self.tree.next_ino()?;
+                if linked {
+                    given.insert(ino, new);
+                }
+                Ok(new)
+            }
+        }
+    }
+
+    fn add(&mut self, ino: Ino, place: Place) -> Result<Ino, MetadataError> {
+        let key = keys::inode(ino);
+        let row: Option<InodeRecord> = self.row(&key)?;
+        let row = row.ok_or_else(|| damaged(&key, "a name leads here, and nothing is here"))?;
+        let is_directory = row.kind == FileKind::Directory;
+        let linked = !is_directory && row.nlink > 1;
+        let new = self.number_of(ino, linked)?;
+        let xattrs = if row.has_xattrs { xattrs::all_of(self.from, ino)? } else { Vec::new() };
+        let mut inode = InodeRecord {
+            parent: place.parent,
+            nlink: if is_directory { 2 } else { 1 },
+            has_xattrs: !xattrs.is_empty(),
+            ..row
+        };
+        if is_directory {
+            (inode.entries, inode.size, inode.next_cookie) = (0, 0, FIRST_COOKIE);
+            self.stack.push((ino, new));
+        }
+        if matches!(self.numbers, Numbers::Living(..)) {
+            inode.ctime = self.now;
+        }
+        self.entries.push(Entry { place, ino: new, linked, inode, xattrs });
+        if self.entries.len() == PAGE {
+            self.write()?;
+        }
+        Ok(new)
+    }
+
+    fn write(&mut self) -> Result<(), MetadataError> {
+        let entries = std::mem::take(&mut self.entries);
+        let below = match self.numbers {
+            Numbers::Snapshot(_) => None,
+            Numbers::Living(below, _) => Some(below),
+        };
+        let (from, now) = (self.from, self.now);
+        let made = self.tree.run(|tx| put_all(tx, &entries, (from, now), below))?;
+        self.counts.files += made.files;
+        self.counts.directories += made.directories;
+        self.counts.bytes += made.bytes;
+        (self.progress)(&self.counts)
+    }
+}
+
+/// `below`: the directory of the living tree in which all of it comes to be.
+fn put_all(
+    tx: &mut Tx<'_>,
+    entries: &[Entry],
+    moment: (&dyn Reader, Timestamp),
+    below: Option<Ino>,
+) -> Result<TreeCounts, MetadataError> {
+    let mut counts = TreeCounts::default();
+    // The row of the directory that the last entry came into.
+    let mut last: Option<(Ino, InodeRecord)> = None;
+    for entry in entries {
+        let parent = entry.place.parent;
+        if last.as_ref().is_none_or(|(ino, _)| *ino != parent) {
+            if let Some((ino, row)) = last.take() {
+                tx.put_inode(ino, &row);
+            }
+            last = Some((parent, tx.directory(parent)?));
+        }
+        if let Some((_, directory)) = &mut last {
+            put_name(tx, directory, entry);
+        }
+        let known = if entry.linked { tx.get(&keys::inode(entry.ino))? } else { None };
+        match known {
+            Some(known) => put_link(tx, entry, known)?,
+            None => put_node(tx, entry, moment, below, &mut counts)?,
+        }
+    }
+    if let Some((ino, row)) = last {
+        tx.put_inode(ino, &row);
+    }
+    Ok(counts)
+}
+
+fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
+    let Place { parent, name, cookie } = &entry.place;
+    let (ino, kind, cookie) = (entry.ino, entry.inode.kind, *cookie);
+    directory.entries += 1;
+    directory.size += name.as_bytes().len() as u64;
+    directory.nlink += u32::from(kind == FileKind::Directory);
+    directory.next_cookie = directory.next_cookie.max(cookie + 1);
+    tx.put(dentry_key(*parent, name), &DentryRecord { ino, kind, cookie });
+    let order = OrderRecord { name: name.clone(), ino, kind };
+    tx.inner.put(&order_key(*parent, cookie), &encode(&order));
+}
+
+/// Another name for what was copied already.
+fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<(), MetadataError> {
+    if known.nlink == 1 {
+        count_link(tx, entry.ino, known.parent, 1)?;
+    }
+    count_link(tx, entry.ino, entry.place.parent, 1)?;
+    tx.put_inode(entry.ino, &InodeRecord { nlink: known.nlink + 1, ..known });
+    Ok(())
+}
+
+fn put_node(
+    tx: &mut Tx<'_>,
+    entry: &Entry,
+    (from, now): (&dyn Reader, Timestamp),
+    below: Option<Ino>,
+    counts: &mut TreeCounts,
+) -> Result<(), MetadataError> {
+    let inode = &entry.inode;
+    match inode.kind {
+        FileKind::Directory => counts.directories += 1,
+        _ => counts.files += 1,
+    }
+    if inode.kind == FileKind::File {
+        counts.bytes += inode.size;
+    }
+    if let Some(root) = &inode.content {
+        tx.share_content(root, from, now)?;
+    }
+    for (name, value) in &entry.xattrs {
+        let key = keys::under(keys::XATTR, entry.ino, name);
+        tx.inner.put(&key, value);
+        tx.marked.push(key);
+    }
+    if let Some(below) = below {
+        tx.delta.inode(None, Some(inode));
+        // No directory of the copy has a quota of its own.
+        tx.charge_new(below, inode)?;
+    }
+    tx.put_inode(entry.ino, inode);
+    Ok(())
+}
