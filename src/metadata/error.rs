@@ -1,3 +1,5 @@
+//! The error type of the metadata layer.
+
 use crate::types::Ino;
 
 /// What a metadata operation can answer instead of a result. Each POSIX

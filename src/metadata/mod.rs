@@ -12,36 +12,54 @@
 
 mod catalog;
 pub mod checkpoint;
+mod database;
 mod engine;
 mod error;
 mod events;
 mod history;
 pub(crate) mod keys;
 mod namespace;
+mod open;
 mod records;
 #[cfg(test)]
 mod tests;
 
+pub use self::catalog::contents::ContentCommit;
+pub(crate) use self::catalog::coverage::Holders;
+pub(crate) use self::catalog::notes::Note;
+#[cfg(test)]
+pub(crate) use self::catalog::notes::NoteRecord;
+pub use self::catalog::pins::{PinOrder, PinPage, PinRow, Risk};
+pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
+pub use self::catalog::stats::Stats;
+pub use self::checkpoint::change::Change;
+pub use self::checkpoint::dirty_marks::MarkToken;
+pub use self::database::Namespace;
 pub use self::engine::embedded::EmbeddedEngine;
 #[cfg(any(test, fuzzing))]
 pub use self::engine::embedded::fuzz_log;
 pub use self::engine::memory::{MemoryEngine, MemoryState};
 pub use self::engine::traits::{Commit, Engine, Reader, Transaction, transact};
 pub use self::error::MetadataError;
+pub use self::events::record::EventRecord;
 pub use self::events::{
     EventFile, EventKind, EventLog, EventPage, EventQuery, NumberedEvent, Retention, Severity,
     check_event_file, check_events_of,
 };
 pub use self::history::{History, HistoryQuery, HistorySeries, Metric, Unit};
-pub use self::namespace::{
-    Change, ContentCommit, Created, DirectoryPage, EventRecord, KeepStrictest, MarkToken,
-    Namespace, NewNode, PinOrder, PinPage, PinRow, Problem, QuotaLimits, QuotaUsage, Removed,
-    RenameMode, Risk, SNAPSHOTS_FOLDER, SetAttributes, SnapshotNote, Stats, TreeCounts,
-    merge_policies,
-};
-pub(crate) use self::namespace::{Holders, Note, PathFinder, Principal, TreeCheck};
+pub use self::namespace::directory::DirectoryPage;
+pub use self::namespace::entries::{Created, NewNode, Removed};
+pub use self::namespace::fsck::problem::Problem;
+pub use self::namespace::inodes::SetAttributes;
+pub use self::namespace::limits::SNAPSHOTS_FOLDER;
+pub(crate) use self::namespace::path_finder::PathFinder;
+pub(crate) use self::namespace::permissions::{Principal, TreeCheck};
 #[cfg(test)]
-pub(crate) use self::namespace::{NoteRecord, OrphanRecord, UsageRecord};
+pub(crate) use self::namespace::quota::records::{OrphanRecord, UsageRecord};
+pub use self::namespace::quota::records::{QuotaLimits, QuotaUsage};
+pub use self::namespace::rename::RenameMode;
+pub use self::namespace::snapshots::SnapshotNote;
+pub use self::namespace::tree_copy::TreeCounts;
 pub use self::records::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, MoveKind,
     MoveRecord, PinState, PolicyRecord, QueueRecord, StagedRecord, TryRecord, VerifyMethod,

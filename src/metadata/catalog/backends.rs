@@ -1,11 +1,13 @@
+//! The stored state of each backend, and the pause flag of the replication queue.
+
 use std::ops::ControlFlow;
 
+use super::coverage::TrustedSince;
 use super::notes::Note;
-use super::stats::TrustedSince;
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
 use crate::metadata::records::{BackendRecord, ContentRecord, damaged, decode, encode};
 use crate::types::{BackendId, Timestamp};
 

@@ -1,10 +1,12 @@
+//! Content records: reference counts, replicas and replication queue entries.
+
 use std::ops::ControlFlow;
 
-use super::policies::merge_policies;
+use super::policy_set::merge_policies;
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
 use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, Stored, damaged,
     decode, encode,

@@ -1,8 +1,10 @@
+//! Stored migration jobs, and the scans over files that they need.
+
 use std::ops::ControlFlow;
 
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::Namespace;
 use crate::metadata::records::{DentryRecord, InodeRecord, MoveRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino, Name};
 

@@ -4,9 +4,11 @@
 pub(super) mod backends;
 pub(super) mod contents;
 pub(super) mod coverage;
+mod coverage_store;
 mod migrations;
 pub(super) mod notes;
 pub(super) mod pins;
 pub(super) mod policies;
+pub(super) mod policy_set;
 mod staged;
 pub(super) mod stats;

@@ -1,12 +1,13 @@
 //! Small JSON values that upper layers keep beside the tree. They share the tree's write-ahead
 //! log, so they are exactly as old as the tree, but they are not part of checkpoints.
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::Namespace;
-use crate::metadata::records::damaged;
+use crate::metadata::keys;
+use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::types::BackendId;
 
 /// The key of a note.
@@ -36,6 +37,15 @@ impl Note<'_> {
     }
 }
 
+/// What a layer above keeps in one row, in a form that it knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NoteRecord {
+    /// JSON; see `src/docs/format.md`.
+    pub json: Vec<u8>,
+}
+
+impl Stored for NoteRecord {}
+
 impl Namespace {
     /// Reads a note; `None` if it was never written.
     pub(crate) fn read_note<T: DeserializeOwned>(
@@ -56,5 +66,50 @@ impl Namespace {
         let key = note.key();
         let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
         self.store_note(&key, &json)
+    }
+
+    fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
+        let record = encode(&NoteRecord { json: json.to_vec() });
+        self.run(|tx| {
+            tx.inner.put(key, &record);
+            Ok(())
+        })
+    }
+
+    fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        let value = self.engine.get(key)?;
+        value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
+    }
+
+    /// Keeps the alarms that hold for the next life of the volume.
+    ///
+    /// # Errors
+    /// `Storage`.
+    pub fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError> {
+        self.store_note(keys::ALARMS, json)
+    }
+
+    /// What [`Namespace::store_alarms`] kept.
+    ///
+    /// # Errors
+    /// `Damaged`, `Storage`.
+    pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.stored_note(keys::ALARMS)
+    }
+
+    /// Keeps what was read and asked of backends in the running month.
+    ///
+    /// # Errors
+    /// `Storage`.
+    pub fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError> {
+        self.store_note(keys::SPENT, json)
+    }
+
+    /// What [`Namespace::store_spending`] kept.
+    ///
+    /// # Errors
+    /// `Damaged`, `Storage`.
+    pub fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError> {
+        self.stored_note(keys::SPENT)
     }
 }

@@ -1,11 +1,13 @@
+//! Secondary indexes of pins: by risk, damage, backend, size and age.
+
 use std::ops::{ControlFlow, RangeInclusive};
 
 use super::backends;
 use super::stats::Delta;
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 use crate::types::{BackendId, Cid, cid};
 

@@ -1,26 +1,13 @@
-use std::collections::BTreeSet;
+//! Replication policies, and the pending tree walks that apply them.
+
 use std::ops::ControlFlow;
 
+use super::policy_set::KeepStrictest;
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
 use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
 use crate::types::Ino;
-
-/// Keeps the strictest numbers of policies where there are too many.
-pub type KeepStrictest = Box<dyn Fn(&mut Vec<u32>) + Send + Sync>;
-
-/// Adds numbers of policies to a content's; none is the volume's own, 0 among others.
-pub fn merge_policies(into: &mut Vec<u32>, other: &[u32]) {
-    if into.as_slice() == other {
-        return;
-    }
-    let own = |numbers: &[u32]| numbers.is_empty().then_some(0);
-    let first = [own(into), own(other)].into_iter().flatten();
-    let all: BTreeSet<u32> =
-        first.chain(into.iter().copied()).chain(other.iter().copied()).collect();
-    *into = if all.iter().eq(&[0]) { Vec::new() } else { all.into_iter().collect() };
-}
 
 fn key(number: u32) -> Vec<u8> {
     [&[keys::POLICY], number.to_be_bytes().as_slice()].concat()

@@ -1,9 +1,11 @@
+//! Records of files whose data is staged but not yet committed as a content.
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
 use crate::metadata::records::{StagedRecord, damaged, decode, encode};
 use crate::types::Ino;
 

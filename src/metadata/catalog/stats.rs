@@ -1,6 +1,8 @@
-use std::collections::{BTreeMap, HashMap};
+//! Volume-wide counters, and the change that one transaction makes to them.
 
-use super::coverage::Coverage;
+use std::collections::BTreeMap;
+
+use super::coverage::{Coverage, TrustedSince};
 use crate::metadata::records::{ContentRecord, CopyState, InodeRecord, QueueRecord, Stored};
 use crate::types::{BackendId, FileKind, Timestamp};
 
@@ -10,9 +12,6 @@ impl Stored for Stats {
     /// when it gets format 7.
     const ADDED: &'static [&'static [u8]] = &[&[0, 0], &[0, 0]];
 }
-
-/// Since when each backend is trusted; one that is not there: always.
-pub(crate) type TrustedSince = HashMap<BackendId, Timestamp>;
 
 /// Counters of the whole volume; exact after every commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

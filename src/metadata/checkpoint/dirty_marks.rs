@@ -1,34 +1,19 @@
+//! Tracks the rows that changed since the last checkpoint, and reads the rows for the next one.
+
 use std::ops::ControlFlow;
 
-use crate::metadata::checkpoint::Table;
+use super::change::Change;
+use super::tables::Table;
+use crate::metadata::database::Namespace;
 use crate::metadata::engine::row_buffer::scan_ahead;
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
-use crate::metadata::events::unsealed::EventRecord;
 use crate::metadata::keys;
-use crate::metadata::namespace::Namespace;
-use crate::metadata::records::{
-    ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode, encode,
-};
+use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::types::{Cid, Ino, Name};
 
 /// Marks that are held, or removed in one transaction, at most.
 const PAGE: usize = 1024;
-
-/// One row of a checkpoint; `None` means that it is gone.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// Of table `inodes`.
-    Inode(Ino, Option<InodeRecord>),
-    /// Of table `dentries`: the directory and the name.
-    Dentry(Ino, Name, Option<DentryRecord>),
-    /// Of table `xattrs`: inode, name, value.
-    Xattr(Ino, Vec<u8>, Option<Vec<u8>>),
-    /// Of tables `contents` and `copies`.
-    Content(Cid, Option<ContentRecord>),
-    /// Of table `events`.
-    Event(u64, EventRecord),
-}
 
 /// The moment of a checkpoint's snapshot; clears the marks it has taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

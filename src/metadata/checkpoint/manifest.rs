@@ -1,3 +1,5 @@
+//! The manifest, which names the files of one checkpoint and their CIDs.
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};

@@ -6,12 +6,13 @@
 //! What is here writes and reads files; when, and where copies go, is the
 //! checkpointer's business.
 
+pub(super) mod change;
 pub(super) mod dirty_marks;
 mod manifest;
 mod read;
 mod restore;
 mod sql;
-mod tables;
+pub(super) mod tables;
 mod write;
 
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};

@@ -1,3 +1,5 @@
+//! Reads the Parquet files of a base and its deltas.
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,9 +10,10 @@ use arrow_array::{Array, ArrayRef};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
+use super::change::Change;
 use super::tables::{Cell, Kind, Row, Table, change_of, copy_of};
 use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::{Change, EventRecord};
+use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
 use crate::types::{Cid, Ino, Name};
 

@@ -1,13 +1,15 @@
+//! Loads the rows of a checkpoint into the engine.
+
 use std::ops::ControlFlow;
 
-use super::dirty_marks::Change;
+use super::change::Change;
 use crate::metadata::catalog::contents::ContentChange;
 use crate::metadata::catalog::stats::Delta;
+use crate::metadata::database::{Begun, Namespace, Tx};
 use crate::metadata::engine::row_buffer::scan_ahead;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Begun, Namespace, Tx};
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino};
 

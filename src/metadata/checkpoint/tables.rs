@@ -7,9 +7,10 @@ use std::borrow::Cow;
 
 use serde::de::value::{self, StrDeserializer};
 
+use super::change::Change;
 use crate::metadata::error::MetadataError;
-use crate::metadata::events::Severity;
-use crate::metadata::namespace::{Change, EventRecord};
+use crate::metadata::events::kind::Severity;
+use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::{
     ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, PinState, VerifyMethod,
 };

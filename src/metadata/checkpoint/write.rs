@@ -1,3 +1,5 @@
+//! Writes bases and deltas as Parquet files.
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,9 +17,9 @@ use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::properties::{WriterProperties, WriterPropertiesBuilder};
 use parquet::schema::types::ColumnPath;
 
+use super::change::Change;
 use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::Change;
 use crate::runtime::failpoint;
 
 /// Rows that are held before they are encoded.

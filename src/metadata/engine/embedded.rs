@@ -1,7 +1,11 @@
+//! The default engine: a log-structured merge tree with its own write-ahead log.
+
 mod bulk;
 mod conflicts;
+mod errors;
 mod expiry;
 mod external_sort;
+mod free_space;
 mod legacy_journal;
 mod lsm_tree;
 mod versioned_rows;
@@ -9,7 +13,7 @@ mod wal;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::thread::JoinHandle;
 
 use fjall::compaction::Leveled;
@@ -21,7 +25,9 @@ use crate::runtime::{Room, descriptor_share};
 use crate::telemetry::metrics;
 
 use self::conflicts::{Conflicts, Reads, Running};
+use self::errors::{opening, storage};
 use self::expiry::Expired;
+use self::free_space::Space;
 use self::lsm_tree::{Tree, View};
 use self::versioned_rows::{NOW, Rows, Visit, scan_over};
 #[cfg(any(test, fuzzing))]
@@ -47,14 +53,6 @@ const BLOCK_BYTES: u32 = 8 << 10;
 const CACHED_FILES: usize = 128;
 /// A log of so many bytes is written as tables at the end; less is replayed in a few milliseconds.
 const EMPTIED_BYTES: u64 = 1 << 20;
-/// Below this much free space nothing is added. After a table that a full disk cut
-/// no more commits are taken until the volume is opened again (what was committed
-/// is safe): better to refuse while there is room.
-const RESERVE_BYTES: u64 = 64 << 20;
-/// Below this nothing is removed either: removing writes, too.
-const LAST_BYTES: u64 = 16 << 20;
-/// Commits between two looks at the free space.
-const SPACE_EVERY: u64 = 32;
 
 /// The default engine: a log and memtables over fjall's tables, in the volume's `meta` folder.
 ///
@@ -72,83 +70,6 @@ pub struct EmbeddedEngine {
     /// Where the log ended at the opening.
     opened_at: u64,
     space: Space,
-}
-
-/// Free bytes of the disk, looked at now and then.
-struct Space {
-    probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
-    commits: AtomicU64,
-    free: AtomicU64,
-}
-
-impl Space {
-    fn new(probe: impl Fn() -> std::io::Result<u64> + Send + Sync + 'static) -> Self {
-        Self { probe: Box::new(probe), commits: AtomicU64::new(0), free: AtomicU64::new(u64::MAX) }
-    }
-
-    /// Whether a commit has room: one that removes something may go further.
-    fn admit(&self, removes: bool) -> Result<(), MetadataError> {
-        let known = self.free.load(Ordering::Relaxed);
-        let due = self.commits.fetch_add(1, Ordering::Relaxed).is_multiple_of(SPACE_EVERY);
-        let free = if due || known < RESERVE_BYTES {
-            // A disk that does not tell is not full: the log will say.
-            let free = (self.probe)().unwrap_or(u64::MAX);
-            self.free.store(free, Ordering::Relaxed);
-            free
-        } else {
-            known
-        };
-        let wanted = if removes { LAST_BYTES } else { RESERVE_BYTES };
-        if free < wanted { Err(MetadataError::NoSpace) } else { Ok(()) }
-    }
-}
-
-/// Of each commit and sync after one has failed.
-fn poisoned(reason: &str) -> MetadataError {
-    MetadataError::Storage(format!(
-        "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
-         unmount and mount again"
-    ))
-}
-
-fn storage(error: &fjall::Error) -> MetadataError {
-    if let fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) = error
-        && io.kind() == std::io::ErrorKind::StorageFull
-    {
-        return MetadataError::NoSpace;
-    }
-    let text = match error {
-        fjall::Error::Locked => "the metadata is in use by another process".into(),
-        fjall::Error::Poisoned => return poisoned("a write or sync failed earlier"),
-        fjall::Error::Io(io) => io.to_string(),
-        fjall::Error::InvalidVersion(found) => {
-            format!(
-                "its files have another format ({found:?}) than this cairn's: use a newer cairn"
-            )
-        }
-        fjall::Error::JournalRecovery(reason) => format!("its journal is damaged ({reason})"),
-        other => other.to_string(),
-    };
-    MetadataError::Storage(text)
-}
-
-/// An error while opening: damage, unless somebody else is to blame.
-fn opening(error: &fjall::Error) -> MetadataError {
-    use std::io::ErrorKind as Kind;
-    match error {
-        fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::InvalidVersion(Some(_)) => {
-            storage(error)
-        }
-        fjall::Error::Io(io)
-            if !matches!(
-                io.kind(),
-                Kind::NotFound | Kind::AlreadyExists | Kind::UnexpectedEof | Kind::InvalidData
-            ) =>
-        {
-            storage(error)
-        }
-        other => MetadataError::Unopenable(other.to_string()),
-    }
 }
 
 impl EmbeddedEngine {

@@ -1,3 +1,5 @@
+//! An engine that keeps all rows in memory.
+
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;

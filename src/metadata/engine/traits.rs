@@ -1,3 +1,5 @@
+//! The traits of a storage engine: point reads, snapshots and optimistic transactions.
+
 use std::ops::ControlFlow;
 
 use crate::metadata::error::MetadataError;

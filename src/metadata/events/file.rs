@@ -21,8 +21,8 @@ use parquet::file::properties::WriterProperties;
 
 use super::kind::Severity;
 use super::query::{EventQuery, NumberedEvent};
+use super::record::EventRecord;
 use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::EventRecord;
 use crate::types::Timestamp;
 
 /// The newest format of an event file.

@@ -1,3 +1,5 @@
+//! Event kinds and severities.
+
 use serde::{Deserialize, Serialize};
 
 /// How much an event matters.

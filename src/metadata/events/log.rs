@@ -1,3 +1,5 @@
+//! The event log: sealing, retention, and queries over files and unsealed rows.
+
 use std::collections::HashMap;
 use std::fs;
 use std::ops::ControlFlow;
@@ -10,8 +12,8 @@ use parking_lot::Mutex;
 use super::file::EventFile;
 use super::file::{self, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, Page};
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::Namespace;
 use crate::types::Timestamp;
 
 /// Rows that make a sealing due: a base has all rows again, and a file costs each

@@ -8,9 +8,10 @@
 //! audit, not the truth: no state is read from it.
 
 mod file;
-mod kind;
+pub(super) mod kind;
 mod log;
 mod query;
+pub(super) mod record;
 pub(super) mod unsealed;
 
 pub use self::file::{EventFile, check_event_file, check_events_of};

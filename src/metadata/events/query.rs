@@ -1,9 +1,11 @@
+//! Event filters and result pages.
+
 use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
 use super::kind::Severity;
-use crate::metadata::namespace::EventRecord;
+use super::record::EventRecord;
 use crate::types::Timestamp;
 
 /// Which events are asked for. Parts that are empty exclude nothing.

@@ -1,15 +1,14 @@
+//! Events that are still rows in the engine and not yet sealed into a file.
+
 use std::ops::{ControlFlow, Range};
 use std::sync::atomic::Ordering;
 
-use serde::{Deserialize, Serialize};
-
+use super::record::EventRecord;
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::{Commit, Engine, Reader};
 use crate::metadata::error::MetadataError;
-use crate::metadata::events::{EventKind, Severity};
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Tx};
-use crate::metadata::records::{Stored, decode, encode};
-use crate::types::Timestamp;
+use crate::metadata::records::{decode, encode};
 
 /// Events that wait to be sealed at most; while none can be, the oldest make room
 /// (they are an audit, not the truth).
@@ -19,59 +18,6 @@ const PAGE: u64 = 4096;
 /// Numbers passed over after a recovery: what was numbered since the checkpoint is
 /// not known, and who remembers a number must not miss what has it again.
 const GAP: u64 = 1 << 20;
-
-impl Stored for EventRecord {
-    const VERSION: u8 = 2;
-    /// `severity`: info; `backend`: none; `count`: one.
-    const ADDED: &'static [&'static [u8]] = &[&[0, 0, 1]];
-}
-
-/// Something that happened to the volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventRecord {
-    /// When.
-    pub at: Timestamp,
-    /// What: a name of [`EventKind`], or of a newer version's.
-    pub kind: String,
-    /// To what: a CID, a path, a backend's id, an alarm.
-    pub subject: String,
-    /// For people.
-    pub detail: String,
-    /// How much it matters.
-    pub severity: Severity,
-    /// At which backend; empty: at none.
-    pub backend: String,
-    /// How many of the kind it stands for; mostly 1.
-    pub count: u64,
-}
-
-impl EventRecord {
-    /// An event of a kind, with its severity.
-    #[must_use]
-    pub fn new(at: Timestamp, kind: EventKind, subject: impl Into<String>) -> Self {
-        Self {
-            at,
-            kind: kind.as_str().to_owned(),
-            subject: subject.into(),
-            detail: String::new(),
-            severity: kind.severity(),
-            backend: String::new(),
-            count: 1,
-        }
-    }
-
-    /// With words for people.
-    #[must_use]
-    pub fn detail(self, detail: impl Into<String>) -> Self {
-        Self { detail: detail.into(), ..self }
-    }
-
-    /// At a backend.
-    #[must_use]
-    pub fn backend(self, backend: impl Into<String>) -> Self {
-        Self { backend: backend.into(), ..self }
-    }
-}
 
 /// The number after the last event, never one that a checkpoint or a file has taken;
 /// and how many are rows.
@@ -285,61 +231,5 @@ impl Namespace {
         sequenced.event = sequenced.event.max(next);
         sequenced.event_rows = count;
         Ok(count)
-    }
-}
-
-/// What a layer above keeps in one row, in a form that it knows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NoteRecord {
-    /// JSON; see `src/docs/format.md`.
-    pub json: Vec<u8>,
-}
-
-impl Stored for NoteRecord {}
-
-impl Namespace {
-    pub(crate) fn store_note(&self, key: &[u8], json: &[u8]) -> Result<(), MetadataError> {
-        let record = encode(&NoteRecord { json: json.to_vec() });
-        self.run(|tx| {
-            tx.inner.put(key, &record);
-            Ok(())
-        })
-    }
-
-    pub(crate) fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        let value = self.engine.get(key)?;
-        value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
-    }
-
-    /// Keeps the alarms that hold for the next life of the volume.
-    ///
-    /// # Errors
-    /// `Storage`.
-    pub fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError> {
-        self.store_note(keys::ALARMS, json)
-    }
-
-    /// What [`Namespace::store_alarms`] kept.
-    ///
-    /// # Errors
-    /// `Damaged`, `Storage`.
-    pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError> {
-        self.stored_note(keys::ALARMS)
-    }
-
-    /// Keeps what was read and asked of backends in the running month.
-    ///
-    /// # Errors
-    /// `Storage`.
-    pub fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError> {
-        self.store_note(keys::SPENT, json)
-    }
-
-    /// What [`Namespace::store_spending`] kept.
-    ///
-    /// # Errors
-    /// `Damaged`, `Storage`.
-    pub fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError> {
-        self.stored_note(keys::SPENT)
     }
 }

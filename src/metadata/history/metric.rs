@@ -1,3 +1,5 @@
+//! The metrics that the history records, and their units.
+
 /// What a number counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {

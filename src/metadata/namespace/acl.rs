@@ -1,6 +1,6 @@
 //! ACLs keep step with permission bits, in the transaction that changes either.
 
-use super::{Namespace, Tx};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;

@@ -1,7 +1,10 @@
+//! Lists directories and resolves inodes to paths.
+
 use std::ops::ControlFlow;
 
 use super::entries::order_key;
-use super::{MAX_DEPTH, Namespace};
+use super::limits::MAX_DEPTH;
+use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -109,7 +112,7 @@ impl Namespace {
                 return Err(damaged(&keys::inode(ino), "its parents run in a circle"));
             }
             if at == Ino::SNAPSHOTS {
-                parts.push(super::snapshots::FOLDER.to_vec());
+                parts.push(super::limits::SNAPSHOTS_FOLDER.to_vec());
                 break;
             }
             let inode = self.inode(at)?;

@@ -1,4 +1,7 @@
-use super::{FIRST_COOKIE, MAX_LINKS, Namespace, Tx};
+//! Looks up, creates, links and removes directory entries.
+
+use super::limits::{FIRST_COOKIE, MAX_LINKS};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, decode, encode};
@@ -216,7 +219,7 @@ impl Namespace {
             Some(value) => decode(&key, &value),
             // Found by who knows of it, and listed by nothing that copies a tree.
             None if parent == Ino::ROOT
-                && name.as_bytes() == super::snapshots::FOLDER
+                && name.as_bytes() == super::limits::SNAPSHOTS_FOLDER
                 && self.has_snapshots()? =>
             {
                 Ok(DentryRecord { ino: Ino::SNAPSHOTS, kind: FileKind::Directory, cookie: 0 })

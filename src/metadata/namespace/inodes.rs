@@ -1,6 +1,8 @@
+//! Reads and updates inode attributes, and removes orphaned inodes.
+
 use std::ops::ControlFlow;
 
-use super::{Namespace, Tx};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode, encode};

@@ -1,8 +1,9 @@
 //! Files that are created without a name, and the quota charges of inodes that have none.
 
-use super::Namespace;
 use super::entries::{Created, NewNode, inherit};
-use super::quota::ledger::{Chain, orphan_row};
+use super::quota::ledger::Chain;
+use super::quota::records::orphan_row;
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::types::{FileKind, Ino};

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use quick_cache::sync::Cache;
 
-use super::Namespace;
-use crate::metadata::checkpoint::Table;
-use crate::metadata::checkpoint::dirty_marks::Change;
+use crate::metadata::checkpoint::change::Change;
+use crate::metadata::checkpoint::tables::Table;
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::records::PinState;
 use crate::types::{Cid, Ino, Name, printable_path};

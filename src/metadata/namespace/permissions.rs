@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use super::{MAX_DEPTH, Namespace};
+use super::limits::MAX_DEPTH;
+use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};

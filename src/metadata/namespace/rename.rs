@@ -1,8 +1,11 @@
+//! Renames and exchanges directory entries.
+
 use super::entries::{
     NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
 };
-use super::{MAX_DEPTH, MAX_LINKS, Namespace, Tx};
+use super::limits::{MAX_DEPTH, MAX_LINKS};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, damaged};

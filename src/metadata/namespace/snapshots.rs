@@ -11,15 +11,13 @@ use std::ops::ControlFlow;
 use serde::{Deserialize, Serialize};
 
 use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
+use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{Copier, CopyProgress, Numbers, Place, TreeCounts};
-use super::{FIRST_COOKIE, MAX_LINKS, Namespace, Tx};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
-
-/// By which the directory of snapshots is found in the root, unlisted.
-pub const FOLDER: &[u8] = b".snapshots";
 /// The attribute of a snapshot's top that says what it is.
 const NOTE: &[u8] = b"system.cairn.snapshot";
 /// The newest format of that.

@@ -7,7 +7,9 @@
 use std::collections::HashMap;
 
 use super::entries::{count_link, dentry_key, order_key};
-use super::{FIRST_COOKIE, Namespace, Tx, directory, xattrs};
+use super::limits::FIRST_COOKIE;
+use super::{directory, xattrs};
+use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;

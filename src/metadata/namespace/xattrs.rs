@@ -1,6 +1,8 @@
+//! Extended attributes.
+
 use std::ops::ControlFlow;
 
-use super::Namespace;
+use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;

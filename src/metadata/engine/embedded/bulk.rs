@@ -5,9 +5,10 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
+use super::EmbeddedEngine;
+use super::errors::storage;
 use super::external_sort::Sorter;
 use super::lsm_tree::{View, is_of_blocks};
-use super::{EmbeddedEngine, storage};
 use crate::metadata::engine::row_buffer::Row;
 use crate::metadata::engine::traits::{Commit, Reader, Transaction};
 use crate::metadata::error::MetadataError;

@@ -29,7 +29,8 @@ use std::time::{Duration, Instant};
 use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::wal::{damaged, failure, set_aside};
+use super::errors::{damaged, failure};
+use super::wal::set_aside;
 use crate::metadata::error::MetadataError;
 
 const START: u8 = 1;

@@ -13,9 +13,9 @@ use std::time::Duration;
 use fjall::{AbstractTree, Database, Keyspace, PersistMode, Readable, Snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 
+use super::errors::{opening, storage};
 use super::versioned_rows::{NOW, Rows, Visit, scan_over};
 use super::wal::{Log, Replayed};
-use super::{opening, storage};
 use crate::metadata::engine::row_buffer::{Row, rows_in};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;

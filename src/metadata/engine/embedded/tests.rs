@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::free_space::{LAST_BYTES, RESERVE_BYTES, SPACE_EVERY};
 use super::*;
 use crate::metadata::{keys, tests};
 use crate::types::{FileKind, Ino};

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{poisoned, storage};
+use super::errors::{damaged, failure, poisoned};
 use crate::metadata::engine::row_buffer::{Row, Run};
 use crate::metadata::error::MetadataError;
 use crate::runtime::{failpoint, replace_file};
@@ -107,18 +107,6 @@ fn starts_in(dir: &Path) -> io::Result<Vec<u64>> {
     }
     starts.sort_unstable();
     Ok(starts)
-}
-
-pub(super) fn failure(error: io::Error) -> MetadataError {
-    storage(&error.into())
-}
-
-/// Of a file whose bytes from `at` on cannot be read, though a sync had covered them.
-pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
-    MetadataError::Unopenable(format!(
-        "{} is damaged at byte {at}: the bytes from there on were durable once, and are not what was written",
-        path.display()
-    ))
 }
 
 /// Ends a file where `tail` begins, which is kept beside it.

@@ -1,18 +1,22 @@
+//! Checks that entries, inodes, contents, indexes and counters agree.
+
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use super::problem::Problem;
 use super::repair::Fixes;
+use crate::metadata::catalog::coverage::TrustedSince;
 use crate::metadata::catalog::pins::PinOrder;
-use crate::metadata::catalog::stats::{Delta, Stats, TrustedSince};
+use crate::metadata::catalog::stats::{Delta, Stats};
 use crate::metadata::catalog::{backends, pins};
+use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::namespace::entries::order_key;
-use crate::metadata::namespace::quota::ledger::UsageRecord;
+use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
 use crate::metadata::namespace::quota::manage;
-use crate::metadata::namespace::{FIRST_COOKIE, MAX_DEPTH, Namespace};
+use crate::metadata::namespace::quota::records::UsageRecord;
 use crate::metadata::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
     encode,

@@ -1,3 +1,5 @@
+//! The inconsistencies that a check can report.
+
 use crate::types::{Cid, Ino};
 
 /// Something that does not add up in the metadata.
@@ -122,7 +124,7 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Whether [`super::Namespace::check`] can set it right from other rows.
+    /// Whether [`Namespace::check`](crate::metadata::Namespace::check) can set it right from other rows.
     pub fn is_repairable(&self) -> bool {
         !matches!(self, Self::Directory { .. } | Self::UnknownContent { .. } | Self::Damaged(_))
     }

@@ -1,12 +1,14 @@
+//! Applies the repairs that a check collected.
+
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use crate::metadata::catalog::backends;
 use crate::metadata::catalog::stats::{Delta, Stats};
+use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::Namespace;
 use crate::metadata::namespace::entries::{NewNode, add_entry};
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,

@@ -1,125 +1,23 @@
-//! Quotas: limits on the bytes and inodes below a directory.
-//!
-//! A quota's limits are an extended attribute of its directory, so checkpoints
-//! carry them; what is used is row `U`, written with each change of it. Bytes are
-//! the lengths of regular files; the directory itself does not count.
-//!
-//! An inode is charged to the quotas above the directory that its row names as
-//! its parent (its *chain*); one without a name to those that it was charged to
-//! when it lost it, which its orphan row lists. A directory, and an inode with
-//! several names, never moves between two chains. So a chain changes only when a
-//! quota is set or removed, and can be cached until then.
-//!
-//! What is written and not committed is *staged*: held in memory alone, and moved
-//! to what is used by the commit. Limits are compared under one lock, at a
-//! transaction's commit and when growth is staged: writers side by side never
-//! exceed them.
+//! The in-memory quota table, and the check of a transaction's charges against the limits.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
-use serde::{Deserialize, Serialize};
 
+use super::records::{QuotaLimits, QuotaUsage, UsageRecord, orphan_quotas};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{MAX_DEPTH, Namespace, Tx};
-use crate::metadata::records::{InodeRecord, Stored, damaged, decode, encode};
+use crate::metadata::namespace::limits::MAX_DEPTH;
+use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
-
-/// The attribute that holds a directory's limits. Not listed, nor set by name.
-pub(crate) const XATTR: &[u8] = b"system.cairn.quota";
 /// Quotas of a volume at most: some 200 bytes of memory each.
 pub(crate) const MAX_QUOTAS: usize = 16_384;
 /// Directories whose chains are remembered.
 const CACHED_CHAINS: usize = 16_384;
-
-/// Upper bounds; `None` is no bound.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct QuotaLimits {
-    /// Sum of the lengths of regular files.
-    pub bytes: Option<u64>,
-    /// Files, directories and all others.
-    pub inodes: Option<u64>,
-}
-
-impl fmt::Display for QuotaLimits {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [("bytes", self.bytes), ("inodes", self.inodes)];
-        let texts = parts.iter().filter_map(|(name, n)| n.map(|n| format!("{name}={n}")));
-        f.write_str(&texts.collect::<Vec<_>>().join(","))
-    }
-}
-
-impl FromStr for QuotaLimits {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let mut limits = Self::default();
-        for part in text.split(',').filter(|part| !part.is_empty()) {
-            let bad = || format!("`{part}` is no limit");
-            let (name, number) = part.split_once('=').ok_or_else(bad)?;
-            let number = Some(number.parse().map_err(|_| bad())?);
-            match name {
-                "bytes" => limits.bytes = number,
-                "inodes" => limits.inodes = number,
-                _ => return Err(bad()),
-            }
-        }
-        Ok(limits)
-    }
-}
-
-/// A quota and what is used of it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QuotaUsage {
-    /// Its directory.
-    pub ino: Ino,
-    /// Its limits.
-    pub limits: QuotaLimits,
-    /// Bytes below it, what is staged included.
-    pub bytes: u64,
-    /// Inodes below it.
-    pub inodes: u64,
-}
-
-/// Row `U`: what is used of a quota.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UsageRecord {
-    pub bytes: u64,
-    pub inodes: u64,
-    /// False from the setting of a quota until what was there is counted.
-    pub counted: bool,
-}
-
-/// Row `O` of an inode without a name that is charged to quotas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OrphanRecord {
-    pub quotas: Vec<Ino>,
-}
-
-impl Stored for UsageRecord {}
-impl Stored for OrphanRecord {}
-
-/// The stored form of row `O`; of an inode that no quota counts, a lone byte 1.
-pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
-    match quotas {
-        [] => vec![1],
-        quotas => encode(&OrphanRecord { quotas: quotas.to_vec() }),
-    }
-}
-
-pub(crate) fn orphan_quotas(key: &[u8], row: &[u8]) -> Result<Vec<Ino>, MetadataError> {
-    match row {
-        [1] => Ok(Vec::new()),
-        row => Ok(decode::<OrphanRecord>(key, row)?.quotas),
-    }
-}
 
 /// The quotas that something is charged to, the nearest first.
 pub(crate) type Chain = Arc<[Ino]>;
@@ -169,7 +67,7 @@ impl Quota {
                 || over(self.limits.inodes, self.used.inodes, inodes))
     }
 
-    fn usage(&self, ino: Ino) -> QuotaUsage {
+    pub(super) fn usage(&self, ino: Ino) -> QuotaUsage {
         let unsigned = |n: i64| n.max(0).cast_unsigned();
         QuotaUsage {
             ino,
@@ -182,26 +80,26 @@ impl Quota {
 
 /// Growth of a file that is not committed.
 struct Staged {
-    growth: i64,
-    chain: Chain,
+    pub(super) growth: i64,
+    pub(super) chain: Chain,
 }
 
 #[derive(Default)]
 pub(crate) struct Table {
     pub quotas: HashMap<Ino, Quota>,
-    staged: HashMap<Ino, Staged>,
+    pub(super) staged: HashMap<Ino, Staged>,
     /// Rises when an inode gets another chain.
-    moves: u64,
+    pub(super) moves: u64,
 }
 
 /// The quotas of a volume. Lock order: the commit lock, then this table's.
 pub(crate) struct Quotas {
-    table: Mutex<Table>,
+    pub(super) table: Mutex<Table>,
     /// Zero while there are none and never were; rises when one is set or
     /// removed, under the commit lock.
-    generation: AtomicU64,
+    pub(super) generation: AtomicU64,
     chains: Cache<Ino, (u64, Chain)>,
-    none: Chain,
+    pub(super) none: Chain,
     /// One is set, counted or removed at a time.
     pub changing: Mutex<()>,
 }
@@ -235,7 +133,11 @@ impl Quotas {
     }
 
     /// The quotas at and above a directory; `None` when it is gone.
-    fn chain(&self, reader: Get<'_>, directory: Ino) -> Result<Option<Chain>, MetadataError> {
+    pub(super) fn chain(
+        &self,
+        reader: Get<'_>,
+        directory: Ino,
+    ) -> Result<Option<Chain>, MetadataError> {
         let generation = self.generation();
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.none)));
@@ -306,13 +208,13 @@ pub(crate) fn climb(
 pub(crate) struct Charges {
     amounts: BTreeMap<Ino, Amount>,
     /// Compared with no limit: what cannot be refused.
-    forced: bool,
+    pub(super) forced: bool,
     /// Files whose staged growth is committed, or gone.
-    settled: Vec<Ino>,
+    pub(super) settled: Vec<Ino>,
     /// Files that are charged to other quotas now.
-    moved: Vec<(Ino, Chain)>,
+    pub(super) moved: Vec<(Ino, Chain)>,
     /// Quotas whose directory is gone.
-    gone: Vec<Ino>,
+    pub(super) gone: Vec<Ino>,
     /// A directory vanished while it was looked at: the transaction will not hold.
     pub stale: Option<Ino>,
 }
@@ -325,128 +227,20 @@ impl Charges {
             && self.gone.is_empty()
     }
 
-    fn charge(&mut self, chain: &[Ino], amount: Amount, sign: i64) {
+    pub(super) fn charge(&mut self, chain: &[Ino], amount: Amount, sign: i64) {
         for ino in chain {
             self.amounts.entry(*ino).or_default().add(amount, sign);
         }
     }
 }
 
-impl Tx<'_> {
-    fn counts(&self) -> bool {
-        self.tree.quotas.generation() > 0
-    }
-
-    fn chain_or_stale(&mut self, chain: Option<Chain>, directory: Ino) -> Chain {
-        chain.unwrap_or_else(|| {
-            self.charges.stale = Some(directory);
-            Arc::clone(&self.tree.quotas.none)
-        })
-    }
-
-    /// The quotas that hold in a directory.
-    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<Chain, MetadataError> {
-        let tree = self.tree;
-        let chain = tree.quotas.chain(&|key| tree.engine.get(key), directory)?;
-        Ok(self.chain_or_stale(chain, directory))
-    }
-
-    /// The quotas that an inode is charged to.
-    pub(crate) fn quotas_of(
-        &mut self,
-        ino: Ino,
-        inode: &InodeRecord,
-    ) -> Result<Chain, MetadataError> {
-        let tree = self.tree;
-        let chain = tree.quotas.chain_of(&|key| tree.engine.get(key), ino, inode)?;
-        Ok(self.chain_or_stale(chain, inode.parent))
-    }
-
-    /// An inode is made in a directory.
-    pub(crate) fn charge_new(
-        &mut self,
-        directory: Ino,
-        inode: &InodeRecord,
-    ) -> Result<(), MetadataError> {
-        if self.counts() {
-            let chain = self.quotas_in(directory)?;
-            self.charges.charge(&chain, Amount::of(inode), 1);
-        }
-        Ok(())
-    }
-
-    /// A file's row gets another length; what was staged of it is committed.
-    pub(crate) fn charge_resize(
-        &mut self,
-        ino: Ino,
-        before: &InodeRecord,
-        after: &InodeRecord,
-    ) -> Result<(), MetadataError> {
-        if self.counts() {
-            let chain = self.quotas_of(ino, before)?;
-            let bytes = after.size.cast_signed() - before.size.cast_signed();
-            self.charges.charge(&chain, Amount { bytes, inodes: 0 }, 1);
-            self.charges.settled.push(ino);
-        }
-        Ok(())
-    }
-
-    /// An inode is charged to `chain` instead of what its row, as it is stored,
-    /// says. `forced`: it cannot be refused.
-    pub(crate) fn charge_move(
-        &mut self,
-        ino: Ino,
-        stored: &InodeRecord,
-        chain: Chain,
-        forced: bool,
-    ) -> Result<(), MetadataError> {
-        let old = self.quotas_of(ino, stored)?;
-        if old != chain {
-            self.charges.charge(&old, Amount::of(stored), -1);
-            self.charges.charge(&chain, Amount::of(stored), 1);
-            self.charges.forced |= forced;
-            self.charges.moved.push((ino, chain));
-        }
-        Ok(())
-    }
-
-    /// An inode's last name goes: its orphan row remembers the charge.
-    pub(crate) fn charge_orphan(
-        &mut self,
-        ino: Ino,
-        stored: &InodeRecord,
-    ) -> Result<(), MetadataError> {
-        let chain = if self.counts() { self.quotas_of(ino, stored)?.to_vec() } else { Vec::new() };
-        self.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
-        Ok(())
-    }
-
-    /// An orphan ends, and a quota of its own.
-    pub(crate) fn charge_reap(
-        &mut self,
-        ino: Ino,
-        stored: &InodeRecord,
-    ) -> Result<(), MetadataError> {
-        if self.counts() {
-            let chain = self.quotas_of(ino, stored)?;
-            self.charges.charge(&chain, Amount::of(stored), -1);
-            self.charges.settled.push(ino);
-            if stored.kind == FileKind::Directory {
-                self.inner.delete(&keys::number(keys::USAGE, ino.0));
-                self.charges.gone.push(ino);
-            }
-        }
-        Ok(())
-    }
-}
-
 /// A transaction's changes of quotas, compared with the limits and held until it
 /// is known whether it commits.
 pub(crate) struct Pending<'q> {
-    quotas: &'q Quotas,
-    table: MutexGuard<'q, Table>,
+    pub(super) quotas: &'q Quotas,
+    pub(super) table: MutexGuard<'q, Table>,
     /// New amounts by quota.
-    after: Vec<(Ino, Quota)>,
+    pub(super) after: Vec<(Ino, Quota)>,
 }
 
 impl Quotas {
@@ -569,105 +363,8 @@ impl Table {
     }
 }
 
-impl Namespace {
-    /// Whether any quota is set: else nothing need be staged.
-    pub fn has_quotas(&self) -> bool {
-        self.quotas.generation() > 0
-    }
-
-    /// A file is so much longer (or shorter) than its row says, by bytes that are
-    /// not committed. `forced`: it happened already.
-    ///
-    /// # Errors
-    /// `QuotaExceeded`, then it is as it was; `Damaged` when it hangs in a
-    /// directory that is gone; `Storage`.
-    pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<(), MetadataError> {
-        if !self.has_quotas() {
-            return Ok(());
-        }
-        loop {
-            let moves = {
-                let mut table = self.quotas.table();
-                if let Some(entry) = table.staged.get(&ino) {
-                    let (chain, old) = (Arc::clone(&entry.chain), entry.growth);
-                    return table.stage(ino, chain, growth - old, growth, forced);
-                }
-                table.moves
-            };
-            if growth == 0 {
-                return Ok(());
-            }
-            let inode = match self.inode(ino) {
-                Err(MetadataError::NotFound) if forced => return Ok(()),
-                other => other?,
-            };
-            let chain = self.quotas.chain_of(&|key| self.engine.get(key), ino, &inode)?;
-            let Some(chain) = chain else {
-                // What moves between the looks is found at the next.
-                self.refuse_adrift(ino)?;
-                continue;
-            };
-            let mut table = self.quotas.table();
-            // Else another chain may be its own by now.
-            if table.moves == moves {
-                return table.stage(ino, chain, growth, growth, forced);
-            }
-        }
-    }
-
-    /// Fails for what hangs, at one moment, in a directory that does not exist.
-    fn refuse_adrift(&self, ino: Ino) -> Result<(), MetadataError> {
-        let snapshot = self.engine.snapshot()?;
-        let (get, key) = (get_of(snapshot.as_ref()), keys::inode(ino));
-        let Some(row) = get(&key)? else { return Ok(()) };
-        let inode: InodeRecord = decode(&key, &row)?;
-        if inode.nlink > 0 && climb(&get, inode.parent, &|_| false)?.is_none() {
-            return Err(adrift(inode.parent));
-        }
-        Ok(())
-    }
-
-    /// The quotas that hold at an inode, the nearest first.
-    ///
-    /// # Errors
-    /// `NotFound`, `Storage`.
-    pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
-        if !self.has_quotas() {
-            return Ok(Vec::new());
-        }
-        let inode = self.inode(ino)?;
-        let get: Get<'_> = &|key| self.engine.get(key);
-        let chain = match inode.kind {
-            FileKind::Directory => self.quotas.chain(get, ino)?,
-            _ => self.quotas.chain_of(get, ino, &inode)?,
-        };
-        let table = self.quotas.table();
-        let usage = |at: &Ino| table.quotas.get(at).map(|quota| quota.usage(*at));
-        Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
-    }
-
-    /// All quotas at and below a directory.
-    ///
-    /// # Errors
-    /// `Storage`.
-    pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
-        let mut all: Vec<QuotaUsage> =
-            self.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
-        all.sort_by_key(|quota| quota.ino);
-        let mut below = Vec::new();
-        for quota in all {
-            let get: Get<'_> = &|key| self.engine.get(key);
-            let path = climb(get, quota.ino, &|at| at == ino)?;
-            if path.is_some_and(|path| !path.is_empty()) {
-                below.push(quota);
-            }
-        }
-        Ok(below)
-    }
-}
-
 impl Table {
-    fn stage(
+    pub(super) fn stage(
         &mut self,
         ino: Ino,
         chain: Chain,

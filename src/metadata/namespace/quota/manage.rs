@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
-use super::ledger::{
-    Amount, Chain, Get, MAX_QUOTAS, Quota, QuotaLimits, UsageRecord, XATTR, climb, get_of,
-    orphan_quotas,
-};
+use super::ledger::{Amount, Chain, Get, MAX_QUOTAS, Quota, climb, get_of};
+use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
+use crate::metadata::database::{Namespace, Sequenced};
 use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
-use crate::metadata::namespace::{Namespace, Sequenced};
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino, Timestamp};
 

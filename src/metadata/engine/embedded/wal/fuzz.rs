@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::{Log, Replayed, VERSION, checksum, failure, path_of};
+use super::{Log, Replayed, VERSION, checksum, path_of};
+use crate::metadata::engine::embedded::errors::failure;
 use crate::metadata::engine::row_buffer::rows_in;
 use crate::metadata::error::MetadataError;
 

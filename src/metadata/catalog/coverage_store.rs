@@ -1,0 +1,99 @@
+//! Loads, saves and queries the coverage table of a volume.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use serde::{Deserialize, Serialize};
+
+use super::backends;
+use super::coverage::{Coverage, Holders, Tally};
+use super::notes::Note;
+use super::stats::Stats;
+use crate::metadata::database::Namespace;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::{ContentRecord, decode, encode};
+use crate::types::BackendId;
+
+/// A saved table is valid only for the metadata state that has this fingerprint.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    fingerprint: u64,
+    pub(super) rows: Vec<(Holders, Tally)>,
+}
+
+impl Namespace {
+    /// Files by the locations that hold them.
+    pub(crate) fn coverage(&self) -> Coverage {
+        self.sequenced.lock().coverage.clone()
+    }
+
+    /// Per location: its copies, and the bytes that they occupy. Holes occupy none.
+    pub(crate) fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
+        let sequenced = self.sequenced.lock();
+        let mut stored = sequenced.stats.backends.clone();
+        for (holders, tally) in sequenced.coverage.0.iter().filter(|(_, t)| t.hole_bytes != 0) {
+            for holder in &holders.copies {
+                if let Some((_, bytes)) = stored.get_mut(&holder.id) {
+                    *bytes = bytes.saturating_add_signed(-tally.hole_bytes);
+                }
+            }
+        }
+        stored
+    }
+
+    /// The size of all files, less their holes. The holes of a content count once, however many
+    /// files have it.
+    pub(crate) fn bytes_without_holes(&self) -> u64 {
+        let sequenced = self.sequenced.lock();
+        let holes: i64 = sequenced.coverage.0.values().map(|tally| tally.hole_bytes).sum();
+        sequenced.stats.bytes.saturating_add_signed(-holes)
+    }
+
+    /// Saves the table, so that the next open needs no scan unless a content changes first.
+    pub(crate) fn save_coverage(&self) -> Result<(), MetadataError> {
+        let (stats, coverage) = {
+            let sequenced = self.sequenced.lock();
+            (sequenced.stats.clone(), sequenced.coverage.clone())
+        };
+        let rows = coverage.0.into_iter().collect();
+        self.write_note(&Note::Coverage, &Saved { fingerprint: self.fingerprint(&stats)?, rows })
+    }
+
+    /// Loads the saved table, or recounts it. No transaction may run meanwhile.
+    pub(crate) fn open_coverage(&self) -> Result<(), MetadataError> {
+        let fingerprint = self.fingerprint(&self.stats())?;
+        let coverage = match self.read_note::<Saved>(&Note::Coverage) {
+            Ok(Some(saved)) if saved.fingerprint == fingerprint => {
+                Coverage(saved.rows.into_iter().collect())
+            }
+            Ok(_) | Err(MetadataError::Damaged { .. }) => self.count_coverage()?,
+            Err(error) => return Err(error),
+        };
+        self.sequenced.lock().coverage = coverage;
+        Ok(())
+    }
+
+    pub(crate) fn count_coverage(&self) -> Result<Coverage, MetadataError> {
+        let snapshot = self.engine.snapshot()?;
+        let since = backends::trusted_since(snapshot.as_ref())?;
+        let mut coverage = Coverage::default();
+        snapshot.scan(&[keys::CONTENT], &[keys::CONTENT + 1], &mut |key, value| {
+            // A damaged row must not prevent the open: `fsck` reports and repairs it.
+            if let Ok(record) = decode::<ContentRecord>(key, value)
+                && record.refs > 0
+            {
+                coverage.count(&record, &since, 1);
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(coverage)
+    }
+
+    /// Changes with any copy (the counters hold the time of the latest one) or checkpoint.
+    fn fingerprint(&self, stats: &Stats) -> Result<u64, MetadataError> {
+        let mut bytes = encode(stats);
+        bytes.extend(self.engine.get(keys::CHECKPOINT)?.unwrap_or_default());
+        Ok(xxhash_rust::xxh3::xxh3_64(&bytes))
+    }
+}

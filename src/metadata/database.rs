@@ -1,0 +1,298 @@
+//! [`Namespace`], the handle to a volume's metadata, and the transactions that change it.
+//!
+//! The operations are in `namespace`, `catalog`, `checkpoint` and `events`. Each is atomic and
+//! immediately visible, and becomes durable with [`Engine::persist`]. None checks the caller's
+//! permissions.
+//!
+//! Every commit takes one short lock, under which the counters and the dirty marks of the changed
+//! rows are added to the same transaction. Counters are therefore exact after a crash, and no
+//! change can fall between a checkpoint's snapshot and its marks.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::catalog::coverage::{Coverage, TrustedSince};
+use super::catalog::policy_set::KeepStrictest;
+use super::catalog::stats::{Delta, Stats};
+use super::engine::traits::{Commit, Engine, Transaction};
+use super::error::MetadataError;
+use super::keys;
+use super::namespace::quota::ledger::{Charges, Quotas, adrift};
+use super::records::{InodeRecord, Stored, decode, encode};
+use crate::types::{FileKind, Ino};
+
+/// Inode numbers are reserved in batches, so that a create writes no counter.
+const INO_BATCH: u64 = 4096;
+
+/// Inodes of which it is remembered that they are marked.
+pub(super) const MARKED: usize = 4096;
+
+/// Tries of a transaction before it shuts the others out.
+const FREE_TRIES: usize = 8;
+
+/// Numbers that only the commit lock's holder moves.
+pub(crate) struct Sequenced {
+    pub(super) coverage: Coverage,
+    pub(super) stats: Stats,
+    /// Part of every mark's key; rises with each checkpoint's snapshot.
+    pub(super) epoch: u64,
+    /// Inodes that were marked lately, each with the epoch, at its number modulo the length: a
+    /// file is changed several times in a row, and its directory with each file.
+    pub(super) marked: Vec<(u64, u64)>,
+    /// The first epoch whose marks are not all taken.
+    pub(super) marks_taken: u64,
+    /// Of the next event.
+    pub(super) event: u64,
+    /// The first event that is not taken.
+    pub(super) events_taken: u64,
+    /// The first event that is a row and in no file.
+    pub(super) events_sealed: u64,
+    /// How many events are rows.
+    pub(super) event_rows: u64,
+    /// Bytes of contents that lost their last reference since the start.
+    pub(super) released: u64,
+}
+
+/// The POSIX tree over an engine.
+pub struct Namespace {
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) sequenced: Mutex<Sequenced>,
+    /// Rises with each commit, once [`Namespace::stats`] has it.
+    pub(super) commits: AtomicU64,
+    pub(super) numbers: Mutex<std::ops::Range<u64>>,
+    pub(super) quotas: Quotas,
+    /// Held while a snapshot is made or removed.
+    pub(super) snapshots: Mutex<()>,
+    /// Set by who knows what policies are.
+    pub(super) strictest: OnceLock<KeepStrictest>,
+}
+
+/// A transaction with what it will change in counters and marks.
+pub(crate) struct Tx<'t> {
+    pub(super) tree: &'t Namespace,
+    pub(super) inner: &'t mut dyn Transaction,
+    pub(super) delta: Delta,
+    pub(super) charges: Charges,
+    pub(super) marked: Vec<Vec<u8>>,
+    /// Of backends with copies of contents that it changes.
+    pub(super) trusted_since: TrustedSince,
+}
+
+impl Tx<'_> {
+    pub(super) fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>, MetadataError> {
+        self.inner.get(key)?.map(|value| decode(key, &value)).transpose()
+    }
+
+    /// Sets a row that checkpoints record.
+    pub(super) fn put<T: Stored>(&mut self, key: Vec<u8>, row: &T) {
+        self.inner.put(&key, &encode(row));
+        self.marked.push(key);
+    }
+
+    /// Removes a row that checkpoints record.
+    pub(super) fn remove(&mut self, key: Vec<u8>) {
+        self.inner.delete(&key);
+        self.marked.push(key);
+    }
+
+    pub(super) fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+        self.get(&keys::inode(ino))?.ok_or(MetadataError::NotFound)
+    }
+
+    pub(super) fn directory(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+        let inode = self.inode(ino)?;
+        match inode.kind {
+            FileKind::Directory => Ok(inode),
+            _ => Err(MetadataError::NotADirectory(ino)),
+        }
+    }
+
+    pub(super) fn put_inode(&mut self, ino: Ino, inode: &InodeRecord) {
+        self.put(keys::inode(ino), inode);
+    }
+
+    /// The first key below `prefix`.
+    pub(super) fn first_below(&self, prefix: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+        let mut first = None;
+        self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, _| {
+            first = Some(key.to_vec());
+            ControlFlow::Break(())
+        })?;
+        Ok(first)
+    }
+
+    /// All keys and values below `prefix`.
+    pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
+        let mut rows = Vec::new();
+        self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, value| {
+            rows.push((key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        })?;
+        Ok(rows)
+    }
+}
+
+impl Namespace {
+    /// The engine below, for persisting and for the block index.
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
+    /// Counters of the whole volume.
+    pub fn stats(&self) -> Stats {
+        self.sequenced.lock().stats.clone()
+    }
+
+    /// Commits since the start. While it is the same, so are the files and their pins.
+    pub fn commits(&self) -> u64 {
+        self.commits.load(Ordering::Acquire)
+    }
+
+    /// Bytes of contents that lost their last reference since the start: what a
+    /// collection may give back.
+    pub fn released_bytes(&self) -> u64 {
+        self.sequenced.lock().released
+    }
+
+    /// Runs `body` in a transaction until it commits. One that keeps losing
+    /// takes the commit lock before it begins: then nobody else can commit. Waits
+    /// for the engine before, never under the lock.
+    pub(super) fn run<T>(
+        &self,
+        mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
+    ) -> Result<T, MetadataError> {
+        for _ in 0..FREE_TRIES {
+            self.engine.admit()?;
+            let mut begun = self.begin()?;
+            let (value, changes) = self.attempt(&mut begun, &mut body)?;
+            if self.commit(&mut self.sequenced.lock(), begun, &changes)? == Commit::Done {
+                return Ok(value);
+            }
+        }
+        self.engine.admit()?;
+        let mut sequenced = self.sequenced.lock();
+        let mut begun = self.begin()?;
+        let (value, changes) = self.attempt(&mut begun, &mut body)?;
+        // Nobody else commits now: what is gone was gone before.
+        if let Some(directory) = changes.charges.stale {
+            return Err(adrift(directory));
+        }
+        match self.commit(&mut sequenced, begun, &changes)? {
+            Commit::Done => Ok(value),
+            // Somebody changes rows of the tree beside the tree.
+            Commit::Conflict => Err(MetadataError::Contended),
+        }
+    }
+
+    pub(super) fn begin(&self) -> Result<Begun<'_>, MetadataError> {
+        let generation = self.quotas.generation();
+        Ok(Begun { inner: self.engine.begin()?, generation })
+    }
+
+    pub(super) fn attempt<T>(
+        &self,
+        begun: &mut Begun<'_>,
+        body: &mut impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
+    ) -> Result<(T, Changes), MetadataError> {
+        let mut tx = Tx {
+            tree: self,
+            inner: begun.inner.as_mut(),
+            delta: Delta::default(),
+            charges: Charges::default(),
+            marked: Vec::new(),
+            trusted_since: TrustedSince::new(),
+        };
+        let value = body(&mut tx)?;
+        let Tx { delta, charges, marked, .. } = tx;
+        Ok((value, Changes { delta, charges, marked }))
+    }
+
+    pub(super) fn commit(
+        &self,
+        sequenced: &mut Sequenced,
+        begun: Begun<'_>,
+        changes: &Changes,
+    ) -> Result<Commit, MetadataError> {
+        let Begun { mut inner, generation } = begun;
+        let Changes { delta, charges, marked } = changes;
+        if self.quotas.is_stale(generation, charges) {
+            return Ok(Commit::Conflict);
+        }
+        let mut mark = keys::number(keys::MARK, sequenced.epoch);
+        let epoch = sequenced.epoch;
+        let ino_in = |key: &Vec<u8>| keys::number_in(key).filter(|_| key[0] == keys::INODE);
+        for key in marked {
+            if ino_in(key)
+                .is_some_and(|ino| sequenced.marked[ino as usize % MARKED] == (ino, epoch))
+            {
+                continue;
+            }
+            mark.truncate(9);
+            mark.extend_from_slice(key);
+            inner.put(&mark, &[]);
+        }
+        let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
+        // Never read in the transaction, so that two changes of it do not conflict.
+        let stats = (!delta.is_nothing()).then(|| sequenced.stats.plus(delta));
+        if let Some(stats) = &stats {
+            inner.put(keys::STATS, &encode(stats));
+        }
+        let commit = inner.commit()?;
+        if commit == Commit::Done {
+            for ino in marked.iter().filter_map(ino_in) {
+                sequenced.marked[ino as usize % MARKED] = (ino, epoch);
+            }
+            if let Some(stats) = stats {
+                sequenced.stats = stats;
+                sequenced.released += delta.released;
+                sequenced.coverage.apply(&delta.coverage, &delta.distrusted);
+            }
+            if let Some(pending) = pending {
+                pending.done(charges);
+            }
+            self.commits.fetch_add(1, Ordering::Release);
+        }
+        Ok(commit)
+    }
+
+    /// No inode that is made from now on has a lower number.
+    pub fn numbers_from(&self) -> Ino {
+        Ino(self.numbers.lock().start)
+    }
+
+    /// A number that no inode of this volume has had.
+    pub(crate) fn next_ino(&self) -> Result<Ino, MetadataError> {
+        let mut numbers = self.numbers.lock();
+        if numbers.is_empty() {
+            let end = numbers.end + INO_BATCH;
+            if Ino(end).is_frozen() {
+                return Err(MetadataError::Invalid("all inode numbers were used"));
+            }
+            let mut inner = self.engine.begin()?;
+            inner.put(keys::NEXT_INO, &encode(&end));
+            if inner.commit()? == Commit::Conflict {
+                return Err(MetadataError::Contended);
+            }
+            *numbers = numbers.end..end;
+        }
+        let number = numbers.start;
+        numbers.start += 1;
+        Ok(Ino(number))
+    }
+}
+
+/// A transaction and the quotas' generation that it began in.
+pub(crate) struct Begun<'e> {
+    pub(super) inner: Box<dyn Transaction + 'e>,
+    pub(super) generation: u64,
+}
+
+/// What a body changes beside its rows.
+pub(crate) struct Changes {
+    pub(super) delta: Delta,
+    pub(super) charges: Charges,
+    pub(super) marked: Vec<Vec<u8>>,
+}

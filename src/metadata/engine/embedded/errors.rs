@@ -1,0 +1,66 @@
+//! Converts fjall and I/O errors to [`MetadataError`].
+
+use std::io;
+use std::path::Path;
+
+use crate::metadata::error::MetadataError;
+
+/// Of each commit and sync after one has failed.
+pub(super) fn poisoned(reason: &str) -> MetadataError {
+    MetadataError::Storage(format!(
+        "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
+         unmount and mount again"
+    ))
+}
+
+pub(super) fn storage(error: &fjall::Error) -> MetadataError {
+    if let fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) = error
+        && io.kind() == std::io::ErrorKind::StorageFull
+    {
+        return MetadataError::NoSpace;
+    }
+    let text = match error {
+        fjall::Error::Locked => "the metadata is in use by another process".into(),
+        fjall::Error::Poisoned => return poisoned("a write or sync failed earlier"),
+        fjall::Error::Io(io) => io.to_string(),
+        fjall::Error::InvalidVersion(found) => {
+            format!(
+                "its files have another format ({found:?}) than this cairn's: use a newer cairn"
+            )
+        }
+        fjall::Error::JournalRecovery(reason) => format!("its journal is damaged ({reason})"),
+        other => other.to_string(),
+    };
+    MetadataError::Storage(text)
+}
+
+/// An error while opening: damage, unless somebody else is to blame.
+pub(super) fn opening(error: &fjall::Error) -> MetadataError {
+    use std::io::ErrorKind as Kind;
+    match error {
+        fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::InvalidVersion(Some(_)) => {
+            storage(error)
+        }
+        fjall::Error::Io(io)
+            if !matches!(
+                io.kind(),
+                Kind::NotFound | Kind::AlreadyExists | Kind::UnexpectedEof | Kind::InvalidData
+            ) =>
+        {
+            storage(error)
+        }
+        other => MetadataError::Unopenable(other.to_string()),
+    }
+}
+
+pub(super) fn failure(error: io::Error) -> MetadataError {
+    storage(&error.into())
+}
+
+/// Of a file whose bytes from `at` on cannot be read, though a sync had covered them.
+pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
+    MetadataError::Unopenable(format!(
+        "{} is damaged at byte {at}: the bytes from there on were durable once, and are not what was written",
+        path.display()
+    ))
+}

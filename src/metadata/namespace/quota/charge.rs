@@ -1,0 +1,119 @@
+//! Charges the changes of a transaction to the quotas that they affect.
+
+use std::sync::Arc;
+
+use super::ledger::{Amount, Chain};
+use super::records::orphan_row;
+use crate::metadata::database::Tx;
+use crate::metadata::error::MetadataError;
+use crate::metadata::keys;
+use crate::metadata::records::InodeRecord;
+use crate::types::{FileKind, Ino};
+
+impl Tx<'_> {
+    fn counts(&self) -> bool {
+        self.tree.quotas.generation() > 0
+    }
+
+    fn chain_or_stale(&mut self, chain: Option<Chain>, directory: Ino) -> Chain {
+        chain.unwrap_or_else(|| {
+            self.charges.stale = Some(directory);
+            Arc::clone(&self.tree.quotas.none)
+        })
+    }
+
+    /// The quotas that hold in a directory.
+    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<Chain, MetadataError> {
+        let tree = self.tree;
+        let chain = tree.quotas.chain(&|key| tree.engine.get(key), directory)?;
+        Ok(self.chain_or_stale(chain, directory))
+    }
+
+    /// The quotas that an inode is charged to.
+    pub(crate) fn quotas_of(
+        &mut self,
+        ino: Ino,
+        inode: &InodeRecord,
+    ) -> Result<Chain, MetadataError> {
+        let tree = self.tree;
+        let chain = tree.quotas.chain_of(&|key| tree.engine.get(key), ino, inode)?;
+        Ok(self.chain_or_stale(chain, inode.parent))
+    }
+
+    /// An inode is made in a directory.
+    pub(crate) fn charge_new(
+        &mut self,
+        directory: Ino,
+        inode: &InodeRecord,
+    ) -> Result<(), MetadataError> {
+        if self.counts() {
+            let chain = self.quotas_in(directory)?;
+            self.charges.charge(&chain, Amount::of(inode), 1);
+        }
+        Ok(())
+    }
+
+    /// A file's row gets another length; what was staged of it is committed.
+    pub(crate) fn charge_resize(
+        &mut self,
+        ino: Ino,
+        before: &InodeRecord,
+        after: &InodeRecord,
+    ) -> Result<(), MetadataError> {
+        if self.counts() {
+            let chain = self.quotas_of(ino, before)?;
+            let bytes = after.size.cast_signed() - before.size.cast_signed();
+            self.charges.charge(&chain, Amount { bytes, inodes: 0 }, 1);
+            self.charges.settled.push(ino);
+        }
+        Ok(())
+    }
+
+    /// An inode is charged to `chain` instead of what its row, as it is stored,
+    /// says. `forced`: it cannot be refused.
+    pub(crate) fn charge_move(
+        &mut self,
+        ino: Ino,
+        stored: &InodeRecord,
+        chain: Chain,
+        forced: bool,
+    ) -> Result<(), MetadataError> {
+        let old = self.quotas_of(ino, stored)?;
+        if old != chain {
+            self.charges.charge(&old, Amount::of(stored), -1);
+            self.charges.charge(&chain, Amount::of(stored), 1);
+            self.charges.forced |= forced;
+            self.charges.moved.push((ino, chain));
+        }
+        Ok(())
+    }
+
+    /// An inode's last name goes: its orphan row remembers the charge.
+    pub(crate) fn charge_orphan(
+        &mut self,
+        ino: Ino,
+        stored: &InodeRecord,
+    ) -> Result<(), MetadataError> {
+        let chain = if self.counts() { self.quotas_of(ino, stored)?.to_vec() } else { Vec::new() };
+        self.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
+        Ok(())
+    }
+
+    /// An orphan ends, and a quota of its own.
+    pub(crate) fn charge_reap(
+        &mut self,
+        ino: Ino,
+        stored: &InodeRecord,
+    ) -> Result<(), MetadataError> {
+        if self.counts() {
+            let chain = self.quotas_of(ino, stored)?;
+            self.charges.charge(&chain, Amount::of(stored), -1);
+            self.charges.settled.push(ino);
+            if stored.kind == FileKind::Directory {
+                self.inner.delete(&keys::number(keys::USAGE, ino.0));
+                self.charges.gone.push(ino);
+            }
+        }
+        Ok(())
+    }
+}
