@@ -20,7 +20,7 @@ use parquet::schema::types::ColumnPath;
 use super::change::Change;
 use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
-use crate::runtime::failpoint;
+use crate::runtime::{Worker, failpoint};
 
 /// Rows that are held before they are encoded.
 const BATCH_ROWS: usize = 1024;
@@ -271,7 +271,7 @@ impl Encoder {
             }
             Ok(targets)
         };
-        let thread = std::thread::Builder::new().name("cairn-encode".into()).spawn(encode)?;
+        let thread = Worker::new("cairn-encode").spawn(encode)?;
         Ok(Self { batches: Some(batches), thread: Some(thread) })
     }
 

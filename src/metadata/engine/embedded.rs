@@ -21,7 +21,7 @@ use fjall::config::{BlockSizePolicy, CompressionPolicy};
 use fjall::{CompressionType, Database, KeyspaceCreateOptions};
 use parking_lot::Mutex;
 
-use crate::runtime::{Room, descriptor_share};
+use crate::runtime::{Room, Worker, descriptor_share};
 use crate::telemetry::metrics;
 
 use self::conflicts::{Conflicts, Reads, Running};
@@ -126,8 +126,8 @@ impl EmbeddedEngine {
         let blocks = database.keyspace("blocks", options).map_err(|e| opening(&e))?;
         legacy_journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage(&e))?;
         let tree = Arc::new(Tree::open(dir, database, [rows, blocks], memtable_bytes)?);
-        let (shared, writer) = (Arc::clone(&tree), std::thread::Builder::new());
-        let writer = writer.name("cairn-tables".into()).spawn(move || shared.write_tables())?;
+        let shared = Arc::clone(&tree);
+        let writer = Worker::new("cairn-tables").spawn(move || shared.write_tables())?;
         Ok(Self {
             dir: dir.to_owned(),
             opened_at: tree.log.newest().end,
