@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 
 use super::catalog::coverage::{Coverage, TrustedSince};
 use super::catalog::policy_set::KeepStrictest;
-use super::catalog::stats::{Delta, Stats};
+use super::catalog::stats::{Stats, StatsDelta};
 use super::engine::traits::{Commit, Engine, Transaction};
 use super::error::MetadataError;
 use super::keys;
-use super::namespace::quota::ledger::{Charges, Quotas, adrift};
+use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{InodeRecord, Stored, decode, encode};
 use crate::types::{FileKind, Ino};
 
@@ -28,13 +28,13 @@ use crate::types::{FileKind, Ino};
 const INO_BATCH: u64 = 4096;
 
 /// Inodes of which it is remembered that they are marked.
-pub(super) const MARKED: usize = 4096;
+pub(super) const MARK_CACHE_SLOTS: usize = 4096;
 
 /// Tries of a transaction before it shuts the others out.
-const FREE_TRIES: usize = 8;
+const OPTIMISTIC_ATTEMPTS: usize = 8;
 
 /// Numbers that only the commit lock's holder moves.
-pub(crate) struct Sequenced {
+pub(crate) struct CommitState {
     pub(super) coverage: Coverage,
     pub(super) stats: Stats,
     /// Part of every mark's key; rises with each checkpoint's snapshot.
@@ -59,7 +59,7 @@ pub(crate) struct Sequenced {
 /// The POSIX tree over an engine.
 pub struct Namespace {
     pub(super) engine: Arc<dyn Engine>,
-    pub(super) sequenced: Mutex<Sequenced>,
+    pub(super) commit_state: Mutex<CommitState>,
     /// Rises with each commit, once [`Namespace::stats`] has it.
     pub(super) commits: AtomicU64,
     pub(super) numbers: Mutex<std::ops::Range<u64>>,
@@ -74,7 +74,7 @@ pub struct Namespace {
 pub(crate) struct Tx<'t> {
     pub(super) tree: &'t Namespace,
     pub(super) inner: &'t mut dyn Transaction,
-    pub(super) delta: Delta,
+    pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
     /// Of backends with copies of contents that it changes.
@@ -115,7 +115,10 @@ impl Tx<'_> {
     }
 
     /// The first key below `prefix`.
-    pub(super) fn first_below(&self, prefix: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
+    pub(super) fn first_key_with_prefix(
+        &self,
+        prefix: &[u8],
+    ) -> Result<Option<Vec<u8>>, MetadataError> {
         let mut first = None;
         self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, _| {
             first = Some(key.to_vec());
@@ -143,7 +146,7 @@ impl Namespace {
 
     /// Counters of the whole volume.
     pub fn stats(&self) -> Stats {
-        self.sequenced.lock().stats.clone()
+        self.commit_state.lock().stats.clone()
     }
 
     /// Commits since the start. While it is the same, so are the files and their pins.
@@ -154,7 +157,7 @@ impl Namespace {
     /// Bytes of contents that lost their last reference since the start: what a
     /// collection may give back.
     pub fn released_bytes(&self) -> u64 {
-        self.sequenced.lock().released
+        self.commit_state.lock().released
     }
 
     /// Runs `body` in a transaction until it commits. One that keeps losing
@@ -164,70 +167,70 @@ impl Namespace {
         &self,
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
     ) -> Result<T, MetadataError> {
-        for _ in 0..FREE_TRIES {
+        for _ in 0..OPTIMISTIC_ATTEMPTS {
             self.engine.admit()?;
             let mut begun = self.begin()?;
             let (value, changes) = self.attempt(&mut begun, &mut body)?;
-            if self.commit(&mut self.sequenced.lock(), begun, &changes)? == Commit::Done {
+            if self.commit(&mut self.commit_state.lock(), begun, &changes)? == Commit::Done {
                 return Ok(value);
             }
         }
         self.engine.admit()?;
-        let mut sequenced = self.sequenced.lock();
+        let mut commit_state = self.commit_state.lock();
         let mut begun = self.begin()?;
         let (value, changes) = self.attempt(&mut begun, &mut body)?;
         // Nobody else commits now: what is gone was gone before.
         if let Some(directory) = changes.charges.stale {
-            return Err(adrift(directory));
+            return Err(detached_directory_error(directory));
         }
-        match self.commit(&mut sequenced, begun, &changes)? {
+        match self.commit(&mut commit_state, begun, &changes)? {
             Commit::Done => Ok(value),
             // Somebody changes rows of the tree beside the tree.
             Commit::Conflict => Err(MetadataError::Contended),
         }
     }
 
-    pub(super) fn begin(&self) -> Result<Begun<'_>, MetadataError> {
+    pub(super) fn begin(&self) -> Result<OpenTransaction<'_>, MetadataError> {
         let generation = self.quotas.generation();
-        Ok(Begun { inner: self.engine.begin()?, generation })
+        Ok(OpenTransaction { inner: self.engine.begin()?, generation })
     }
 
     pub(super) fn attempt<T>(
         &self,
-        begun: &mut Begun<'_>,
+        begun: &mut OpenTransaction<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
-    ) -> Result<(T, Changes), MetadataError> {
+    ) -> Result<(T, SideEffects), MetadataError> {
         let mut tx = Tx {
             tree: self,
             inner: begun.inner.as_mut(),
-            delta: Delta::default(),
+            delta: StatsDelta::default(),
             charges: Charges::default(),
             marked: Vec::new(),
             trusted_since: TrustedSince::new(),
         };
         let value = body(&mut tx)?;
         let Tx { delta, charges, marked, .. } = tx;
-        Ok((value, Changes { delta, charges, marked }))
+        Ok((value, SideEffects { delta, charges, marked }))
     }
 
     pub(super) fn commit(
         &self,
-        sequenced: &mut Sequenced,
-        begun: Begun<'_>,
-        changes: &Changes,
+        commit_state: &mut CommitState,
+        begun: OpenTransaction<'_>,
+        changes: &SideEffects,
     ) -> Result<Commit, MetadataError> {
-        let Begun { mut inner, generation } = begun;
-        let Changes { delta, charges, marked } = changes;
+        let OpenTransaction { mut inner, generation } = begun;
+        let SideEffects { delta, charges, marked } = changes;
         if self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
         }
-        let mut mark = keys::number(keys::MARK, sequenced.epoch);
-        let epoch = sequenced.epoch;
+        let mut mark = keys::number(keys::MARK, commit_state.epoch);
+        let epoch = commit_state.epoch;
         let ino_in = |key: &Vec<u8>| keys::number_in(key).filter(|_| key[0] == keys::INODE);
         for key in marked {
-            if ino_in(key)
-                .is_some_and(|ino| sequenced.marked[ino as usize % MARKED] == (ino, epoch))
-            {
+            if ino_in(key).is_some_and(|ino| {
+                commit_state.marked[ino as usize % MARK_CACHE_SLOTS] == (ino, epoch)
+            }) {
                 continue;
             }
             mark.truncate(9);
@@ -236,19 +239,19 @@ impl Namespace {
         }
         let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
         // Never read in the transaction, so that two changes of it do not conflict.
-        let stats = (!delta.is_nothing()).then(|| sequenced.stats.plus(delta));
+        let stats = (!delta.is_empty()).then(|| commit_state.stats.plus(delta));
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
         }
         let commit = inner.commit()?;
         if commit == Commit::Done {
             for ino in marked.iter().filter_map(ino_in) {
-                sequenced.marked[ino as usize % MARKED] = (ino, epoch);
+                commit_state.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, epoch);
             }
             if let Some(stats) = stats {
-                sequenced.stats = stats;
-                sequenced.released += delta.released;
-                sequenced.coverage.apply(&delta.coverage, &delta.distrusted);
+                commit_state.stats = stats;
+                commit_state.released += delta.released;
+                commit_state.coverage.apply(&delta.coverage, &delta.distrusted);
             }
             if let Some(pending) = pending {
                 pending.done(charges);
@@ -285,14 +288,14 @@ impl Namespace {
 }
 
 /// A transaction and the quotas' generation that it began in.
-pub(crate) struct Begun<'e> {
+pub(crate) struct OpenTransaction<'e> {
     pub(super) inner: Box<dyn Transaction + 'e>,
     pub(super) generation: u64,
 }
 
 /// What a body changes beside its rows.
-pub(crate) struct Changes {
-    pub(super) delta: Delta,
+pub(crate) struct SideEffects {
+    pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
 }

@@ -8,6 +8,10 @@
 //! contains everything persisted. Every change marks its row in the same
 //! transaction, so that the next Parquet delta contains it.
 //!
+//! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the
+//! POSIX tree) and `catalog` (contents, pins, backends, policies) hold the operations.
+//! `checkpoint`, `events` and `history` write Parquet files.
+//!
 //! Not here: bytes of files, placement of copies, permissions of callers.
 
 mod catalog;

@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::catalog::coverage::Coverage;
-use super::catalog::stats::{Delta, Stats};
+use super::catalog::stats::{Stats, StatsDelta};
 use super::checkpoint::dirty_marks;
-use super::database::{MARKED, Namespace, Sequenced};
+use super::database::{CommitState, MARK_CACHE_SLOTS, Namespace};
 use super::engine::traits::{Engine, Transaction};
 use super::error::MetadataError;
 use super::events::unsealed;
@@ -54,16 +54,16 @@ impl Namespace {
         let number = |key: &[u8]| engine.get(key)?.map_or(Ok(0), |value| decode(key, &value));
         let (marks_taken, events_taken) = (number(keys::MARKS_TAKEN)?, number(keys::EVENTS_TAKEN)?);
         // Before format 4 an event's row went when a checkpoint had it.
-        let of_old = if format < 4 { events_taken } else { 0 };
-        let events_sealed = number(keys::EVENTS_SEALED)?.max(of_old).max(1);
+        let legacy_sealed = if format < 4 { events_taken } else { 0 };
+        let events_sealed = number(keys::EVENTS_SEALED)?.max(legacy_sealed).max(1);
         let last_epoch = dirty_marks::last_epoch(engine.as_ref(), marks_taken)?;
         let (event, event_rows) =
-            unsealed::rows_from(engine.as_ref(), events_sealed, events_taken)?;
-        let sequenced = Sequenced {
+            unsealed::scan_unsealed(engine.as_ref(), events_sealed, events_taken)?;
+        let commit_state = CommitState {
             coverage: Coverage::default(),
             stats,
             epoch: last_epoch + 1,
-            marked: vec![(0, 0); MARKED],
+            marked: vec![(0, 0); MARK_CACHE_SLOTS],
             marks_taken,
             event,
             events_taken,
@@ -73,7 +73,7 @@ impl Namespace {
         };
         let tree = Self {
             engine,
-            sequenced: Mutex::new(sequenced),
+            commit_state: Mutex::new(commit_state),
             commits: AtomicU64::new(0),
             numbers: Mutex::new(next..next),
             quotas: Quotas::default(),
@@ -84,14 +84,15 @@ impl Namespace {
             tree.initialise(now)?;
         } else if format < FORMAT {
             // With a million pins that takes a while.
-            let counted = if format < 10 { tree.build_pin_indexes()? } else { Delta::default() };
+            let counted =
+                if format < 10 { tree.build_pin_indexes()? } else { StatsDelta::default() };
             // A program that knows less must not meet rows that it cannot read.
             tree.run(|tx| {
                 if format < 5 {
                     (tx.delta.corrupt, tx.delta.lost) = (counted.corrupt, counted.lost);
                 }
                 if format < 7 {
-                    tx.delta.count_anew(&counted);
+                    tx.delta.adopt_recount(&counted);
                 }
                 tx.delta.touched = true;
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT));

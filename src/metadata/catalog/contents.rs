@@ -144,9 +144,11 @@ impl Tx<'_> {
         after.refs += u64::from(new);
         Namespace::merge_copies(&mut after.copies, &commit.record.copies);
         // Nobody else wants anything of a content that nobody had.
-        let alone = before.as_ref().is_some_and(|record| record.refs == 0);
-        let raised = alone || commit.record.target > after.target || commit.record.min > after.min;
-        if alone {
+        let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
+        let raised = was_unreferenced
+            || commit.record.target > after.target
+            || commit.record.min > after.min;
+        if was_unreferenced {
             after.policies.clone_from(&commit.record.policies);
             (after.min, after.target, after.max) =
                 (commit.record.min, commit.record.target, commit.record.max);

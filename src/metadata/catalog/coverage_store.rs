@@ -17,7 +17,7 @@ use crate::types::BackendId;
 
 /// A saved table is valid only for the metadata state that has this fingerprint.
 #[derive(Serialize, Deserialize)]
-struct Saved {
+struct SavedCoverage {
     fingerprint: u64,
     pub(super) rows: Vec<(Holders, Tally)>,
 }
@@ -25,14 +25,14 @@ struct Saved {
 impl Namespace {
     /// Files by the locations that hold them.
     pub(crate) fn coverage(&self) -> Coverage {
-        self.sequenced.lock().coverage.clone()
+        self.commit_state.lock().coverage.clone()
     }
 
     /// Per location: its copies, and the bytes that they occupy. Holes occupy none.
     pub(crate) fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
-        let sequenced = self.sequenced.lock();
-        let mut stored = sequenced.stats.backends.clone();
-        for (holders, tally) in sequenced.coverage.0.iter().filter(|(_, t)| t.hole_bytes != 0) {
+        let commit_state = self.commit_state.lock();
+        let mut stored = commit_state.stats.backends.clone();
+        for (holders, tally) in commit_state.coverage.0.iter().filter(|(_, t)| t.hole_bytes != 0) {
             for holder in &holders.copies {
                 if let Some((_, bytes)) = stored.get_mut(&holder.id) {
                     *bytes = bytes.saturating_add_signed(-tally.hole_bytes);
@@ -45,32 +45,35 @@ impl Namespace {
     /// The size of all files, less their holes. The holes of a content count once, however many
     /// files have it.
     pub(crate) fn bytes_without_holes(&self) -> u64 {
-        let sequenced = self.sequenced.lock();
-        let holes: i64 = sequenced.coverage.0.values().map(|tally| tally.hole_bytes).sum();
-        sequenced.stats.bytes.saturating_add_signed(-holes)
+        let commit_state = self.commit_state.lock();
+        let holes: i64 = commit_state.coverage.0.values().map(|tally| tally.hole_bytes).sum();
+        commit_state.stats.bytes.saturating_add_signed(-holes)
     }
 
     /// Saves the table, so that the next open needs no scan unless a content changes first.
     pub(crate) fn save_coverage(&self) -> Result<(), MetadataError> {
         let (stats, coverage) = {
-            let sequenced = self.sequenced.lock();
-            (sequenced.stats.clone(), sequenced.coverage.clone())
+            let commit_state = self.commit_state.lock();
+            (commit_state.stats.clone(), commit_state.coverage.clone())
         };
         let rows = coverage.0.into_iter().collect();
-        self.write_note(&Note::Coverage, &Saved { fingerprint: self.fingerprint(&stats)?, rows })
+        self.write_note(
+            &Note::Coverage,
+            &SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows },
+        )
     }
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.
     pub(crate) fn open_coverage(&self) -> Result<(), MetadataError> {
         let fingerprint = self.fingerprint(&self.stats())?;
-        let coverage = match self.read_note::<Saved>(&Note::Coverage) {
+        let coverage = match self.read_note::<SavedCoverage>(&Note::Coverage) {
             Ok(Some(saved)) if saved.fingerprint == fingerprint => {
                 Coverage(saved.rows.into_iter().collect())
             }
             Ok(_) | Err(MetadataError::Damaged { .. }) => self.count_coverage()?,
             Err(error) => return Err(error),
         };
-        self.sequenced.lock().coverage = coverage;
+        self.commit_state.lock().coverage = coverage;
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use std::ops::{ControlFlow, RangeInclusive};
 
 use super::backends;
-use super::stats::Delta;
+use super::stats::StatsDelta;
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
@@ -16,9 +16,9 @@ const PAGE: usize = 512;
 
 /// First byte behind the table's: pins with a row of the queue by risk, and by state,
 /// and those without.
-const WAITS: u8 = 0;
-const WAITS_IN_STATE: u8 = 1;
-const WAITS_FOR_NOTHING: u8 = 2;
+const QUEUED: u8 = 0;
+const QUEUED_BY_STATE: u8 = 1;
+const NOT_QUEUED: u8 = 2;
 
 /// First byte behind that of table `S`.
 const BY_SIZE: u8 = 0;
@@ -128,13 +128,11 @@ impl PinOrder {
                 let key = |bytes: &[u8]| [&[keys::CONTENT], bytes].concat();
                 vec![(key(from), key(to))]
             }
-            Self::Waiting => vec![below(&[keys::AT_RISK, WAITS])],
-            Self::ByRisk => {
-                [WAITS, WAITS_FOR_NOTHING].map(|waits| below(&[keys::AT_RISK, waits])).into()
-            }
+            Self::Waiting => vec![below(&[keys::AT_RISK, QUEUED])],
+            Self::ByRisk => [QUEUED, NOT_QUEUED].map(|waits| below(&[keys::AT_RISK, waits])).into(),
             Self::InState(state) => {
                 let of = |waits| below(&[keys::AT_RISK, waits, *state as u8]);
-                vec![of(WAITS_IN_STATE), of(WAITS_FOR_NOTHING)]
+                vec![of(QUEUED_BY_STATE), of(NOT_QUEUED)]
             }
             Self::Damaged(state, None) => vec![below(&[keys::DAMAGED, *state as u8])],
             Self::Damaged(state, Some(id)) => vec![below(&damage_prefix(*state, id))],
@@ -158,19 +156,19 @@ impl PinOrder {
     /// Where a pin is in a list by size or by age; `None` for what is none, and for others.
     #[must_use]
     pub fn key_of(&self, root: &Cid, record: &ContentRecord) -> Option<Vec<u8>> {
-        let place = match self {
-            Self::BySize(_) => Place::by_size(record),
-            Self::ByAge(_) => Place::by_age(record),
+        let entry = match self {
+            Self::BySize(_) => IndexEntry::by_size(record),
+            Self::ByAge(_) => IndexEntry::by_age(record),
             _ => return None,
         };
-        (record.refs > 0).then(|| place.key(&cid::bytes(root)))
+        (record.refs > 0).then(|| entry.key(&cid::bytes(root)))
     }
 
     /// The CID at the end of a key.
     pub(crate) fn root_in(&self, key: &[u8]) -> Option<Cid> {
         let bytes = match self {
             Self::ByCid(..) => key.get(1..)?,
-            Self::Waiting | Self::ByRisk | Self::InState(_) if key.get(1) == Some(&WAITS) => {
+            Self::Waiting | Self::ByRisk | Self::InState(_) if key.get(1) == Some(&QUEUED) => {
                 key.get(11..)?
             }
             Self::Waiting | Self::ByRisk | Self::InState(_) => key.get(12..)?,
@@ -213,36 +211,36 @@ fn sorted_range(by: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
 
 /// Where a pin is in one index: its key there, but for the CID at the end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place<'r> {
+enum IndexEntry<'r> {
     Damaged(CopyState, &'r BackendId),
     AtRisk(u8, Option<PinState>, Risk),
     Held(&'r BackendId),
     Sorted(u8, u64),
 }
 
-impl<'r> Place<'r> {
+impl<'r> IndexEntry<'r> {
     /// In all indexes; nowhere for what is no pin, and not at risk when it is as it should be.
     fn all(record: &'r ContentRecord, row: Option<&QueueRecord>) -> Vec<Self> {
         if record.refs == 0 {
             return Vec::new();
         }
-        let mut places = Vec::with_capacity(4 + record.copies.len());
-        places.extend([Self::by_size(record), Self::by_age(record)]);
+        let mut entries = Vec::with_capacity(4 + record.copies.len());
+        entries.extend([Self::by_size(record), Self::by_age(record)]);
         let at_risk = |waits, state| Self::AtRisk(waits, state, Risk::of(record, row));
         if row.is_some() {
-            places.extend([at_risk(WAITS, None), at_risk(WAITS_IN_STATE, Some(record.pin))]);
+            entries.extend([at_risk(QUEUED, None), at_risk(QUEUED_BY_STATE, Some(record.pin))]);
         } else if record.pin != PinState::AtTarget {
-            places.push(at_risk(WAITS_FOR_NOTHING, Some(record.pin)));
+            entries.push(at_risk(NOT_QUEUED, Some(record.pin)));
         }
         for copy in &record.copies {
             if matches!(copy.state, CopyState::Corrupt | CopyState::Lost) {
-                places.push(Self::Damaged(copy.state, &copy.backend));
+                entries.push(Self::Damaged(copy.state, &copy.backend));
             }
             if copy.state != CopyState::Released && !copy.backend.is_local() {
-                places.push(Self::Held(&copy.backend));
+                entries.push(Self::Held(&copy.backend));
             }
         }
-        places
+        entries
     }
 
     fn by_size(record: &ContentRecord) -> Self {
@@ -274,7 +272,7 @@ pub(crate) fn all_keys(
     row: Option<&QueueRecord>,
 ) -> Vec<Vec<u8>> {
     let root = cid::bytes(root);
-    Place::all(record, row).into_iter().map(|place| place.key(&root)).collect()
+    IndexEntry::all(record, row).into_iter().map(|entry| entry.key(&root)).collect()
 }
 
 /// A content and its row of the queue.
@@ -284,14 +282,15 @@ impl Tx<'_> {
     /// Brings the indexes of a pin in line with its change. A content that goes the
     /// usual way has a row for as long as it waits in the queue.
     pub(crate) fn index_pin(&mut self, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
-        let [old, new] = [before, after]
-            .map(|(record, row)| record.map_or_else(Vec::new, |record| Place::all(record, row)));
+        let [old, new] = [before, after].map(|(record, row)| {
+            record.map_or_else(Vec::new, |record| IndexEntry::all(record, row))
+        });
         let root = cid::bytes(root);
-        for place in old.iter().filter(|place| !new.contains(place)) {
-            self.inner.delete(&place.key(&root));
+        for entry in old.iter().filter(|entry| !new.contains(entry)) {
+            self.inner.delete(&entry.key(&root));
         }
-        for place in new.iter().filter(|place| !old.contains(place)) {
-            self.inner.put(&place.key(&root), &[]);
+        for entry in new.iter().filter(|entry| !old.contains(entry)) {
+            self.inner.put(&entry.key(&root), &[]);
         }
     }
 }
@@ -314,7 +313,7 @@ impl Namespace {
     /// `Damaged`, `Storage`.
     pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError> {
         let order = PinOrder::Waiting;
-        let first = [keys::AT_RISK, WAITS];
+        let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
         let page = key_page(self.engine.snapshot()?.as_ref(), &start, &keys::end_of(&first))?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
@@ -325,7 +324,7 @@ impl Namespace {
     }
 
     /// Pins that `wanted` wants, at most `limit`, after one key, in the order of their
-    /// keys. Looks at `most` rows at most, so that it costs the same however few are
+    /// keys. Looks at `max_examined` rows at most, so that it costs the same however few are
     /// wanted: a page may be empty and not the last.
     ///
     /// # Errors
@@ -334,7 +333,7 @@ impl Namespace {
         &self,
         order: &PinOrder,
         after: Option<&[u8]>,
-        (limit, most): (usize, usize),
+        (limit, max_examined): (usize, usize),
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage, MetadataError> {
         let mut page = PinPage::default();
@@ -342,7 +341,7 @@ impl Namespace {
         let reader = snapshot.as_ref();
         let mut outcome = Ok(());
         let mut last: Option<Vec<u8>> = None;
-        let mut look = |page: &mut PinPage, key: &[u8], value: &[u8]| {
+        let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
             page.examined += 1;
             let root = order.root_in(key).ok_or_else(|| damaged(key, "it names no content"))?;
             let record: Option<ContentRecord> = if matches!(order, PinOrder::ByCid(..)) {
@@ -364,13 +363,13 @@ impl Namespace {
                 continue;
             }
             reader.scan(&start, &end, &mut |key, value| {
-                if page.pins.len() >= limit || page.examined >= most {
+                if page.pins.len() >= limit || page.examined >= max_examined {
                     // There is more: the page goes on after the last row that was looked at.
                     page.next.clone_from(&last);
                     return ControlFlow::Break(());
                 }
                 last = Some(key.to_vec());
-                outcome = look(&mut page, key, value);
+                outcome = examine(&mut page, key, value);
                 if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             if outcome.is_err() || page.next.is_some() {
@@ -382,7 +381,7 @@ impl Namespace {
 
     /// Makes the indexes of pins of a tree that has none, in bounded pages; done again
     /// from the start when it is cut off. Counts copies by their states.
-    pub(crate) fn build_pin_indexes(&self) -> Result<Delta, MetadataError> {
+    pub(crate) fn build_pin_indexes(&self) -> Result<StatsDelta, MetadataError> {
         let since = backends::trusted_since(self.engine.snapshot()?.as_ref())?;
         let pins = self.stats().pins;
         tracing::info!(pins, "an older volume: the indexes of its pins are made");
@@ -399,7 +398,7 @@ impl Namespace {
                 start = [last.as_slice(), &[0]].concat();
             }
         }
-        let (mut start, mut counted) = (vec![keys::CONTENT], Delta::default());
+        let (mut start, mut counted) = (vec![keys::CONTENT], StatsDelta::default());
         loop {
             let page = key_page(self.engine.snapshot()?.as_ref(), &start, &[keys::CONTENT + 1])?;
             let Some(last) = page.last() else { return Ok(counted) };

@@ -48,7 +48,7 @@ pub struct Stats {
 
 /// What one transaction adds to the counters.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Delta {
+pub(crate) struct StatsDelta {
     files: i64,
     directories: i64,
     bytes: i64,
@@ -73,14 +73,14 @@ pub(crate) struct Delta {
     pub released: u64,
 }
 
-impl Delta {
+impl StatsDelta {
     /// Takes over what an older tree did not count.
-    pub fn count_anew(&mut self, counted: &Self) {
+    pub fn adopt_recount(&mut self, counted: &Self) {
         self.trusted.clone_from(&counted.trusted);
         self.newest.clone_from(&counted.newest);
     }
 
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         !self.touched && self.files == 0 && self.directories == 0 && self.bytes == 0
     }
 
@@ -164,18 +164,18 @@ impl Stats {
 
     /// Counted anew: what is known of copies that are gone stays known.
     pub(crate) fn after(mut self, before: &Self) -> Self {
-        self.remember(&before.newest);
+        self.merge_newest(&before.newest);
         self
     }
 
-    fn remember(&mut self, looks: &BTreeMap<BackendId, Timestamp>) {
-        for (id, at) in looks {
+    fn merge_newest(&mut self, check_times: &BTreeMap<BackendId, Timestamp>) {
+        for (id, at) in check_times {
             let newest = self.newest.entry(id.clone()).or_default();
             *newest = (*at).max(*newest);
         }
     }
 
-    pub(crate) fn plus(&self, delta: &Delta) -> Self {
+    pub(crate) fn plus(&self, delta: &StatsDelta) -> Self {
         let mut sum = self.clone();
         let add = |value: &mut u64, by: i64| *value = value.saturating_add_signed(by);
         add(&mut sum.files, delta.files);
@@ -208,7 +208,7 @@ impl Stats {
         for id in &delta.forgotten {
             sum.newest.remove(id);
         }
-        sum.remember(&delta.newest);
+        sum.merge_newest(&delta.newest);
         sum
     }
 }

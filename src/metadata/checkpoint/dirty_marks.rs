@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use super::change::Change;
 use super::tables::Table;
 use crate::metadata::database::Namespace;
-use crate::metadata::engine::row_buffer::scan_ahead;
+use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -179,11 +179,11 @@ impl Namespace {
         visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
     ) -> Result<MarkToken, MetadataError> {
         let since = {
-            let sequenced = self.sequenced.lock();
+            let commit_state = self.commit_state.lock();
             // A base folds the deltas before it: their events, too.
-            let taken = if only_marked { sequenced.events_taken } else { 0 };
-            let events = sequenced.events_sealed.max(taken);
-            MarkToken { epoch: sequenced.marks_taken, events, rows: 0 }
+            let taken = if only_marked { commit_state.events_taken } else { 0 };
+            let events = commit_state.events_sealed.max(taken);
+            MarkToken { epoch: commit_state.marks_taken, events, rows: 0 }
         };
         self.take_rows(&since, only_marked, visit)
     }
@@ -209,10 +209,11 @@ impl Namespace {
         visit: &mut dyn FnMut(Change) -> Result<(), MetadataError>,
     ) -> Result<MarkToken, MetadataError> {
         let (mut snapshot, mut token) = {
-            let mut sequenced = self.sequenced.lock();
+            let mut commit_state = self.commit_state.lock();
             // Changes after this snapshot are marks of the next epoch.
-            sequenced.epoch += 1;
-            let token = MarkToken { epoch: sequenced.epoch, events: sequenced.event, rows: 0 };
+            commit_state.epoch += 1;
+            let token =
+                MarkToken { epoch: commit_state.epoch, events: commit_state.event, rows: 0 };
             (self.engine.snapshot()?, token)
         };
         let mut rows = 0;
@@ -226,7 +227,7 @@ impl Namespace {
         } else {
             drop(snapshot);
             let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
-            scan_ahead(self.engine.as_ref(), &tables, &mut |key, value| {
+            scan_in_batches(self.engine.as_ref(), &tables, &mut |key, value| {
                 change_of(key, Some(value))?.map_or(Ok(()), &mut count)
             })?;
             snapshot = self.engine.snapshot()?;
@@ -274,7 +275,7 @@ impl Namespace {
     /// # Errors
     /// `Storage`; then some are left, and the next checkpoint takes them again.
     pub fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError> {
-        let taken = self.sequenced.lock().marks_taken;
+        let taken = self.commit_state.lock().marks_taken;
         let end = keys::number(keys::MARK, token.epoch);
         if !self.engine.expire(&[keys::MARK], &end) {
             self.delete_marks(keys::number(keys::MARK, taken), &end)?;
@@ -284,9 +285,9 @@ impl Namespace {
             tx.inner.put(keys::EVENTS_TAKEN, &encode(&token.events));
             Ok(())
         })?;
-        let mut sequenced = self.sequenced.lock();
-        sequenced.marks_taken = sequenced.marks_taken.max(token.epoch);
-        sequenced.events_taken = sequenced.events_taken.max(token.events);
+        let mut commit_state = self.commit_state.lock();
+        commit_state.marks_taken = commit_state.marks_taken.max(token.epoch);
+        commit_state.events_taken = commit_state.events_taken.max(token.events);
         Ok(())
     }
 
@@ -315,8 +316,12 @@ impl Namespace {
     /// `Storage`.
     pub fn has_marks(&self) -> Result<bool, MetadataError> {
         let taken = {
-            let sequenced = self.sequenced.lock();
-            MarkToken { epoch: sequenced.marks_taken, events: sequenced.events_taken, rows: 0 }
+            let commit_state = self.commit_state.lock();
+            MarkToken {
+                epoch: commit_state.marks_taken,
+                events: commit_state.events_taken,
+                rows: 0,
+            }
         };
         self.has_changed_since(&taken)
     }
@@ -326,7 +331,7 @@ impl Namespace {
     /// # Errors
     /// `Storage`.
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError> {
-        let events = self.sequenced.lock().event > token.events;
+        let events = self.commit_state.lock().event > token.events;
         Ok(events || next_epoch(self.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
@@ -336,7 +341,7 @@ impl Namespace {
         &self,
         until: Option<&MarkToken>,
     ) -> Result<bool, MetadataError> {
-        let taken = self.sequenced.lock().marks_taken;
+        let taken = self.commit_state.lock().marks_taken;
         let snapshot = self.engine.snapshot()?;
         let mut found = false;
         for epoch in epochs(snapshot.as_ref(), taken)? {
@@ -363,7 +368,7 @@ impl Namespace {
     /// # Errors
     /// `Storage`.
     pub fn mark_count(&self) -> Result<u64, MetadataError> {
-        let taken = self.sequenced.lock().marks_taken;
+        let taken = self.commit_state.lock().marks_taken;
         let mut count = 0;
         let start = keys::number(keys::MARK, taken);
         self.engine.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {

@@ -3,8 +3,8 @@
 //! A *base* has every row, one Parquet file a table. A *delta* has the rows that
 //! changed since, in one file for all tables. The *manifest* names them with
 //! their CIDs. `src/docs/format.md`, "Parquet checkpoints", has the columns.
-//! What is here writes and reads files; when, and where copies go, is the
-//! checkpointer's business.
+//! This module tracks changed rows, writes and reads the files, and restores rows from them.
+//! The checkpointer decides when to write and where the copies go.
 
 pub(super) mod change;
 pub(super) mod dirty_marks;

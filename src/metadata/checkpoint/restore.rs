@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 
 use super::change::Change;
 use crate::metadata::catalog::contents::ContentChange;
-use crate::metadata::catalog::stats::Delta;
-use crate::metadata::database::{Begun, Namespace, Tx};
-use crate::metadata::engine::row_buffer::scan_ahead;
+use crate::metadata::catalog::stats::StatsDelta;
+use crate::metadata::database::{Namespace, OpenTransaction, Tx};
+use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -17,7 +17,7 @@ use crate::types::{Cid, FileKind, Ino};
 const PAGE: usize = 1024;
 /// Numbers passed over after a recovery: what was made and removed again, or made
 /// since the checkpoint, left no row, and no number comes twice.
-const GAP: u64 = 1 << 32;
+const RECOVERY_INO_GAP: u64 = 1 << 32;
 
 impl Namespace {
     /// Loads rows of a recovered checkpoint into an empty tree; derived rows
@@ -39,7 +39,7 @@ impl Namespace {
                 }
             }
         }))?;
-        let next = highest.saturating_add(GAP);
+        let next = highest.saturating_add(RECOVERY_INO_GAP);
         self.run(|tx| {
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
@@ -71,7 +71,7 @@ impl Namespace {
             Ok(())
         })?;
         // The counters follow: their lock would keep the other thread waiting.
-        alone(begun.inner.commit()?)?;
+        require_committed(begun.inner.commit()?)?;
         self.run(|tx| {
             tx.delta.clone_from(&changes.delta);
             Ok(count)
@@ -88,11 +88,11 @@ impl Namespace {
         &self,
         change: &mut ContentChange<'_>,
     ) -> Result<u64, MetadataError> {
-        let mut sequenced = self.sequenced.lock();
+        let mut commit_state = self.commit_state.lock();
         let (mut begun, mut count) = (self.begin_bulk()?, 0);
         let ((), changes) = self.attempt(&mut begun, &mut |tx| {
-            let any_waits = tx.first_below(&[keys::QUEUE])?.is_some();
-            scan_ahead(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
+            let any_waits = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
+            scan_in_batches(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
                 let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
                 let row = if any_waits { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
                 tx.update_content(&root, (&decode(key, value)?, row.as_ref()), change)?;
@@ -101,11 +101,14 @@ impl Namespace {
                 Ok(())
             })
         })?;
-        alone(self.commit(&mut sequenced, begun, &changes)?).map(|()| count)
+        require_committed(self.commit(&mut commit_state, begun, &changes)?).map(|()| count)
     }
 
-    fn begin_bulk(&self) -> Result<Begun<'_>, MetadataError> {
-        Ok(Begun { generation: self.quotas.generation(), inner: self.engine.begin_bulk()? })
+    fn begin_bulk(&self) -> Result<OpenTransaction<'_>, MetadataError> {
+        Ok(OpenTransaction {
+            generation: self.quotas.generation(),
+            inner: self.engine.begin_bulk()?,
+        })
     }
 
     /// Counts the names per parent of every inode with several links.
@@ -143,7 +146,7 @@ impl Namespace {
 }
 
 /// Of a commit that nobody was to come between.
-fn alone(commit: Commit) -> Result<(), MetadataError> {
+fn require_committed(commit: Commit) -> Result<(), MetadataError> {
     match commit {
         Commit::Done => Ok(()),
         Commit::Conflict => Err(MetadataError::Contended),
@@ -156,7 +159,7 @@ fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {
             // The root of an empty tree is replaced.
             let before = (*ino == Ino::ROOT).then(|| tx.inode(*ino)).transpose()?;
             if !ino.is_frozen() {
-                Delta::inode(&mut tx.delta, before.as_ref(), Some(inode));
+                StatsDelta::inode(&mut tx.delta, before.as_ref(), Some(inode));
             }
             if inode.nlink == 0 {
                 tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);

@@ -27,15 +27,15 @@ use crate::metadata::error::MetadataError;
 /// Bytes of a question, at most.
 pub const QUESTION_BYTES: i32 = 64 << 10;
 /// Bytes of the texts in an answer, about; rows that follow are left out.
-const ANSWER_BYTES: usize = 8 << 20;
+const MAX_RESULT_BYTES: usize = 8 << 20;
 /// Bytes of one value or row.
-const VALUE_BYTES: i32 = 4 << 20;
+const MAX_VALUE_BYTES: i32 = 4 << 20;
 /// Kibibytes that a database has in memory; the rest lies in a file.
 const CACHE_KIB: i32 = 64 << 10;
 /// Pages (4 KiB) that a database may have: 4 GiB.
-const PAGES: u32 = 1 << 20;
+const MAX_PAGES: u32 = 1 << 20;
 /// Steps of the machine, or rows that are read, between two looks at the clock.
-const STEPS: i32 = 10_000;
+const STEPS_PER_CANCEL_CHECK: i32 = 10_000;
 
 /// Events are not here: most lie in files of their own.
 const TABLES: [Table; 5] =
@@ -114,7 +114,7 @@ impl From<rusqlite::Error> for SqlError {
 type Columns = BTreeMap<&'static str, BTreeSet<usize>>;
 
 /// Allows nothing but to read.
-fn guard(context: &AuthContext<'_>) -> Authorization {
+fn authorize_read_only(context: &AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Select | AuthAction::Read { .. } | AuthAction::Recursive => {
             Authorization::Allow
@@ -145,7 +145,7 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     // A file that is gone with the connection, or with the process.
     let mut database = Connection::open("").map_err(SqlError::Database)?;
     let limits = [
-        (Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES),
+        (Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES),
         (Limit::SQLITE_LIMIT_SQL_LENGTH, QUESTION_BYTES),
         (Limit::SQLITE_LIMIT_COLUMN, 200),
         (Limit::SQLITE_LIMIT_EXPR_DEPTH, 100),
@@ -157,13 +157,13 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
         (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 100),
         (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
     ];
-    for (limit, most) in limits {
-        database.set_limit(limit, most)?;
+    for (limit, maximum) in limits {
+        database.set_limit(limit, maximum)?;
     }
     // Nothing of it outlives a crash.
     let pragmas = format!(
         "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = FILE; \
-         PRAGMA cache_size = -{CACHE_KIB}; PRAGMA max_page_count = {PAGES};"
+         PRAGMA cache_size = -{CACHE_KIB}; PRAGMA max_page_count = {MAX_PAGES};"
     );
     let schema = TABLES.map(|table| {
         let columns: Vec<String> = table
@@ -182,12 +182,12 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     });
     database.execute_batch(&(pragmas + &schema.concat() + VIEWS)).map_err(SqlError::Database)?;
     let is_over = Arc::clone(is_over);
-    database.progress_handler(STEPS, Some(move || is_over()))?;
+    database.progress_handler(STEPS_PER_CANCEL_CHECK, Some(move || is_over()))?;
     Ok(database)
 }
 
-/// The columns that `question` reads.
-fn columns_of(database: &mut Connection, question: &str) -> Result<Columns, SqlError> {
+/// The columns that `query` reads.
+fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
     let found: Arc<Mutex<Columns>> = Arc::default();
     let read = Arc::clone(&found);
     let note = move |context: AuthContext<'_>| {
@@ -199,10 +199,10 @@ fn columns_of(database: &mut Connection, question: &str) -> Result<Columns, SqlE
             let column = names.iter().position(|(name, _)| *name == column_name).unwrap_or(0);
             read.lock().entry(table.name()).or_default().insert(column);
         }
-        guard(&context)
+        authorize_read_only(&context)
     };
     database.authorizer(Some(note))?;
-    let statement = database.prepare(question)?;
+    let statement = database.prepare(query)?;
     if statement.column_count() == 0 {
         return Err(SqlError::Question("ask with SELECT".into()));
     }
@@ -215,7 +215,7 @@ fn columns_of(database: &mut Connection, question: &str) -> Result<Columns, SqlE
     database.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut columns = std::mem::take(&mut *found.lock());
     // What a join without ON compares is not told.
-    let is_hidden = question
+    let is_hidden = query
         .split(|c: char| !c.is_ascii_alphabetic())
         .any(|word| ["using", "natural"].iter().any(|hides| word.eq_ignore_ascii_case(hides)));
     if is_hidden {
@@ -257,7 +257,7 @@ fn fill(
             }
         });
         count += 1;
-        if outcome.is_ok() && count % STEPS == 0 && is_over() {
+        if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_over() {
             outcome = Err(SqlError::TooLong);
         }
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -290,20 +290,20 @@ fn value(cell: ValueRef<'_>) -> Value {
 /// [`SqlError`].
 pub fn answer(
     namespace: &Namespace,
-    question: &str,
+    query: &str,
     limit: usize,
     is_over: &IsOver,
 ) -> Result<Answer, SqlError> {
     let mut database = database(is_over)?;
-    let wanted = columns_of(&mut database, question)?;
+    let wanted = columns_of(&mut database, query)?;
     fill(&database, namespace, &wanted, is_over)?;
-    database.authorizer(Some(|context: AuthContext<'_>| guard(&context)))?;
-    let mut statement = database.prepare(question)?;
+    database.authorizer(Some(|context: AuthContext<'_>| authorize_read_only(&context)))?;
+    let mut statement = database.prepare(query)?;
     let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
     let mut answer = Answer { columns, rows: Vec::new(), more: false };
     let (mut found, mut bytes) = (statement.query([])?, 0);
     while let Some(row) = found.next()? {
-        if answer.rows.len() == limit || bytes >= ANSWER_BYTES {
+        if answer.rows.len() == limit || bytes >= MAX_RESULT_BYTES {
             answer.more = true;
             break;
         }

@@ -25,7 +25,7 @@ use crate::runtime::{Worker, failpoint};
 /// Rows that are held before they are encoded.
 const BATCH_ROWS: usize = 1024;
 /// Batches that wait to be encoded.
-const BATCHES: usize = 4;
+const MAX_QUEUED_BATCHES: usize = 4;
 /// Rows of a Parquet row group: what a reader skips or reads at a time.
 const GROUP_ROWS: usize = 65_536;
 /// Bytes of a row group that is being made: a base has six.
@@ -65,7 +65,7 @@ pub(super) fn fields(table: Table) -> Fields {
     table.columns().iter().map(|(name, kind)| Field::new(*name, data_type(*kind), true)).collect()
 }
 
-enum Builder {
+enum ColumnBuilder {
     U64(UInt64Builder),
     U32(UInt32Builder),
     I64(Int64Builder),
@@ -74,7 +74,7 @@ enum Builder {
     Bool(BooleanBuilder),
 }
 
-impl Builder {
+impl ColumnBuilder {
     fn new(kind: Kind) -> Self {
         match kind {
             Kind::U64 => Self::U64(UInt64Builder::new()),
@@ -124,15 +124,15 @@ impl Builder {
 }
 
 /// Rows of one table on their way into a file.
-struct Held {
+struct ColumnBuffer {
     table: Table,
-    columns: Vec<Builder>,
+    columns: Vec<ColumnBuilder>,
     rows: usize,
 }
 
-impl Held {
+impl ColumnBuffer {
     fn new(table: Table) -> Self {
-        let columns = table.columns().iter().map(|(_, kind)| Builder::new(*kind)).collect();
+        let columns = table.columns().iter().map(|(_, kind)| ColumnBuilder::new(*kind)).collect();
         Self { table, columns, rows: 0 }
     }
 
@@ -144,7 +144,7 @@ impl Held {
     }
 
     /// Empty rows, until there are so many.
-    fn fill_up(&mut self, rows: usize) {
+    fn pad_to(&mut self, rows: usize) {
         let missing = rows.saturating_sub(self.rows);
         if missing > 0 {
             self.columns.iter_mut().for_each(|column| column.push_nulls(missing));
@@ -154,7 +154,7 @@ impl Held {
 
     fn take(&mut self) -> Vec<ArrayRef> {
         self.rows = 0;
-        self.columns.iter_mut().map(Builder::finish).collect()
+        self.columns.iter_mut().map(ColumnBuilder::finish).collect()
     }
 }
 
@@ -211,13 +211,13 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
 }
 
 /// A file under a temporary name until it is whole and durable.
-struct Target {
+struct OutputFile {
     temporary: PathBuf,
     path: PathBuf,
     writer: ArrowWriter<File>,
 }
 
-impl Target {
+impl OutputFile {
     fn create(
         path: PathBuf,
         schema: Schema,
@@ -259,12 +259,12 @@ impl Target {
 struct Encoder {
     /// The place of the file, and its rows.
     batches: Option<SyncSender<(usize, RecordBatch)>>,
-    thread: Option<JoinHandle<Result<Vec<Target>, MetadataError>>>,
+    thread: Option<JoinHandle<Result<Vec<OutputFile>, MetadataError>>>,
 }
 
 impl Encoder {
-    fn start(mut targets: Vec<Target>) -> Result<Self, MetadataError> {
-        let (batches, taken) = sync_channel::<(usize, RecordBatch)>(BATCHES);
+    fn start(mut targets: Vec<OutputFile>) -> Result<Self, MetadataError> {
+        let (batches, taken) = sync_channel::<(usize, RecordBatch)>(MAX_QUEUED_BATCHES);
         let encode = move || {
             for (target, batch) in taken {
                 targets[target].write(&batch)?;
@@ -285,7 +285,7 @@ impl Encoder {
         Err(failed("its encoder has ended"))
     }
 
-    fn end(&mut self) -> Result<Vec<Target>, MetadataError> {
+    fn end(&mut self) -> Result<Vec<OutputFile>, MetadataError> {
         self.batches = None;
         let ended = self.thread.take().map(JoinHandle::join);
         ended.and_then(Result::ok).unwrap_or_else(|| Err(failed("its encoder has ended")))
@@ -306,7 +306,7 @@ impl Drop for Encoder {
 /// Writes a base: every table into `<dir>/<table>.parquet`. Memory: a few batches
 /// and one row group a table.
 pub struct BaseWriter {
-    tables: Vec<(Held, u64)>,
+    tables: Vec<(ColumnBuffer, u64)>,
     encoder: Encoder,
 }
 
@@ -318,10 +318,10 @@ impl BaseWriter {
     pub fn create(dir: &Path, sequence: u64) -> Result<Self, MetadataError> {
         let open = |table: Table| {
             let path = dir.join(format!("{}.parquet", table.name()));
-            Target::create(path, Schema::new(fields(table)), Some(table), sequence)
+            OutputFile::create(path, Schema::new(fields(table)), Some(table), sequence)
         };
         let targets = Table::ALL.into_iter().map(open).collect::<Result<_, _>>()?;
-        let tables = Table::ALL.map(|table| (Held::new(table), 0)).into();
+        let tables = Table::ALL.map(|table| (ColumnBuffer::new(table), 0)).into();
         Ok(Self { tables, encoder: Encoder::start(targets)? })
     }
 
@@ -333,11 +333,11 @@ impl BaseWriter {
         let mut outcome = Ok(());
         each_row(change, &mut |table, put, row| {
             if put && outcome.is_ok() {
-                let (held, rows) = &mut self.tables[table as usize];
-                held.push(row);
+                let (buffered, rows) = &mut self.tables[table as usize];
+                buffered.push(row);
                 *rows += 1;
-                if held.rows >= BATCH_ROWS {
-                    outcome = flush(held, &mut self.encoder);
+                if buffered.rows >= BATCH_ROWS {
+                    outcome = flush(buffered, &mut self.encoder);
                 }
             }
         });
@@ -349,8 +349,8 @@ impl BaseWriter {
     /// # Errors
     /// `Io`, `Checkpoint`.
     pub fn finish(mut self) -> Result<Vec<WrittenFile>, MetadataError> {
-        for (held, _) in &mut self.tables {
-            flush(held, &mut self.encoder)?;
+        for (buffered, _) in &mut self.tables {
+            flush(buffered, &mut self.encoder)?;
         }
         let written = self.encoder.end()?.into_iter().zip(&self.tables).map(|(target, of)| {
             let (path, bytes) = target.finish()?;
@@ -360,22 +360,22 @@ impl BaseWriter {
     }
 }
 
-fn flush(held: &mut Held, encoder: &mut Encoder) -> Result<(), MetadataError> {
-    let schema = Arc::new(Schema::new(fields(held.table)));
-    let batch = RecordBatch::try_new(schema, held.take()).map_err(failed)?;
-    encoder.send(held.table as usize, batch)
+fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<(), MetadataError> {
+    let schema = Arc::new(Schema::new(fields(buffered.table)));
+    let batch = RecordBatch::try_new(schema, buffered.take()).map_err(failed)?;
+    encoder.send(buffered.table as usize, batch)
 }
 
 /// Writes a delta: columns `table`, `op` (`put` or `delete`), and one struct
 /// column a table, of which each row fills one.
 pub struct DeltaWriter {
     /// Until an encoder has it.
-    target: Option<Target>,
+    target: Option<OutputFile>,
     encoder: Option<Encoder>,
     names: StringBuilder,
     ops: StringBuilder,
-    tables: Vec<(Held, NullBufferBuilder)>,
-    held: usize,
+    tables: Vec<(ColumnBuffer, NullBufferBuilder)>,
+    buffered: usize,
     rows: u64,
 }
 
@@ -394,11 +394,11 @@ impl DeltaWriter {
     /// # Errors
     /// `Io`, `Checkpoint`.
     pub fn create(path: PathBuf, sequence: u64) -> Result<Self, MetadataError> {
-        let target = Target::create(path, delta_schema(), None, sequence)?;
+        let target = OutputFile::create(path, delta_schema(), None, sequence)?;
         let (names, ops) = (StringBuilder::new(), StringBuilder::new());
-        let table = |table| (Held::new(table), NullBufferBuilder::new(BATCH_ROWS));
+        let table = |table| (ColumnBuffer::new(table), NullBufferBuilder::new(BATCH_ROWS));
         let tables = Table::ALL.map(table).into();
-        Ok(Self { target: Some(target), encoder: None, names, ops, tables, held: 0, rows: 0 })
+        Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })
     }
 
     /// Adds a row. A content is followed by all of its copies, which replace
@@ -410,15 +410,15 @@ impl DeltaWriter {
         each_row(change, &mut |table, put, row| {
             self.names.append_value(table.name());
             self.ops.append_value(if put { "put" } else { "delete" });
-            let (held, known) = &mut self.tables[table as usize];
-            known.append_n_nulls(self.held - held.rows);
+            let (buffered, known) = &mut self.tables[table as usize];
+            known.append_n_nulls(self.buffered - buffered.rows);
             known.append_non_null();
-            held.fill_up(self.held);
-            held.push(row);
-            self.held += 1;
+            buffered.pad_to(self.buffered);
+            buffered.push(row);
+            self.buffered += 1;
             self.rows += 1;
         });
-        if self.held < BATCH_ROWS {
+        if self.buffered < BATCH_ROWS {
             return Ok(());
         }
         // Most deltas have few rows, which are not worth a thread.
@@ -431,13 +431,14 @@ impl DeltaWriter {
     fn flush(&mut self) -> Result<(), MetadataError> {
         let mut arrays: Vec<ArrayRef> =
             vec![Arc::new(self.names.finish()), Arc::new(self.ops.finish())];
-        for (held, known) in &mut self.tables {
-            known.append_n_nulls(self.held - held.rows);
-            held.fill_up(self.held);
-            let array = StructArray::try_new(fields(held.table), held.take(), known.finish());
+        for (buffered, known) in &mut self.tables {
+            known.append_n_nulls(self.buffered - buffered.rows);
+            buffered.pad_to(self.buffered);
+            let array =
+                StructArray::try_new(fields(buffered.table), buffered.take(), known.finish());
             arrays.push(Arc::new(array.map_err(failed)?));
         }
-        self.held = 0;
+        self.buffered = 0;
         let batch = RecordBatch::try_new(Arc::new(delta_schema()), arrays).map_err(failed)?;
         match (&mut self.encoder, &mut self.target) {
             (Some(encoder), _) => encoder.send(0, batch),

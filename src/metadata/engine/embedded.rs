@@ -24,12 +24,12 @@ use parking_lot::Mutex;
 use crate::runtime::{Room, Worker, descriptor_share};
 use crate::telemetry::metrics;
 
-use self::conflicts::{Conflicts, Reads, Running};
-use self::errors::{opening, storage};
-use self::expiry::Expired;
-use self::free_space::Space;
-use self::lsm_tree::{Tree, View};
-use self::versioned_rows::{NOW, Rows, Visit, scan_over};
+use self::conflicts::{ActiveTransaction, ConflictDetector, ReadSet};
+use self::errors::{open_error, storage_error};
+use self::expiry::ExpiredRange;
+use self::free_space::FreeSpace;
+use self::lsm_tree::{LsmTree, View};
+use self::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 #[cfg(any(test, fuzzing))]
 pub use self::wal::fuzz::fuzz_log;
 use super::traits::{Commit, Engine, Reader, Transaction};
@@ -38,21 +38,21 @@ use crate::metadata::error::MetadataError;
 /// Bytes of a memtable before it is written out, unless said.
 const MEMTABLE_BYTES: u64 = 16 << 20;
 /// And at least: smaller ones make more tables than compaction likes.
-const LEAST_MEMTABLE_BYTES: u64 = 1 << 20;
+const MIN_MEMTABLE_BYTES: u64 = 1 << 20;
 /// And at most: after a crash up to four are replayed.
-const MOST_MEMTABLE_BYTES: u64 = 32 << 20;
+const MAX_MEMTABLE_BYTES: u64 = 32 << 20;
 /// Tables of the newest level that are merged at once, with all of the next: it then has
 /// 64 MiB at most, mostly of rows whose older versions still take room below.
 /// Fjall's own (4, and 64 MiB) are made for larger memtables, and write
 /// the next level's 256 MiB for each 32 MiB that are new. Kept since a keyspace's creation, too.
-const MERGED_TABLES: u8 = 8;
+const L0_COMPACTION_THRESHOLD: u8 = 8;
 const TABLE_BYTES: u64 = 8 << 20;
 /// What is compressed, read and cached together.
 const BLOCK_BYTES: u32 = 8 << 10;
 /// Table files that are kept open, where the limit of descriptors allows so many.
 const CACHED_FILES: usize = 128;
 /// A log of so many bytes is written as tables at the end; less is replayed in a few milliseconds.
-const EMPTIED_BYTES: u64 = 1 << 20;
+const FLUSH_ON_CLOSE_BYTES: u64 = 1 << 20;
 
 /// The default engine: a log and memtables over fjall's tables, in the volume's `meta` folder.
 ///
@@ -60,16 +60,16 @@ const EMPTIED_BYTES: u64 = 1 << 20;
 /// process); [`Engine::persist`] makes them survive the machine's.
 pub struct EmbeddedEngine {
     dir: PathBuf,
-    tree: Arc<Tree>,
+    tree: Arc<LsmTree>,
     /// Writes memtables as tables.
-    writer: Option<JoinHandle<()>>,
-    conflicts: Conflicts,
-    expired: Expired,
+    flusher: Option<JoinHandle<()>>,
+    conflicts: ConflictDetector,
+    expired: ExpiredRange,
     /// Rows came in bulk.
     loaded: AtomicBool,
     /// Where the log ended at the opening.
     opened_at: u64,
-    space: Space,
+    space: FreeSpace,
 }
 
 impl EmbeddedEngine {
@@ -92,8 +92,8 @@ impl EmbeddedEngine {
         cache_bytes: u64,
         memtable_bytes: u64,
     ) -> Result<Self, MetadataError> {
-        let place = dir.to_path_buf();
-        let space = Space::new(move || Ok(Room::at(&place)?.available));
+        let path = dir.to_path_buf();
+        let space = FreeSpace::new(move || Ok(Room::at(&path)?.available));
         Self::open_with(dir, cache_bytes, memtable_bytes, space)
     }
 
@@ -101,20 +101,21 @@ impl EmbeddedEngine {
         dir: &Path,
         cache_bytes: u64,
         memtable_bytes: u64,
-        space: Space,
+        space: FreeSpace,
     ) -> Result<Self, MetadataError> {
         legacy_journal::trim(dir)?;
-        let expired = Expired::default();
+        let expired = ExpiredRange::default();
         let database = Database::builder(dir)
             .cache_size(cache_bytes)
             .with_compaction_filter_factories(expired.filters())
             .worker_threads(1)
             .max_cached_files(Some(descriptor_share(8, CACHED_FILES)))
             .open()
-            .map_err(|e| opening(&e))?;
-        let memtable_bytes = memtable_bytes.clamp(LEAST_MEMTABLE_BYTES, MOST_MEMTABLE_BYTES);
-        let levels =
-            Leveled::default().with_l0_threshold(MERGED_TABLES).with_table_target_size(TABLE_BYTES);
+            .map_err(|e| open_error(&e))?;
+        let memtable_bytes = memtable_bytes.clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
+        let levels = Leveled::default()
+            .with_l0_threshold(L0_COMPACTION_THRESHOLD)
+            .with_table_target_size(TABLE_BYTES);
         let levels = Arc::new(levels);
         let options = || {
             KeyspaceCreateOptions::default()
@@ -122,18 +123,18 @@ impl EmbeddedEngine {
                 .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
                 .compaction_strategy(levels.clone())
         };
-        let rows = database.keyspace("rows", options).map_err(|e| opening(&e))?;
-        let blocks = database.keyspace("blocks", options).map_err(|e| opening(&e))?;
-        legacy_journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage(&e))?;
-        let tree = Arc::new(Tree::open(dir, database, [rows, blocks], memtable_bytes)?);
+        let rows = database.keyspace("rows", options).map_err(|e| open_error(&e))?;
+        let blocks = database.keyspace("blocks", options).map_err(|e| open_error(&e))?;
+        legacy_journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage_error(&e))?;
+        let tree = Arc::new(LsmTree::open(dir, database, [rows, blocks], memtable_bytes)?);
         let shared = Arc::clone(&tree);
-        let writer = Worker::new("cairn-tables").spawn(move || shared.write_tables())?;
+        let flusher = Worker::new("cairn-tables").spawn(move || shared.run_flusher())?;
         Ok(Self {
             dir: dir.to_owned(),
             opened_at: tree.log.newest().end,
             tree,
-            writer: Some(writer),
-            conflicts: Conflicts::default(),
+            flusher: Some(flusher),
+            conflicts: ConflictDetector::default(),
             expired,
             loaded: AtomicBool::new(false),
             space,
@@ -143,13 +144,13 @@ impl EmbeddedEngine {
     /// Leaves little to replay. Ended anywhere, log and tables together have all.
     fn close(&self) -> Result<(), MetadataError> {
         let logged = self.tree.log.newest();
-        if logged.end - logged.start >= EMPTIED_BYTES && self.space.admit(false).is_ok() {
-            return self.tree.empty_log();
+        if logged.end - logged.start >= FLUSH_ON_CLOSE_BYTES && self.space.admit(false).is_ok() {
+            return self.tree.flush_all();
         }
         if logged.end > self.opened_at {
             self.tree.log.close()?;
         }
-        self.tree.wait_for_tables(0)
+        self.tree.wait_for_flush(0)
     }
 
     fn view(&self) -> View<'_> {
@@ -163,13 +164,13 @@ impl Drop for EmbeddedEngine {
             tracing::warn!(%error, "the next opening reads the log of the metadata");
         }
         self.tree.stop();
-        if self.writer.take().is_some_and(|writer| writer.join().is_err()) {
+        if self.flusher.take().is_some_and(|flusher| flusher.join().is_err()) {
             tracing::error!("the thread that writes tables had ended by a bug");
         }
         // All that was loaded may be in one compaction. The next opening begins it anew, and
         // nobody waits for it there.
         if *self.loaded.get_mut() {
-            self.expired.end_compactions();
+            self.expired.abort_compactions();
         }
     }
 }
@@ -199,13 +200,14 @@ impl Engine for EmbeddedEngine {
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
         let (running, view) = self.conflicts.begin(|| self.tree.view());
         // Room for what a create or a rename writes and reads.
-        let (writes, keys) = (Rows::with_capacity(1000, 14), Rows::with_capacity(256, 7));
-        let reads = Mutex::new(Reads { keys, ranges: Vec::new() });
+        let (writes, keys) =
+            (VersionedRows::with_capacity(1000, 14), VersionedRows::with_capacity(256, 7));
+        let reads = Mutex::new(ReadSet { keys, ranges: Vec::new() });
         Ok(Box::new(EmbeddedTransaction { engine: self, running, view, writes, reads }))
     }
 
     fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
-        Ok(Box::new(bulk::Bulk::new(self)))
+        Ok(Box::new(bulk::BulkTransaction::new(self)))
     }
 
     fn persist(&self) -> Result<(), MetadataError> {
@@ -216,15 +218,15 @@ impl Engine for EmbeddedEngine {
 /// Sees the moment of its beginning and its own writes.
 struct EmbeddedTransaction<'e> {
     engine: &'e EmbeddedEngine,
-    running: Running<'e>,
+    running: ActiveTransaction<'e>,
     view: View<'e>,
-    writes: Rows,
-    reads: Mutex<Reads>,
+    writes: VersionedRows,
+    reads: Mutex<ReadSet>,
 }
 
 impl Reader for EmbeddedTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        if let Some((_, written)) = self.writes.get(key, NOW) {
+        if let Some((_, written)) = self.writes.get(key, LATEST) {
             return Ok(written.map(<[u8]>::to_vec));
         }
         self.reads.lock().keys.put((key, None));
@@ -237,7 +239,7 @@ impl Reader for EmbeddedTransaction<'_> {
         }
         self.reads.lock().ranges.push((start.into(), end.into()));
         let lower = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
-        scan_over((|| &self.writes, NOW), (start, end), lower, visit)
+        scan_over((|| &self.writes, LATEST), (start, end), lower, visit)
     }
 }
 
@@ -258,7 +260,7 @@ impl Transaction for EmbeddedTransaction<'_> {
             return Ok(Commit::Done);
         }
         engine.space.admit(writes.iter().any(|(_, value)| value.is_none()))?;
-        let write = |writes: &Rows| engine.tree.commit(writes);
+        let write = |writes: &VersionedRows| engine.tree.commit(writes);
         if running.commit(&reads.into_inner(), writes, write)?.is_none() {
             metrics().metadata_conflicts.inc();
             return Ok(Commit::Conflict);

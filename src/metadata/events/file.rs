@@ -46,7 +46,7 @@ pub struct EventFile {
 pub(super) struct Summary {
     pub kinds: BTreeSet<String>,
     pub backends: BTreeSet<String>,
-    pub most_severe: Severity,
+    pub max_severity: Severity,
     pub earliest: Timestamp,
     pub latest: Timestamp,
 }
@@ -113,7 +113,7 @@ fn summary_of(events: &[NumberedEvent]) -> Summary {
     Summary {
         kinds: records().map(|event| event.kind.clone()).collect(),
         backends: records().map(|event| event.backend.clone()).collect(),
-        most_severe: records().map(|event| event.severity).max().unwrap_or_default(),
+        max_severity: records().map(|event| event.severity).max().unwrap_or_default(),
         earliest: times().min().unwrap_or_default(),
         latest: times().max().unwrap_or_default(),
     }
@@ -166,7 +166,7 @@ pub(super) fn write(
             pair("cairn.table", "events".into()),
             pair("cairn.kinds", join(&summary.kinds)),
             pair("cairn.backends", join(&summary.backends)),
-            pair("cairn.most_severe", summary.most_severe.as_str().into()),
+            pair("cairn.most_severe", summary.max_severity.as_str().into()),
             pair("cairn.earliest_us", micros(summary.earliest).to_string()),
             pair("cairn.latest_us", micros(summary.latest).to_string()),
         ]))
@@ -205,7 +205,7 @@ pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
         kinds: set(value("cairn.kinds")?),
         backends: set(value("cairn.backends")?),
         // Of a newer version: nothing is passed over.
-        most_severe: Severity::from_name(&value("cairn.most_severe")?).unwrap_or(Severity::Alarm),
+        max_severity: Severity::from_name(&value("cairn.most_severe")?).unwrap_or(Severity::Alarm),
         earliest: time("cairn.earliest_us")?,
         latest: time("cairn.latest_us")?,
     })
@@ -213,9 +213,9 @@ pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
 
 impl Summary {
     /// False: no event of the file is asked for.
-    pub fn may_have(&self, query: &EventQuery) -> bool {
-        self.kinds.iter().any(|kind| query.wants_kind(kind))
-            && query.severity.is_none_or(|least| self.most_severe >= least)
+    pub fn may_match(&self, query: &EventQuery) -> bool {
+        self.kinds.iter().any(|kind| query.matches_kind(kind))
+            && query.severity.is_none_or(|minimum| self.max_severity >= minimum)
             && query.backend.as_ref().is_none_or(|backend| self.backends.contains(backend))
             && query.since.is_none_or(|since| self.latest >= since)
             && query.until.is_none_or(|until| self.earliest <= until)
@@ -279,7 +279,7 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
             let batch = batch?;
             let subjects =
                 text(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
-            found |= subjects.iter().flatten().any(|subject| query.wants_subject(subject));
+            found |= subjects.iter().flatten().any(|subject| query.matches_subject(subject));
         }
         if !found {
             return Ok(Vec::new());

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::file::EventFile;
 use super::file::{self, Summary};
-use super::query::{EventPage, EventQuery, NumberedEvent, Page};
+use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
 use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::types::Timestamp;
@@ -182,7 +182,7 @@ impl EventLog {
         let sealed = files.last().map(|file| file.last);
         let rows: Vec<_> =
             rows.into_iter().filter(|row| sealed.is_none_or(|last| row.number > last)).collect();
-        let mut page = Page::new(query);
+        let mut page = PageBuilder::new(query);
         let wanted = files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
         if query.after.is_some() {
             for file in wanted {
@@ -222,7 +222,7 @@ impl EventLog {
     ) -> Result<Vec<NumberedEvent>, MetadataError> {
         let path = self.dir.join(file.name());
         let found = self.summary(file).and_then(|summary| {
-            if summary.may_have(query) { file::read(&path, query) } else { Ok(Vec::new()) }
+            if summary.may_match(query) { file::read(&path, query) } else { Ok(Vec::new()) }
         });
         match found {
             Ok(events) => Ok(events),
@@ -242,7 +242,7 @@ impl EventLog {
     /// after the last row.
     fn rows(&self, query: &EventQuery) -> Result<(Vec<NumberedEvent>, u64), MetadataError> {
         let numbers = self.namespace.event_numbers();
-        let most = query.limit() + 1;
+        let max_rows = query.limit() + 1;
         let mut found = std::collections::VecDeque::new();
         let (start, forward) = match query.after {
             Some(after) => (after.saturating_add(1), true),
@@ -254,7 +254,7 @@ impl EventLog {
             if !query.wants(&event) {
                 return ControlFlow::Continue(());
             }
-            if found.len() == most {
+            if found.len() == max_rows {
                 if forward {
                     return ControlFlow::Break(());
                 }

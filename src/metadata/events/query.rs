@@ -59,17 +59,17 @@ impl EventQuery {
     pub fn wants(&self, event: &EventRecord) -> bool {
         self.since.is_none_or(|since| event.at >= since)
             && self.until.is_none_or(|until| event.at <= until)
-            && self.wants_kind(&event.kind)
-            && self.severity.is_none_or(|least| event.severity >= least)
+            && self.matches_kind(&event.kind)
+            && self.severity.is_none_or(|minimum| event.severity >= minimum)
             && self.backend.as_ref().is_none_or(|backend| *backend == event.backend)
-            && self.wants_subject(&event.subject)
+            && self.matches_subject(&event.subject)
     }
 
-    pub(super) fn wants_kind(&self, kind: &str) -> bool {
+    pub(super) fn matches_kind(&self, kind: &str) -> bool {
         self.kinds.is_empty() || self.kinds.iter().any(|wanted| wanted == kind)
     }
 
-    pub(super) fn wants_subject(&self, subject: &str) -> bool {
+    pub(super) fn matches_subject(&self, subject: &str) -> bool {
         self.subject.as_ref().is_none_or(|prefix| subject.starts_with(prefix.as_str()))
     }
 
@@ -79,14 +79,14 @@ impl EventQuery {
 }
 
 /// The first or the last events of a run, bounded.
-pub(super) struct Page {
+pub(super) struct PageBuilder {
     from_start: bool,
     limit: usize,
     pub events: VecDeque<NumberedEvent>,
     pub more: bool,
 }
 
-impl Page {
+impl PageBuilder {
     pub fn new(query: &EventQuery) -> Self {
         let (from_start, limit) = (query.after.is_some(), query.limit());
         Self { from_start, limit, events: VecDeque::new(), more: false }

@@ -12,16 +12,16 @@ use crate::metadata::records::{decode, encode};
 
 /// Events that wait to be sealed at most; while none can be, the oldest make room
 /// (they are an audit, not the truth).
-const UNSEALED_MAX: u64 = 65_536;
+const MAX_UNSEALED: u64 = 65_536;
 /// Events that one transaction removes.
 const PAGE: u64 = 4096;
 /// Numbers passed over after a recovery: what was numbered since the checkpoint is
 /// not known, and who remembers a number must not miss what has it again.
-const GAP: u64 = 1 << 20;
+const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
 
 /// The number after the last event, never one that a checkpoint or a file has taken;
 /// and how many are rows.
-pub(crate) fn rows_from(
+pub(crate) fn scan_unsealed(
     engine: &dyn Engine,
     sealed: u64,
     taken: u64,
@@ -53,7 +53,7 @@ fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>, Me
     Ok(found)
 }
 
-/// Events of a snapshot; at most [`UNSEALED_MAX`].
+/// Events of a snapshot; at most [`MAX_UNSEALED`].
 pub(crate) fn between(
     reader: &dyn Reader,
     from: u64,
@@ -87,18 +87,18 @@ impl Namespace {
         self.engine.admit()?;
         // Numbered and committed under one lock: a checkpoint's snapshot has
         // every event below the number it notes.
-        let mut sequenced = self.sequenced.lock();
+        let mut commit_state = self.commit_state.lock();
         let mut inner = self.engine.begin()?;
-        let mut next = sequenced.event;
+        let mut next = commit_state.event;
         for event in events {
             inner.put(&keys::number(keys::EVENT, next), &encode(event));
             next += 1;
         }
-        let rows = sequenced.event_rows + events.len() as u64;
-        let excess = rows.saturating_sub(UNSEALED_MAX).min(sequenced.event_rows);
-        let dropped = oldest(self.engine.snapshot()?.as_ref(), sequenced.events_sealed, excess)?;
+        let rows = commit_state.event_rows + events.len() as u64;
+        let excess = rows.saturating_sub(MAX_UNSEALED).min(commit_state.event_rows);
+        let dropped = oldest(self.engine.snapshot()?.as_ref(), commit_state.events_sealed, excess)?;
         dropped.iter().for_each(|key| inner.delete(key));
-        let mut sealed = sequenced.events_sealed;
+        let mut sealed = commit_state.events_sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
             sealed = last.saturating_add(1);
             inner.put(keys::EVENTS_SEALED, &encode(&sealed));
@@ -106,9 +106,9 @@ impl Namespace {
         match inner.commit()? {
             Commit::Done => {
                 let dropped = dropped.len() as u64;
-                sequenced.event = next;
-                sequenced.events_sealed = sealed;
-                sequenced.event_rows = rows - dropped;
+                commit_state.event = next;
+                commit_state.events_sealed = sealed;
+                commit_state.event_rows = rows - dropped;
                 self.commits.fetch_add(1, Ordering::Release);
                 Ok(dropped)
             }
@@ -119,13 +119,13 @@ impl Namespace {
     /// Numbers of the events that are rows: the first one that is not sealed, and
     /// the one after the last.
     pub fn event_numbers(&self) -> Range<u64> {
-        let sequenced = self.sequenced.lock();
-        sequenced.events_sealed..sequenced.event
+        let commit_state = self.commit_state.lock();
+        commit_state.events_sealed..commit_state.event
     }
 
     /// How many events are rows.
     pub fn event_rows(&self) -> u64 {
-        self.sequenced.lock().event_rows
+        self.commit_state.lock().event_rows
     }
 
     /// Visits the rows of events from a number on, as of one moment.
@@ -159,11 +159,11 @@ impl Namespace {
     /// `Storage`.
     pub fn events_sealed(&self, end: u64) -> Result<(), MetadataError> {
         let start = {
-            let mut sequenced = self.sequenced.lock();
+            let mut commit_state = self.commit_state.lock();
             // A tree that went back in time: no number comes twice.
-            sequenced.event = sequenced.event.max(end);
-            let start = sequenced.events_sealed;
-            sequenced.events_sealed = start.max(end);
+            commit_state.event = commit_state.event.max(end);
+            let start = commit_state.events_sealed;
+            commit_state.events_sealed = start.max(end);
             start
         };
         let mut page = Vec::new();
@@ -180,8 +180,8 @@ impl Namespace {
                 keys.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
             })?;
-            let mut sequenced = self.sequenced.lock();
-            sequenced.event_rows = sequenced.event_rows.saturating_sub(keys.len() as u64);
+            let mut commit_state = self.commit_state.lock();
+            commit_state.event_rows = commit_state.event_rows.saturating_sub(keys.len() as u64);
         }
         if start < end {
             self.run(|tx| {
@@ -220,16 +220,16 @@ impl Namespace {
             next = of_rows().fold(next, |next, (number, _)| next.max(number.saturating_add(1)));
             count += of_rows().count() as u64;
         }
-        let next = next.saturating_add(GAP);
-        // Kept by the first event, which has it: see `rows_from`.
+        let next = next.saturating_add(RECOVERY_NUMBER_GAP);
+        // Kept by the first event, which has it: see `scan_unsealed`.
         self.run(|tx| {
             tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
             Ok(())
         })?;
-        let mut sequenced = self.sequenced.lock();
-        sequenced.events_sealed = sealed;
-        sequenced.event = sequenced.event.max(next);
-        sequenced.event_rows = count;
+        let mut commit_state = self.commit_state.lock();
+        commit_state.events_sealed = sealed;
+        commit_state.event = commit_state.event.max(next);
+        commit_state.event_rows = count;
         Ok(count)
     }
 }

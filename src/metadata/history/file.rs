@@ -19,7 +19,7 @@ use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 
 use super::metric::Metric;
-use super::{Name, Point, STEPS, Series};
+use super::{Point, RESOLUTIONS, Series, SeriesKey};
 use crate::metadata::error::MetadataError;
 
 /// The newest format of the file.
@@ -44,7 +44,7 @@ fn schema() -> Arc<Schema> {
 }
 
 fn batch(
-    (metric, backend): &Name,
+    (metric, backend): &SeriesKey,
     step: i64,
     points: &[Point],
 ) -> Result<RecordBatch, MetadataError> {
@@ -72,7 +72,7 @@ fn batch(
 }
 
 /// Replaces the file as a whole.
-pub(super) fn write(path: &Path, all: &BTreeMap<Name, Series>) -> Result<(), MetadataError> {
+pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<(), MetadataError> {
     let format = KeyValue::new(FORMAT_KEY.to_owned(), FORMAT.to_string());
     let properties = WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
@@ -82,7 +82,7 @@ pub(super) fn write(path: &Path, all: &BTreeMap<Name, Series>) -> Result<(), Met
     let out = File::create(&temporary)?;
     let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
     for (name, series) in all {
-        for (points, (step, _)) in series.iter().zip(STEPS) {
+        for (points, (step, _)) in series.iter().zip(RESOLUTIONS) {
             let points: Vec<Point> = points.iter().copied().collect();
             writer.write(&batch(name, step, &points)?).map_err(failed)?;
         }
@@ -95,7 +95,7 @@ pub(super) fn write(path: &Path, all: &BTreeMap<Name, Series>) -> Result<(), Met
 
 /// All that it has; nothing where there is none yet. Steps and metrics that this version does not
 /// know are left out.
-pub(super) fn read(path: &Path) -> Result<BTreeMap<Name, Series>, MetadataError> {
+pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>, MetadataError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         file => file?,
@@ -116,7 +116,7 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<Name, Series>, MetadataError>
     Ok(all)
 }
 
-fn take(batch: &RecordBatch, all: &mut BTreeMap<Name, Series>) -> Option<()> {
+fn take(batch: &RecordBatch, all: &mut BTreeMap<SeriesKey, Series>) -> Option<()> {
     let metrics = batch.column_by_name("metric")?.as_string_opt::<i32>()?;
     let backends = batch.column_by_name("backend")?.as_string_opt::<i32>()?;
     let steps = batch.column_by_name("step_s")?.as_primitive_opt::<UInt32Type>()?;
@@ -124,7 +124,7 @@ fn take(batch: &RecordBatch, all: &mut BTreeMap<Name, Series>) -> Option<()> {
     let values = batch.column_by_name("value")?.as_primitive_opt::<Float64Type>()?;
     let samples = batch.column_by_name("samples")?.as_primitive_opt::<UInt32Type>()?;
     for row in 0..batch.num_rows() {
-        let step = STEPS.iter().position(|(step, _)| *step == i64::from(steps.value(row)));
+        let step = RESOLUTIONS.iter().position(|(step, _)| *step == i64::from(steps.value(row)));
         let (Some(metric), Some(step)) = (Metric::from_name(metrics.value(row)), step) else {
             continue;
         };

@@ -1,7 +1,7 @@
 //! How the volume was: a few numbers with their times, for as long as somebody may ask.
 //!
 //! What is new is there by the minute, what is old by the quarter of an hour and then by the half
-//! day ([`STEPS`]), each as the mean of what was measured in it: a series has a bound, however old
+//! day ([`RESOLUTIONS`]), each as the mean of what was measured in it: a series has a bound, however old
 //! the volume becomes. All is in memory, and every so often in one Parquet file that is replaced as
 //! a whole: a crash loses the last minutes. Nothing is decided by it.
 
@@ -20,12 +20,12 @@ use crate::types::Timestamp;
 /// The file in a volume's folder.
 const FILE: &str = "history.parquet";
 /// Seconds of a step, and how many of these are kept: a day, a fortnight, two years.
-const STEPS: [(i64, usize); 3] = [(60, 1440), (900, 1344), (43_200, 1460)];
+const RESOLUTIONS: [(i64, usize); 3] = [(60, 1440), (900, 1344), (43_200, 1460)];
 /// Series at most, of 70 kB each after two years: what comes later is not kept.
-const SERIES: usize = 128;
+const MAX_SERIES: usize = 128;
 
 /// A metric, and the backend that it is of; empty: the volume.
-type Name = (Metric, String);
+type SeriesKey = (Metric, String);
 
 /// All that was measured in one step.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -43,9 +43,9 @@ impl Point {
 }
 
 /// One number over time, the oldest first, by each of the steps.
-type Series = [VecDeque<Point>; STEPS.len()];
+type Series = [VecDeque<Point>; RESOLUTIONS.len()];
 
-fn add(points: &mut VecDeque<Point>, (step, most): (i64, usize), at: i64, value: f64) {
+fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, value: f64) {
     let start = at - at.rem_euclid(step);
     // A clock that was set back comes by the same times again.
     while points.back().is_some_and(|last| last.start > start) {
@@ -58,7 +58,7 @@ fn add(points: &mut VecDeque<Point>, (step, most): (i64, usize), at: i64, value:
         }
         None => points.push_back(Point { start, sum: value, count: 1 }),
     }
-    while points.len() > most {
+    while points.len() > max_points {
         points.pop_front();
     }
 }
@@ -90,7 +90,7 @@ pub struct HistorySeries {
 /// The numbers of a volume.
 pub struct History {
     path: PathBuf,
-    series: Mutex<BTreeMap<Name, Series>>,
+    series: Mutex<BTreeMap<SeriesKey, Series>>,
 }
 
 impl History {
@@ -110,11 +110,11 @@ impl History {
         let mut all = self.series.lock();
         for (metric, backend, value) in measured {
             let name = (*metric, (*backend).to_owned());
-            if all.len() >= SERIES && !all.contains_key(&name) {
+            if all.len() >= MAX_SERIES && !all.contains_key(&name) {
                 continue;
             }
             let series = all.entry(name).or_default();
-            for (points, step) in series.iter_mut().zip(STEPS) {
+            for (points, step) in series.iter_mut().zip(RESOLUTIONS) {
                 add(points, step, now.seconds, *value);
             }
         }
@@ -134,19 +134,20 @@ impl History {
     /// that reach back so far and are not too many.
     #[must_use]
     pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
-        let HistoryQuery { from, to, points: most } = *query;
+        let HistoryQuery { from, to, points: max_points } = *query;
         let all = self.series.lock();
         let now = all.values().filter_map(|series| series[0].back()).map(|last| last.start).max();
         let reaches = |(step, kept): (i64, usize)| {
             from >= now.unwrap_or(to) - step * i64::try_from(kept).unwrap_or(i64::MAX)
         };
-        let at = STEPS.iter().position(|step| reaches(*step)).unwrap_or(STEPS.len() - 1);
-        let (step, _) = STEPS[at];
-        let most = i64::try_from(most.max(1)).unwrap_or(i64::MAX);
+        let at =
+            RESOLUTIONS.iter().position(|step| reaches(*step)).unwrap_or(RESOLUTIONS.len() - 1);
+        let (step, _) = RESOLUTIONS[at];
+        let max_points = i64::try_from(max_points.max(1)).unwrap_or(i64::MAX);
         // A young volume is not put together as if it were old.
         let first = all.values().filter_map(|series| series[at].front()).map(|p| p.start).min();
         let span = to - first.map_or(from, |first| first.max(from));
-        let together = span.max(1) / step.saturating_mul(most) + 1;
+        let together = span.max(1) / step.saturating_mul(max_points) + 1;
         let step = step * together;
         let series = all
             .iter()
@@ -229,7 +230,7 @@ mod tests {
         assert!((series[0].newest - 96_000.0).abs() < 1e-6, "{}", series[0].newest);
         assert!(history.ask(&[Metric::Queue], &query(0, end)).1.is_empty());
         let kept: usize = history.series.lock().values().flatten().map(VecDeque::len).sum();
-        assert!(kept <= STEPS.iter().map(|step| step.1).sum());
+        assert!(kept <= RESOLUTIONS.iter().map(|step| step.1).sum());
     }
 
     #[test]

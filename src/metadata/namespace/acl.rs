@@ -89,7 +89,8 @@ impl Namespace {
             } else {
                 put(tx, ino, name, list);
             }
-            inode.has_xattrs = tx.first_below(&keys::number(keys::XATTR, ino.0))?.is_some();
+            inode.has_xattrs =
+                tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())

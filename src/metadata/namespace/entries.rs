@@ -51,7 +51,7 @@ pub struct Removed {
     pub inode: InodeRecord,
 }
 
-pub(crate) const SETGID: u32 = 0o2000;
+pub(super) const SETGID: u32 = 0o2000;
 
 pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
     let directory = node.kind == FileKind::Directory;
@@ -82,7 +82,7 @@ pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
 }
 
 /// A new inode with the group and ACL that it inherits from its directory.
-pub(crate) fn inherit(
+pub(super) fn inherit(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &InodeRecord),
     ino: Ino,
@@ -100,17 +100,17 @@ pub(crate) fn inherit(
     Ok(inode)
 }
 
-pub(crate) fn dentry_key(parent: Ino, name: &Name) -> Vec<u8> {
+pub(super) fn dentry_key(parent: Ino, name: &Name) -> Vec<u8> {
     keys::under(keys::DENTRY, parent, name.as_bytes())
 }
 
-pub(crate) fn order_key(parent: Ino, cookie: u64) -> Vec<u8> {
+pub(super) fn order_key(parent: Ino, cookie: u64) -> Vec<u8> {
     keys::under(keys::ORDER, parent, &cookie.to_be_bytes())
 }
 
 /// Adds an entry to `directory`'s row and tables, at its end; the caller puts the
 /// row.
-pub(crate) fn add_entry(
+pub(super) fn add_entry(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &mut InodeRecord),
     name: &Name,
@@ -123,7 +123,7 @@ pub(crate) fn add_entry(
 }
 
 /// The same, at a place that an entry had.
-pub(crate) fn add_entry_at(
+pub(super) fn add_entry_at(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &mut InodeRecord),
     name: &Name,
@@ -141,7 +141,7 @@ pub(crate) fn add_entry_at(
     tx.inner.put(&order_key(parent, cookie), &encode(&order));
 }
 
-pub(crate) fn remove_entry(
+pub(super) fn remove_entry(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &mut InodeRecord),
     name: &Name,
@@ -159,7 +159,7 @@ pub(crate) fn remove_entry(
 
 /// Counts names in `parent` of an inode that has, or had, several links; only
 /// such an inode has these rows.
-pub(crate) fn count_link(
+pub(super) fn count_link(
     tx: &mut Tx<'_>,
     ino: Ino,
     parent: Ino,
@@ -176,7 +176,7 @@ pub(crate) fn count_link(
 }
 
 /// One name of `ino` goes; the inode becomes an orphan with its last one.
-pub(crate) fn unlink_inode(
+pub(super) fn unlink_inode(
     tx: &mut Tx<'_>,
     ino: Ino,
     parent: Ino,
@@ -191,7 +191,7 @@ pub(crate) fn unlink_inode(
     } else {
         inode.nlink -= 1;
         let left = count_link(tx, ino, parent, -1)?;
-        let other = tx.first_below(&keys::number(keys::PARENT, ino.0))?;
+        let other = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
         if let Some(key) = other.filter(|_| left == 0 || inode.nlink == 1) {
             inode.parent = keys::second_number_in(&key).map_or(inode.parent, Ino);
             if inode.nlink == 1 {

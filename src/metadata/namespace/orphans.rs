@@ -1,7 +1,7 @@
 //! Files that are created without a name, and the quota charges of inodes that have none.
 
 use super::entries::{Created, NewNode, inherit};
-use super::quota::ledger::Chain;
+use super::quota::ledger::QuotaChain;
 use super::quota::records::orphan_row;
 use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
@@ -21,7 +21,8 @@ impl Namespace {
             let mut inode = inherit(tx, (parent, &directory), ino, node)?;
             inode.nlink = 0;
             tx.charge_new(parent, &inode)?;
-            let chain = if self.has_quotas() { tx.quotas_in(parent)? } else { Chain::default() };
+            let chain =
+                if self.has_quotas() { tx.quotas_in(parent)? } else { QuotaChain::default() };
             tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&chain));
             tx.put_inode(ino, &inode);
             tx.delta.inode(None, Some(&inode));
@@ -44,7 +45,7 @@ impl Namespace {
             // Read, so that a concurrent change of the charge conflicts with this one.
             tx.inner.get(&key)?;
             let chain = match charged.then(|| tx.inode(inode.parent)) {
-                None => Chain::default(),
+                None => QuotaChain::default(),
                 Some(Ok(parent)) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
                     tx.quotas_in(inode.parent)?
                 }

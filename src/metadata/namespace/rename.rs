@@ -139,7 +139,7 @@ impl Namespace {
             // loop that renames what it reads ends.
             let entry = (source.ino, source.kind);
             match target.map(|there| there.cookie).or(same.then_some(source.cookie)) {
-                Some(place) => add_entry_at(tx, (to.0, &mut new), to.1, entry, place, now),
+                Some(cookie) => add_entry_at(tx, (to.0, &mut new), to.1, entry, cookie, now),
                 None => add_entry(tx, (to.0, &mut new), to.1, entry, now),
             }
             if same {
@@ -148,8 +148,8 @@ impl Namespace {
             let mut removed = None;
             match (&target, mode) {
                 (Some(there), RenameMode::Exchange) => {
-                    let (entry, place) = ((there.ino, there.kind), source.cookie);
-                    add_entry_at(tx, (from.0, &mut old), from.1, entry, place, now);
+                    let (entry, cookie) = ((there.ino, there.kind), source.cookie);
+                    add_entry_at(tx, (from.0, &mut old), from.1, entry, cookie, now);
                     if same {
                         new = old.clone();
                     }

@@ -12,21 +12,21 @@ use serde::{Deserialize, Serialize};
 
 use super::entries::{NewNode, dentry_key, new_inode, order_key, remove_entry};
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
-use super::tree_copy::{Copier, CopyProgress, Numbers, Place, TreeCounts};
+use super::tree_copy::{CopyProgress, EntrySlot, InodeNumbering, TreeCopier, TreeCounts};
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 /// The attribute of a snapshot's top that says what it is.
-const NOTE: &[u8] = b"system.cairn.snapshot";
+const NOTE_XATTR: &[u8] = b"system.cairn.snapshot";
 /// The newest format of that.
 const FORMAT: u32 = 1;
 /// Rows that one transaction removes.
 const PAGE: usize = 512;
 /// Snapshots have lower numbers, so that inode numbers are positive for who reads them
 /// as signed.
-const NUMBERS: u64 = 1 << 19;
+const MAX_SNAPSHOTS: u64 = 1 << 19;
 
 /// What a snapshot is of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl SnapshotNote {
         struct Head {
             format: u32,
         }
-        let bad = |error: serde_json::Error| damaged(NOTE, error.to_string());
+        let bad = |error: serde_json::Error| damaged(NOTE_XATTR, error.to_string());
         let head: Head = serde_json::from_slice(bytes).map_err(bad)?;
         if head.format > FORMAT {
             return Err(MetadataError::TooNew { found: head.format, supported: FORMAT });
@@ -108,7 +108,7 @@ impl Namespace {
             if name.as_bytes().starts_with(b".") {
                 continue;
             }
-            let key = keys::under(keys::XATTR, dentry.ino, NOTE);
+            let key = keys::under(keys::XATTR, dentry.ino, NOTE_XATTR);
             let value = self.engine.get(&key)?.unwrap_or_default();
             found.push((name, dentry.ino, SnapshotNote::decode(&value)?));
         }
@@ -143,10 +143,10 @@ impl Namespace {
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
         let moment = self.engine.snapshot()?;
-        let numbers = Numbers::Snapshot(number);
-        let copier = Copier::new(self, moment.as_ref(), numbers, now, progress);
-        let place = Place { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
-        let made = copier.copy(top, place).and_then(|(copied, counts)| {
+        let numbers = InodeNumbering::Snapshot(number);
+        let copier = TreeCopier::new(self, moment.as_ref(), numbers, now, progress);
+        let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
+        let made = copier.copy(top, slot).and_then(|(copied, counts)| {
             let TreeCounts { files, directories, bytes } = counts;
             let path = path.to_owned();
             let note =
@@ -155,7 +155,7 @@ impl Namespace {
                 .map_err(|error| MetadataError::Storage(error.to_string()))?;
             self.run(|tx| {
                 let inode = tx.inode(copied)?;
-                let key = keys::under(keys::XATTR, copied, NOTE);
+                let key = keys::under(keys::XATTR, copied, NOTE_XATTR);
                 tx.inner.put(&key, &text);
                 tx.marked.push(key);
                 tx.put_inode(copied, &InodeRecord { has_xattrs: true, ..inode });
@@ -213,9 +213,9 @@ impl Namespace {
             Ok(cookie)
         })?;
         let moment = self.engine.snapshot()?;
-        let numbers = Numbers::Living(parent, std::collections::HashMap::new());
-        let place = Place { parent, name: name.clone(), cookie };
-        Copier::new(self, moment.as_ref(), numbers, now, progress).copy(top, place)
+        let numbers = InodeNumbering::Live(parent, std::collections::HashMap::new());
+        let slot = EntrySlot { parent, name: name.clone(), cookie };
+        TreeCopier::new(self, moment.as_ref(), numbers, now, progress).copy(top, slot)
     }
 
     /// The number of the next snapshot; makes the directory when it is the first.
@@ -237,7 +237,7 @@ impl Namespace {
                 })
             });
             let number = directory.next_cookie.max(FIRST_COOKIE);
-            if directory.nlink >= MAX_LINKS || number >= NUMBERS {
+            if directory.nlink >= MAX_LINKS || number >= MAX_SNAPSHOTS {
                 return Err(MetadataError::TooManyLinks(Ino::SNAPSHOTS));
             }
             directory.next_cookie = number + 1;

@@ -36,23 +36,23 @@ pub struct TreeCounts {
 pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
 /// Where the numbers of copies come from.
-pub(crate) enum Numbers {
+pub(crate) enum InodeNumbering {
     /// Those of a snapshot.
     Snapshot(u64),
     /// New ones, in the living tree below this directory; and of what has several links,
     /// those that were given out.
-    Living(Ino, HashMap<Ino, Ino>),
+    Live(Ino, HashMap<Ino, Ino>),
 }
 
 /// A name for an inode, at a place that is reserved for it.
-pub(crate) struct Place {
+pub(crate) struct EntrySlot {
     pub parent: Ino,
     pub name: Name,
     pub cookie: u64,
 }
 
 struct Entry {
-    place: Place,
+    slot: EntrySlot,
     ino: Ino,
     /// It may have come by another name.
     linked: bool,
@@ -60,11 +60,11 @@ struct Entry {
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-pub(crate) struct Copier<'c, 'p> {
+pub(crate) struct TreeCopier<'c, 'p> {
     tree: &'c Namespace,
     /// The moment.
     from: &'c dyn Reader,
-    numbers: Numbers,
+    numbers: InodeNumbering,
     now: Timestamp,
     entries: Vec<Entry>,
     /// Directories whose entries are to be copied, each with its copy.
@@ -73,11 +73,11 @@ pub(crate) struct Copier<'c, 'p> {
     progress: CopyProgress<'p>,
 }
 
-impl<'c, 'p> Copier<'c, 'p> {
+impl<'c, 'p> TreeCopier<'c, 'p> {
     pub fn new(
         tree: &'c Namespace,
         from: &'c dyn Reader,
-        numbers: Numbers,
+        numbers: InodeNumbering,
         now: Timestamp,
         progress: CopyProgress<'p>,
     ) -> Self {
@@ -86,9 +86,11 @@ impl<'c, 'p> Copier<'c, 'p> {
     }
 
     /// Copies `top` with all below it to a place; the number that it has there.
-    pub fn copy(mut self, top: Ino, place: Place) -> Result<(Ino, TreeCounts), MetadataError> {
-        let copied = self.add(top, place)?;
-        if let (Numbers::Snapshot(_), Some(entry)) = (&self.numbers, self.entries.first_mut()) {
+    pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts), MetadataError> {
+        let copied = self.add(top, slot)?;
+        if let (InodeNumbering::Snapshot(_), Some(entry)) =
+            (&self.numbers, self.entries.first_mut())
+        {
             self.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
         }
         while let Some((from, to)) = self.stack.pop() {
@@ -97,7 +99,7 @@ impl<'c, 'p> Copier<'c, 'p> {
                 let page = directory::page(self.from, from, after, PAGE)?;
                 after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
                 for (name, dentry) in page.entries {
-                    self.add(dentry.ino, Place { parent: to, name, cookie: dentry.cookie })?;
+                    self.add(dentry.ino, EntrySlot { parent: to, name, cookie: dentry.cookie })?;
                 }
                 if page.last {
                     break;
@@ -114,8 +116,8 @@ impl<'c, 'p> Copier<'c, 'p> {
 
     fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino, MetadataError> {
         match &mut self.numbers {
-            Numbers::Snapshot(number) => Ok(ino.in_snapshot(*number)),
-            Numbers::Living(_, given) => {
+            InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
+            InodeNumbering::Live(_, given) => {
                 if let Some(known) = given.get(&ino) {
                     return Ok(*known);
                 }
@@ -128,7 +130,7 @@ impl<'c, 'p> Copier<'c, 'p> {
         }
     }
 
-    fn add(&mut self, ino: Ino, place: Place) -> Result<Ino, MetadataError> {
+    fn add(&mut self, ino: Ino, slot: EntrySlot) -> Result<Ino, MetadataError> {
         let key = keys::inode(ino);
         let row: Option<InodeRecord> = self.row(&key)?;
         let row = row.ok_or_else(|| damaged(&key, "a name leads here, and nothing is here"))?;
@@ -137,7 +139,7 @@ impl<'c, 'p> Copier<'c, 'p> {
         let new = self.number_of(ino, linked)?;
         let xattrs = if row.has_xattrs { xattrs::all_of(self.from, ino)? } else { Vec::new() };
         let mut inode = InodeRecord {
-            parent: place.parent,
+            parent: slot.parent,
             nlink: if is_directory { 2 } else { 1 },
             has_xattrs: !xattrs.is_empty(),
             ..row
@@ -146,10 +148,10 @@ impl<'c, 'p> Copier<'c, 'p> {
             (inode.entries, inode.size, inode.next_cookie) = (0, 0, FIRST_COOKIE);
             self.stack.push((ino, new));
         }
-        if matches!(self.numbers, Numbers::Living(..)) {
+        if matches!(self.numbers, InodeNumbering::Live(..)) {
             inode.ctime = self.now;
         }
-        self.entries.push(Entry { place, ino: new, linked, inode, xattrs });
+        self.entries.push(Entry { slot, ino: new, linked, inode, xattrs });
         if self.entries.len() == PAGE {
             self.write()?;
         }
@@ -159,8 +161,8 @@ impl<'c, 'p> Copier<'c, 'p> {
     fn write(&mut self) -> Result<(), MetadataError> {
         let entries = std::mem::take(&mut self.entries);
         let below = match self.numbers {
-            Numbers::Snapshot(_) => None,
-            Numbers::Living(below, _) => Some(below),
+            InodeNumbering::Snapshot(_) => None,
+            InodeNumbering::Live(below, _) => Some(below),
         };
         let (from, now) = (self.from, self.now);
         let made = self.tree.run(|tx| put_all(tx, &entries, (from, now), below))?;
@@ -182,7 +184,7 @@ fn put_all(
     // The row of the directory that the last entry came into.
     let mut last: Option<(Ino, InodeRecord)> = None;
     for entry in entries {
-        let parent = entry.place.parent;
+        let parent = entry.slot.parent;
         if last.as_ref().is_none_or(|(ino, _)| *ino != parent) {
             if let Some((ino, row)) = last.take() {
                 tx.put_inode(ino, &row);
@@ -205,7 +207,7 @@ fn put_all(
 }
 
 fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
-    let Place { parent, name, cookie } = &entry.place;
+    let EntrySlot { parent, name, cookie } = &entry.slot;
     let (ino, kind, cookie) = (entry.ino, entry.inode.kind, *cookie);
     directory.entries += 1;
     directory.size += name.as_bytes().len() as u64;
@@ -221,7 +223,7 @@ fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<(), Me
     if known.nlink == 1 {
         count_link(tx, entry.ino, known.parent, 1)?;
     }
-    count_link(tx, entry.ino, entry.place.parent, 1)?;
+    count_link(tx, entry.ino, entry.slot.parent, 1)?;
     tx.put_inode(entry.ino, &InodeRecord { nlink: known.nlink + 1, ..known });
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::types::{Ino, Timestamp};
 
 /// Quotas, and what snapshots are of, lie among the attributes, so that checkpoints have
 /// them; programs do not see them.
-fn is_own(name: &[u8]) -> bool {
+fn is_internal(name: &[u8]) -> bool {
     name.starts_with(b"system.cairn.")
 }
 
@@ -22,7 +22,7 @@ pub(super) fn all_of(
     let prefix = keys::number(keys::XATTR, ino.0);
     let mut all = Vec::new();
     reader.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
-        if !is_own(&key[9..]) {
+        if !is_internal(&key[9..]) {
             all.push((key[9..].to_vec(), value.to_vec()));
         }
         ControlFlow::Continue(())
@@ -36,7 +36,7 @@ impl Namespace {
     /// # Errors
     /// `NoAttribute`.
     pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError> {
-        if is_own(name) {
+        if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }
         let key = keys::under(keys::XATTR, ino, name);
@@ -55,7 +55,7 @@ impl Namespace {
         (create, replace): (bool, bool),
         now: Timestamp,
     ) -> Result<(), MetadataError> {
-        if is_own(name) {
+        if is_internal(name) {
             return Err(MetadataError::NotPermitted(
                 "what Cairn keeps there is no attribute to set",
             ));
@@ -85,7 +85,7 @@ impl Namespace {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
         self.engine.snapshot()?.scan(&prefix, &keys::end_of(&prefix), &mut |key, _| {
-            if !is_own(&key[9..]) {
+            if !is_internal(&key[9..]) {
                 names.push(key[9..].to_vec());
             }
             ControlFlow::Continue(())
@@ -98,7 +98,7 @@ impl Namespace {
     /// # Errors
     /// `NoAttribute`.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<(), MetadataError> {
-        if is_own(name) {
+        if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }
         self.run(|tx| {
@@ -108,7 +108,8 @@ impl Namespace {
                 return Err(MetadataError::NoAttribute);
             }
             tx.remove(key);
-            inode.has_xattrs = tx.first_below(&keys::number(keys::XATTR, ino.0))?.is_some();
+            inode.has_xattrs =
+                tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())

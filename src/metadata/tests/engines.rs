@@ -284,7 +284,7 @@ fn the_embedded_engine_keeps_rows_when_it_is_opened_again() {
 enum Step {
     Put(u8, u8),
     Delete(u8),
-    Get(u8),
+    Getter(u8),
     Scan(u8, u8),
 }
 
@@ -292,7 +292,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         (0u8..16, any::<u8>()).prop_map(|(k, v)| Step::Put(k, v)),
         (0u8..16).prop_map(Step::Delete),
-        (0u8..16).prop_map(Step::Get),
+        (0u8..16).prop_map(Step::Getter),
         (0u8..16, 0u8..16).prop_map(|(a, b)| Step::Scan(a, b)),
     ]
 }
@@ -313,7 +313,7 @@ fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
                     tx.delete(&[b'k', key]);
                     view.remove(&vec![b'k', key]);
                 }
-                Step::Get(key) => {
+                Step::Getter(key) => {
                     assert_eq!(tx.get(&[b'k', key]).unwrap().as_ref(), view.get(&vec![b'k', key]));
                 }
                 Step::Scan(start, end) => {

@@ -36,7 +36,7 @@ fn scan(reader: &dyn Reader, start: Key, end: Key, most: usize) -> Rows {
 
 #[derive(Debug, Clone)]
 enum Step {
-    Get(Key, Option<Vec<u8>>),
+    Getter(Key, Option<Vec<u8>>),
     Scan((Key, Key, usize), Rows),
     Write(Key, Option<Vec<u8>>),
 }
@@ -55,7 +55,7 @@ fn write(map: &mut Map, key: Key, value: Option<Vec<u8>>) {
 fn replay(map: &mut Map, steps: &[Step]) -> Result<(), String> {
     for step in steps {
         let same = match step {
-            Step::Get(key, read) => map.get(key) == read.as_ref(),
+            Step::Getter(key, read) => map.get(key) == read.as_ref(),
             Step::Scan((start, end, most), read) => {
                 let rows = map.iter().filter(|(key, _)| *key >= start && *key < end).take(*most);
                 rows.map(|(key, value)| (key.to_vec(), value.clone())).eq(read.iter().cloned())
@@ -84,7 +84,7 @@ impl Open<'_> {
     fn step(&mut self, random: &mut fastrand::Rng, value: u32) {
         let key = some_key(random);
         let step = match random.u8(..10) {
-            0..4 => Step::Get(key, self.tx.get(&key).unwrap()),
+            0..4 => Step::Getter(key, self.tx.get(&key).unwrap()),
             4..6 => {
                 let (end, most) = ([key[0], random.u8(..=NUMBERS)], random.usize(1..4));
                 Step::Scan((key, end, most), scan(self.tx.as_ref(), key, end, most))
@@ -109,7 +109,7 @@ impl Open<'_> {
     fn has_read(&self, changed: Key) -> bool {
         let mut own = false;
         self.steps.iter().any(|step| match step {
-            Step::Get(key, _) => *key == changed && !own,
+            Step::Getter(key, _) => *key == changed && !own,
             Step::Scan((start, end, _), _) => *start <= changed && changed < *end,
             Step::Write(key, _) => {
                 own |= *key == changed;

@@ -6,27 +6,27 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
 use super::EmbeddedEngine;
-use super::errors::storage;
-use super::external_sort::Sorter;
-use super::lsm_tree::{View, is_of_blocks};
+use super::errors::storage_error;
+use super::external_sort::ExternalSorter;
+use super::lsm_tree::{View, is_block_index_key};
 use crate::metadata::engine::row_buffer::Row;
 use crate::metadata::engine::traits::{Commit, Reader, Transaction};
 use crate::metadata::error::MetadataError;
 
-pub(super) struct Bulk<'e> {
+pub(super) struct BulkTransaction<'e> {
     engine: &'e EmbeddedEngine,
     view: View<'e>,
     /// The first failure is kept for the commit.
-    rows: io::Result<Sorter>,
+    rows: io::Result<ExternalSorter>,
 }
 
-impl<'e> Bulk<'e> {
+impl<'e> BulkTransaction<'e> {
     pub fn new(engine: &'e EmbeddedEngine) -> Self {
-        Self { engine, view: engine.view(), rows: Sorter::new(&engine.dir) }
+        Self { engine, view: engine.view(), rows: ExternalSorter::new(&engine.dir) }
     }
 
     fn push(&mut self, row: Row<'_>) {
-        if is_of_blocks(row.0) {
+        if is_block_index_key(row.0) {
             self.rows = Err(io::Error::other("the block index is not written in bulk"));
         } else if let Ok(Err(error)) = self.rows.as_mut().map(|rows| rows.push(row)) {
             self.rows = Err(error);
@@ -34,7 +34,7 @@ impl<'e> Bulk<'e> {
     }
 }
 
-impl Reader for Bulk<'_> {
+impl Reader for BulkTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         self.view.get(key)
     }
@@ -49,7 +49,7 @@ impl Reader for Bulk<'_> {
     }
 }
 
-impl Transaction for Bulk<'_> {
+impl Transaction for BulkTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
         self.push((key, Some(value)));
     }
@@ -70,12 +70,12 @@ impl Transaction for Bulk<'_> {
             })?;
             Ok(tables)
         };
-        let tables = write().map_err(|error| storage(&error))?;
+        let tables = write().map_err(|error| storage_error(&error))?;
         engine.loaded.store(true, Ordering::Relaxed);
-        engine.conflicts.overrule(|| {
+        engine.conflicts.commit_exclusively(|| {
             // Tables are durable at once, and no earlier commit may be lost or replayed over them.
-            engine.tree.empty_log()?;
-            tables.finish().map(|()| Commit::Done).map_err(|error| storage(&error))
+            engine.tree.flush_all()?;
+            tables.finish().map(|()| Commit::Done).map_err(|error| storage_error(&error))
         })
     }
 }

@@ -18,41 +18,41 @@ use std::sync::Arc;
 use fjall::Slice;
 use parking_lot::Mutex;
 
-use super::versioned_rows::{NOW, Rows};
+use super::versioned_rows::{LATEST, VersionedRows};
 
 /// Bytes of rows that are kept for running transactions; one that is so slow that
 /// they do not suffice begins again.
-const KEPT_BYTES: usize = 8 << 20;
+const MAX_RETAINED_BYTES: usize = 8 << 20;
 /// What a commit takes beside its rows.
-const COMMIT_BYTES: usize = 1024;
+const COMMIT_OVERHEAD_BYTES: usize = 1024;
 
 /// What a transaction has read.
 #[derive(Default)]
-pub(super) struct Reads {
+pub(super) struct ReadSet {
     /// Also those that were not there.
-    pub keys: Rows,
+    pub keys: VersionedRows,
     /// First key, and the first key after it; whole, even if the scan ended early.
     pub ranges: Vec<(Slice, Slice)>,
 }
 
-impl Reads {
+impl ReadSet {
     /// The fewer are looked for among the more: a create beside the commit of hundreds of files
     /// holds the lock for its own few keys.
-    fn meet(&self, written: &Rows) -> bool {
+    fn intersects(&self, written: &VersionedRows) -> bool {
         let mut sides = [&self.keys, written];
         sides.sort_by_key(|keys| keys.len());
         let is_written = |(start, end): &(Slice, Slice)| {
             written.iter().any(|(key, _)| (&**start..&**end).contains(&key))
         };
-        sides[0].iter().any(|(key, _)| sides[1].get(key, NOW).is_some())
+        sides[0].iter().any(|(key, _)| sides[1].get(key, LATEST).is_some())
             || self.ranges.iter().any(is_written)
     }
 }
 
 /// What one commit wrote.
-struct Written {
+struct WriteSet {
     number: u64,
-    rows: Arc<Rows>,
+    rows: Arc<VersionedRows>,
     bytes: usize,
 }
 
@@ -62,43 +62,43 @@ struct State {
     commits: u64,
     /// What was written by commits that running transactions did not see, oldest
     /// first.
-    written: VecDeque<Written>,
+    written: VecDeque<WriteSet>,
     /// Bytes of it.
     bytes: usize,
     /// The newest commit that was dropped though a transaction may not have seen it.
-    forgotten: u64,
+    evicted_through: u64,
     /// Running transactions, by the number of commits that they saw.
     running: BTreeMap<u64, usize>,
 }
 
 /// The transactions that run, and what was committed beside them.
 #[derive(Default)]
-pub(super) struct Conflicts {
+pub(super) struct ConflictDetector {
     state: Mutex<State>,
 }
 
 /// A running transaction; ends when it is dropped.
-pub(super) struct Running<'c> {
-    conflicts: &'c Conflicts,
-    saw: u64,
+pub(super) struct ActiveTransaction<'c> {
+    conflicts: &'c ConflictDetector,
+    snapshot_commits: u64,
 }
 
-impl Conflicts {
+impl ConflictDetector {
     /// Begins a transaction on the snapshot that `take` takes.
-    pub fn begin<S>(&self, take: impl FnOnce() -> S) -> (Running<'_>, S) {
+    pub fn begin<S>(&self, take: impl FnOnce() -> S) -> (ActiveTransaction<'_>, S) {
         let mut state = self.state.lock();
         let snapshot = take();
-        let saw = state.commits;
-        *state.running.entry(saw).or_default() += 1;
+        let snapshot_commits = state.commits;
+        *state.running.entry(snapshot_commits).or_default() += 1;
         drop(state);
-        (Running { conflicts: self, saw }, snapshot)
+        (ActiveTransaction { conflicts: self, snapshot_commits }, snapshot)
     }
 
     /// Commits more than can be compared: all transactions that run begin again.
-    pub fn overrule<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub fn commit_exclusively<T>(&self, write: impl FnOnce() -> T) -> T {
         let mut state = self.state.lock();
         state.commits += 1;
-        state.forgotten = state.commits;
+        state.evicted_through = state.commits;
         write()
     }
 
@@ -110,69 +110,72 @@ impl Conflicts {
 }
 
 impl State {
-    fn is_changed(&self, saw: u64, reads: &Reads) -> bool {
-        let unseen = self.written.partition_point(|written| written.number <= saw);
-        saw < self.forgotten
-            || self.written.range(unseen..).any(|written| reads.meet(&written.rows))
+    fn has_conflict(&self, snapshot_commits: u64, reads: &ReadSet) -> bool {
+        let unseen = self.written.partition_point(|written| written.number <= snapshot_commits);
+        snapshot_commits < self.evicted_through
+            || self.written.range(unseen..).any(|written| reads.intersects(&written.rows))
     }
 
-    fn note(&mut self, rows: &Arc<Rows>) {
+    fn record_commit(&mut self, rows: &Arc<VersionedRows>) {
         self.commits += 1;
         // Nobody else runs: nobody will ask.
         if self.running.values().sum::<usize>() <= 1 {
             return;
         }
-        let bytes = rows.bytes() + COMMIT_BYTES;
+        let bytes = rows.bytes() + COMMIT_OVERHEAD_BYTES;
         self.bytes += bytes;
-        self.written.push_back(Written { number: self.commits, rows: Arc::clone(rows), bytes });
-        while self.bytes > KEPT_BYTES
+        self.written.push_back(WriteSet { number: self.commits, rows: Arc::clone(rows), bytes });
+        while self.bytes > MAX_RETAINED_BYTES
             && let Some(oldest) = self.written.pop_front()
         {
             self.bytes -= oldest.bytes;
-            self.forgotten = self.forgotten.max(oldest.number);
+            self.evicted_through = self.evicted_through.max(oldest.number);
         }
     }
 
-    fn end(&mut self, saw: u64) {
-        if let Some(count) = self.running.get_mut(&saw) {
+    fn end(&mut self, snapshot_commits: u64) {
+        if let Some(count) = self.running.get_mut(&snapshot_commits) {
             *count -= 1;
             if *count == 0 {
-                self.running.remove(&saw);
+                self.running.remove(&snapshot_commits);
             }
         }
-        let oldest = self.running.first_key_value().map_or(u64::MAX, |(saw, _)| *saw);
+        let oldest = self
+            .running
+            .first_key_value()
+            .map_or(u64::MAX, |(snapshot_commits, _)| *snapshot_commits);
         while let Some(seen) = self.written.pop_front_if(|written| written.number <= oldest) {
             self.bytes -= seen.bytes;
         }
     }
 }
 
-impl Running<'_> {
+impl ActiveTransaction<'_> {
     /// Commits `rows` by `write`, unless something of `reads` has changed since
     /// the beginning: then `None`. One at a time.
     pub fn commit<E>(
         self,
-        reads: &Reads,
-        rows: Rows,
-        write: impl FnOnce(&Rows) -> Result<(), E>,
+        reads: &ReadSet,
+        rows: VersionedRows,
+        write: impl FnOnce(&VersionedRows) -> Result<(), E>,
     ) -> Result<Option<()>, E> {
         let rows = Arc::new(rows);
         let mut state = self.conflicts.state.lock();
-        if state.is_changed(self.saw, reads) {
+        if state.has_conflict(self.snapshot_commits, reads) {
             drop(state);
             return Ok(None);
         }
         // Before the write: one that fails or panics may have written a part.
-        state.note(&rows);
+        state.record_commit(&rows);
         write(&rows)?;
         drop(state);
         Ok(Some(()))
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for ActiveTransaction<'_> {
     fn drop(&mut self) {
-        self.conflicts.state.lock().end(self.saw);
+        self.conflicts.state.lock().end(self.snapshot_commits);
     }
 }
 
@@ -180,20 +183,20 @@ impl Drop for Running<'_> {
 mod tests {
     use super::*;
 
-    fn rows(keys: &[&str]) -> Rows {
-        let mut rows = Rows::default();
+    fn rows(keys: &[&str]) -> VersionedRows {
+        let mut rows = VersionedRows::default();
         keys.iter().for_each(|key| rows.put((key.as_bytes(), None)));
         rows
     }
 
-    fn commit(running: Running<'_>, reads: &[&str], writes: &[&str]) -> bool {
-        let reads = Reads { keys: rows(reads), ranges: Vec::new() };
+    fn commit(running: ActiveTransaction<'_>, reads: &[&str], writes: &[&str]) -> bool {
+        let reads = ReadSet { keys: rows(reads), ranges: Vec::new() };
         running.commit(&reads, rows(writes), |_| Ok::<(), ()>(())).unwrap().is_some()
     }
 
     #[test]
     fn only_what_was_read_and_changed_since_is_a_conflict() {
-        let conflicts = Conflicts::default();
+        let conflicts = ConflictDetector::default();
         let (one, two, three) =
             (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
         assert!(commit(one, &["a"], &["a", "b"]));
@@ -205,8 +208,8 @@ mod tests {
 
     #[test]
     fn a_range_conflicts_with_a_key_inside_only() {
-        let conflicts = Conflicts::default();
-        let reads = Reads { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
+        let conflicts = ConflictDetector::default();
+        let reads = ReadSet { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
         for (written, met) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
             let (reader, writer) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
             assert!(commit(writer, &[], &[written]));
@@ -217,7 +220,7 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_once_no_transaction_is_older() {
-        let conflicts = Conflicts::default();
+        let conflicts = ConflictDetector::default();
         for _ in 0..100 {
             let (one, two) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
             assert!(commit(one, &[], &["a"]));
@@ -229,11 +232,11 @@ mod tests {
 
     #[test]
     fn a_write_that_fails_or_panics_may_have_written_a_part() {
-        let conflicts = Conflicts::default();
+        let conflicts = ConflictDetector::default();
         let [one, two, three] = std::array::from_fn(|_| conflicts.begin(|| ()).0);
-        assert!(one.commit(&Reads::default(), rows(&["a"]), |_| Err(())).is_err());
+        assert!(one.commit(&ReadSet::default(), rows(&["a"]), |_| Err(())).is_err());
         assert!(!commit(two, &["a"], &["b"]));
-        let panics = || three.commit::<()>(&Reads::default(), rows(&["a"]), |_| panic!("torn"));
+        let panics = || three.commit::<()>(&ReadSet::default(), rows(&["a"]), |_| panic!("torn"));
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).unwrap_err();
         assert!(commit(conflicts.begin(|| ()).0, &["a"], &["a"]), "and nothing is locked");
         assert!(conflicts.state.lock().written.is_empty());
@@ -241,12 +244,12 @@ mod tests {
 
     #[test]
     fn a_transaction_older_than_what_is_kept_is_a_conflict() {
-        let conflicts = Conflicts::default();
+        let conflicts = ConflictDetector::default();
         let (old, idle) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
         let long = "n".repeat(1 << 20);
         for _ in 0..100 {
             assert!(commit(conflicts.begin(|| ()).0, &["b"], &[&long]));
-            assert!(conflicts.state.lock().bytes <= KEPT_BYTES);
+            assert!(conflicts.state.lock().bytes <= MAX_RETAINED_BYTES);
         }
         let young = conflicts.begin(|| ()).0;
         assert!(!commit(old, &["a"], &["a"]), "nobody knows whether it was changed");

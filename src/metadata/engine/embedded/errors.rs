@@ -6,14 +6,14 @@ use std::path::Path;
 use crate::metadata::error::MetadataError;
 
 /// Of each commit and sync after one has failed.
-pub(super) fn poisoned(reason: &str) -> MetadataError {
+pub(super) fn poisoned_error(reason: &str) -> MetadataError {
     MetadataError::Storage(format!(
         "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
          unmount and mount again"
     ))
 }
 
-pub(super) fn storage(error: &fjall::Error) -> MetadataError {
+pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
     if let fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) = error
         && io.kind() == std::io::ErrorKind::StorageFull
     {
@@ -21,7 +21,7 @@ pub(super) fn storage(error: &fjall::Error) -> MetadataError {
     }
     let text = match error {
         fjall::Error::Locked => "the metadata is in use by another process".into(),
-        fjall::Error::Poisoned => return poisoned("a write or sync failed earlier"),
+        fjall::Error::Poisoned => return poisoned_error("a write or sync failed earlier"),
         fjall::Error::Io(io) => io.to_string(),
         fjall::Error::InvalidVersion(found) => {
             format!(
@@ -35,11 +35,11 @@ pub(super) fn storage(error: &fjall::Error) -> MetadataError {
 }
 
 /// An error while opening: damage, unless somebody else is to blame.
-pub(super) fn opening(error: &fjall::Error) -> MetadataError {
+pub(super) fn open_error(error: &fjall::Error) -> MetadataError {
     use std::io::ErrorKind as Kind;
     match error {
         fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::InvalidVersion(Some(_)) => {
-            storage(error)
+            storage_error(error)
         }
         fjall::Error::Io(io)
             if !matches!(
@@ -47,14 +47,14 @@ pub(super) fn opening(error: &fjall::Error) -> MetadataError {
                 Kind::NotFound | Kind::AlreadyExists | Kind::UnexpectedEof | Kind::InvalidData
             ) =>
         {
-            storage(error)
+            storage_error(error)
         }
         other => MetadataError::Unopenable(other.to_string()),
     }
 }
 
-pub(super) fn failure(error: io::Error) -> MetadataError {
-    storage(&error.into())
+pub(super) fn io_error(error: io::Error) -> MetadataError {
+    storage_error(&error.into())
 }
 
 /// Of a file whose bytes from `at` on cannot be read, though a sync had covered them.

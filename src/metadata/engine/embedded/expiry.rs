@@ -12,19 +12,19 @@ use fjall::compaction::filter::{
 
 /// Their keys. Not kept over a restart. (Fjall wants a lock that is safe to unwind through.)
 #[derive(Clone, Default)]
-pub(super) struct Expired {
+pub(super) struct ExpiredRange {
     keys: Arc<Mutex<Option<Range<Slice>>>>,
     ended: Arc<AtomicBool>,
 }
 
-impl Expired {
+impl ExpiredRange {
     pub fn set(&self, keys: Range<Slice>) {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
     }
 
     /// Lets the compaction that runs fail, which fjall has no other way for. Its tables stay as
     /// they were; the engine takes nothing more.
-    pub fn end_compactions(&self) {
+    pub fn abort_compactions(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
@@ -35,7 +35,7 @@ impl Expired {
     }
 }
 
-impl Factory for Expired {
+impl Factory for ExpiredRange {
     fn name(&self) -> &'static str {
         "expired"
     }

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::metadata::engine::row_buffer::{Row, Run};
+use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 
 /// Bytes that are sorted in memory.
 const RUN_BYTES: usize = if cfg!(test) { 4096 } else { 16 << 20 };
@@ -25,17 +25,17 @@ struct Chunk {
     hash: u64,
 }
 
-pub(super) struct Sorter {
+pub(super) struct ExternalSorter {
     file: File,
     written: u64,
     runs: Vec<VecDeque<Chunk>>,
-    held: Run,
+    held: RowBuffer,
     /// Where held rows begin, by the first two bytes of their keys. Rows of one table or index
     /// mostly come in order, and sorting them apart from the others costs next to nothing.
     starts: BTreeMap<u16, Vec<u32>>,
 }
 
-impl Sorter {
+impl ExternalSorter {
     /// With a file that has no name, on the disk of `dir`.
     pub fn new(dir: &Path) -> io::Result<Self> {
         let (runs, held, starts) = Default::default();
@@ -56,7 +56,7 @@ impl Sorter {
         }
         let mut file = io::BufWriter::with_capacity(RUN_BYTES / 16, &self.file);
         let mut rows = self.starts.values().flatten().filter_map(row).peekable();
-        let (mut chunks, mut chunk) = (VecDeque::new(), Run::default());
+        let (mut chunks, mut chunk) = (VecDeque::new(), RowBuffer::default());
         while let Some(row) = rows.next() {
             if rows.peek().is_none_or(|later| later.0 != row.0) {
                 chunk.push(row);
@@ -82,8 +82,9 @@ impl Sorter {
     ) -> Result<(), E> {
         self.spill()?;
         let newest_first = self.runs.into_iter().rev();
-        let mut cursors: Vec<Cursor> =
-            newest_first.map(|chunks| Cursor { chunks, rows: Run::default(), at: 0 }).collect();
+        let mut cursors: Vec<Cursor> = newest_first
+            .map(|chunks| Cursor { chunks, rows: RowBuffer::default(), at: 0 })
+            .collect();
         let mut heads = BinaryHeap::new();
         for (age, cursor) in cursors.iter_mut().enumerate() {
             heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), age))));
@@ -108,7 +109,7 @@ impl Sorter {
 /// What is left of a run.
 struct Cursor {
     chunks: VecDeque<Chunk>,
-    rows: Run,
+    rows: RowBuffer,
     at: usize,
 }
 
@@ -141,7 +142,7 @@ mod tests {
 
     #[test]
     fn rows_that_the_disk_changed_are_an_error() {
-        let mut sorter = Sorter::new(&std::env::temp_dir()).unwrap();
+        let mut sorter = ExternalSorter::new(&std::env::temp_dir()).unwrap();
         sorter.push((b"key", Some(&[1; RUN_BYTES]))).unwrap();
         sorter.file.write_all_at(&[0], 100).unwrap();
         sorter.merge::<io::Error>(|_| panic!("it was taken")).unwrap_err();

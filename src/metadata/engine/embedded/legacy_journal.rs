@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::errors::{damaged, failure};
+use super::errors::{damaged, io_error};
 use super::wal::set_aside;
 use crate::metadata::error::MetadataError;
 
@@ -42,7 +42,7 @@ const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 /// The row with the number of a persist, a big-endian u64.
 const PERSIST_KEY: &[u8; 8] = b"Fpersist";
 /// Of what follows the last whole batch so much is searched for marks.
-const SEARCHED: u64 = 32 << 20;
+const MAX_SEARCH_BYTES: u64 = 32 << 20;
 /// For so long tables may take to be written, and how often that is looked at.
 const FOLD_WAIT: (Duration, Duration) = (Duration::from_mins(5), Duration::from_millis(2));
 
@@ -51,20 +51,20 @@ const FOLD_WAIT: (Duration, Duration) = (Duration::from_mins(5), Duration::from_
 /// # Errors
 /// `Unopenable` when bytes that were synced are bad, or the journal is gone; `Storage`.
 pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
-    let Some(path) = newest(dir).map_err(failure)? else {
+    let Some(path) = newest(dir).map_err(io_error)? else {
         // Without one fjall would count its versions from 0, and snapshots would see no table.
         let gone = MetadataError::Unopenable(format!("the journal in {} is gone", dir.display()));
         return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
     };
-    let mut file = File::open(&path).map_err(failure)?;
-    let (whole, mark) = whole_batches(&file).map_err(failure)?;
-    let tail = whole..written(&file, whole).map_err(failure)?;
+    let mut file = File::open(&path).map_err(io_error)?;
+    let (whole, mark) = scan_complete_batches(&file).map_err(io_error)?;
+    let tail = whole..end_of_data(&file, whole).map_err(io_error)?;
     if tail.is_empty() {
         Ok(())
-    } else if is_damage(&mut file, tail.clone(), mark).map_err(failure)? {
+    } else if is_damage(&mut file, tail.clone(), mark).map_err(io_error)? {
         Err(damaged(&path, whole))
     } else {
-        set_aside(&path, tail).map_err(failure)
+        set_aside(&path, tail).map_err(io_error)
     }
 }
 
@@ -104,7 +104,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
             .filter(|extension| *extension == "jnl")
             .and_then(|_| path.file_stem()?.to_str()?.parse().ok());
         if let Some(number) = number
-            && newest.as_ref().is_none_or(|(most, _)| number > *most)
+            && newest.as_ref().is_none_or(|(highest, _)| number > *highest)
         {
             newest = Some((number, path));
         }
@@ -113,7 +113,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Where the last whole batch ends, and the last mark before that.
-fn whole_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
+fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     let length = file.metadata()?.len();
     let mut input = Input { from: BufReader::with_capacity(1 << 18, file), at: 0, length };
     let (mut whole, mut mark) = (0, None);
@@ -129,7 +129,7 @@ fn whole_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
 fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Result<bool> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(tail.start))?;
-    (&*file).take((tail.end - tail.start).min(SEARCHED)).read_to_end(&mut bytes)?;
+    (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
     let (mut at, mut first) = (0, None);
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let mut input = Input { from: rest, at: 0, length: rest.len() as u64 };
@@ -149,7 +149,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
 }
 
 /// Where the last byte is that is not zero, `from` on.
-fn written(mut file: &File, from: u64) -> io::Result<u64> {
+fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
     file.seek(SeekFrom::Start(from))?;
     let (mut buffer, mut at, mut last) = (vec![0; 1 << 18], from, from);
     loop {

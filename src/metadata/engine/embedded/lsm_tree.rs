@@ -13,9 +13,9 @@ use std::time::Duration;
 use fjall::{AbstractTree, Database, Keyspace, PersistMode, Readable, Snapshot};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use super::errors::{opening, storage};
-use super::versioned_rows::{NOW, Rows, Visit, scan_over};
-use super::wal::{Log, Replayed};
+use super::errors::{open_error, storage_error};
+use super::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
+use super::wal::{Replayed, Wal};
 use crate::metadata::engine::row_buffer::{Row, rows_in};
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
@@ -25,22 +25,22 @@ use crate::metadata::keys;
 const LOG_KEY: &[u8] = b"Flog";
 /// Sealed memtables at which writers wait before they begin. At one more a commit waits, and with
 /// it everybody who needs its lock.
-const MOST_SEALED: usize = 2;
+const MAX_SEALED_MEMTABLES: usize = 2;
 /// Of one commit at most: offsets in memtables and lengths in the log have 32 bits.
-const COMMIT_BYTES: usize = 1 << 30;
+const MAX_COMMIT_BYTES: usize = 1 << 30;
 /// Runs of the newest level at which the next table waits for the compaction; reads look at each.
-const MOST_RUNS: usize = 20;
+const MAX_L0_RUNS: usize = 20;
 /// How often it looks whether that has ended: fjall tells nobody.
-const COMPACTION_LOOK: Duration = Duration::from_millis(10);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// See the module.
-pub(super) struct Tree {
+pub(super) struct LsmTree {
     pub database: Database,
     /// Everything but the block index.
     pub rows: Keyspace,
     /// The block index: written in bulk, read by exact key.
     pub blocks: Keyspace,
-    pub log: Log,
+    pub log: Wal,
     /// The newest first: that one takes commits.
     memtables: RwLock<Arc<VecDeque<Arc<Memtable>>>>,
     /// A memtable is full at so many bytes, and its file of the log with it.
@@ -51,7 +51,7 @@ pub(super) struct Tree {
 
 /// What the log has in one file.
 struct Memtable {
-    rows: RwLock<Rows>,
+    rows: RwLock<VersionedRows>,
     /// Bytes of all memtables, also of those that only snapshots hold.
     all_bytes: Arc<AtomicU64>,
 }
@@ -64,13 +64,13 @@ struct Sealed {
     stopped: bool,
 }
 
-pub(super) fn is_of_blocks(key: &[u8]) -> bool {
+pub(super) fn is_block_index_key(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(keys::BLOCK | keys::PACK)))
 }
 
 impl Memtable {
     fn new(bytes: u64, all_bytes: Arc<AtomicU64>) -> Arc<Self> {
-        Arc::new(Self { rows: Rows::with_capacity(bytes as usize, 0).into(), all_bytes })
+        Arc::new(Self { rows: VersionedRows::with_capacity(bytes as usize, 0).into(), all_bytes })
     }
 
     /// Readers see all of a commit or nothing.
@@ -100,27 +100,27 @@ fn value_in<'m>(
     key: &[u8],
     below: impl FnOnce() -> fjall::Result<Option<fjall::Slice>>,
 ) -> Result<Option<Vec<u8>>, MetadataError> {
-    for (memtable, moment) in memtables {
-        if let Some((_, value)) = memtable.rows.read().get(key, moment) {
+    for (memtable, watermark) in memtables {
+        if let Some((_, value)) = memtable.rows.read().get(key, watermark) {
             return Ok(value.map(<[u8]>::to_vec));
         }
     }
-    Ok(below().map_err(|e| storage(&e))?.map(|value| value.to_vec()))
+    Ok(below().map_err(|e| storage_error(&e))?.map(|value| value.to_vec()))
 }
 
-impl Tree {
-    /// Replays the log in `dir` over the tables. A thread has to [`Tree::write_tables`].
+impl LsmTree {
+    /// Replays the log in `dir` over the tables. A thread has to [`LsmTree::run_flusher`].
     pub fn open(
         dir: &Path,
         database: Database,
         [rows, blocks]: [Keyspace; 2],
         memtable_bytes: u64,
     ) -> Result<Self, MetadataError> {
-        let from = rows.get(LOG_KEY).map_err(|e| opening(&e))?;
+        let from = rows.get(LOG_KEY).map_err(|e| open_error(&e))?;
         let from = from.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?)));
         let mut memtables = VecDeque::from([Memtable::new(memtable_bytes, Arc::default())]);
         let mut sealed = Sealed::default();
-        let log = Log::open(dir, from, &mut |replayed| match replayed {
+        let log = Wal::open(dir, from, &mut |replayed| match replayed {
             Replayed::Commit(rows) => memtables[0].apply(rows_in(rows)),
             Replayed::File(start) => {
                 memtables.push_front(memtables[0].seal(start, memtable_bytes));
@@ -133,7 +133,7 @@ impl Tree {
     }
 
     fn keyspace(&self, key: &[u8]) -> &Keyspace {
-        if is_of_blocks(key) { &self.blocks } else { &self.rows }
+        if is_block_index_key(key) { &self.blocks } else { &self.rows }
     }
 
     /// Bytes of all memtables.
@@ -144,25 +144,25 @@ impl Tree {
     /// The newest committed value.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let memtables = Arc::clone(&self.memtables.read());
-        value_in(memtables.iter().map(|one| (one, NOW)), key, || self.keyspace(key).get(key))
+        value_in(memtables.iter().map(|one| (one, LATEST)), key, || self.keyspace(key).get(key))
     }
 
     /// This moment. Not during a commit.
     pub fn view(&self) -> View<'_> {
         // Under the lock: a memtable leaves only when snapshots have its tables.
         let memtables = self.memtables.read();
-        let (moment, tables) = (memtables[0].rows.read().moment(), self.database.snapshot());
-        View { tree: self, moment, memtables: Arc::clone(&memtables), tables }
+        let (watermark, tables) = (memtables[0].rows.read().watermark(), self.database.snapshot());
+        View { tree: self, watermark, memtables: Arc::clone(&memtables), tables }
     }
 
     /// Writes one commit, whole or not at all. One at a time.
-    pub fn commit(&self, writes: &Rows) -> Result<(), MetadataError> {
-        if writes.bytes() > COMMIT_BYTES {
+    pub fn commit(&self, writes: &VersionedRows) -> Result<(), MetadataError> {
+        if writes.bytes() > MAX_COMMIT_BYTES {
             return Err(MetadataError::Invalid("a transaction has more than 1 GiB"));
         }
         let bytes = self.memtables.read()[0].rows.read().bytes();
         if bytes as u64 >= self.memtable_bytes {
-            self.wait_for_tables(MOST_SEALED)?;
+            self.wait_for_flush(MAX_SEALED_MEMTABLES)?;
             self.rotate()?;
         }
         self.log.append(writes.iter())?;
@@ -172,15 +172,15 @@ impl Tree {
 
     /// Waits while tables are written more slowly than memtables fill.
     pub fn admit(&self) -> Result<(), MetadataError> {
-        self.wait_for_tables(MOST_SEALED - 1)
+        self.wait_for_flush(MAX_SEALED_MEMTABLES - 1)
     }
 
     /// Returns when tables have all commits. Not during one.
-    pub fn empty_log(&self) -> Result<(), MetadataError> {
+    pub fn flush_all(&self) -> Result<(), MetadataError> {
         if !self.log.newest().is_empty() {
             self.rotate()?;
         }
-        self.wait_for_tables(0)
+        self.wait_for_flush(0)
     }
 
     fn rotate(&self) -> Result<(), MetadataError> {
@@ -193,20 +193,21 @@ impl Tree {
     }
 
     /// Until so many memtables at most are still to be written.
-    pub fn wait_for_tables(&self, most: usize) -> Result<(), MetadataError> {
+    pub fn wait_for_flush(&self, max_sealed: usize) -> Result<(), MetadataError> {
         let mut sealed = self.sealed.lock();
-        self.changed.wait_while(&mut sealed, |sealed| sealed.ends.len() > most && !sealed.stopped);
+        self.changed
+            .wait_while(&mut sealed, |sealed| sealed.ends.len() > max_sealed && !sealed.stopped);
         if sealed.stopped { self.log.check() } else { Ok(()) }
     }
 
-    /// Ends [`Tree::write_tables`]; what is sealed stays in the log.
+    /// Ends [`LsmTree::run_flusher`]; what is sealed stays in the log.
     pub fn stop(&self) {
         self.sealed.lock().stopped = true;
         self.changed.notify_all();
     }
 
     /// Writes sealed memtables until it is stopped. After a failure nothing is committed any more.
-    pub fn write_tables(&self) {
+    pub fn run_flusher(&self) {
         loop {
             let mut sealed = self.sealed.lock();
             self.changed
@@ -219,7 +220,7 @@ impl Tree {
             // Fjall asserts much; who waits for this thread must learn of its end.
             let written = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 self.log.sync()?;
-                self.ingest(&oldest).map_err(|error| storage(&error))
+                self.ingest(&oldest).map_err(|error| storage_error(&error))
             }));
             if let Err(error) =
                 written.unwrap_or(Err(MetadataError::Invalid("a bug in the engine")))
@@ -241,7 +242,7 @@ impl Tree {
         let (rows, keyspaces) = (memtable.rows.read(), [&self.blocks, &self.rows]);
         let mut all = [None, None];
         for (key, value) in rows.sorted() {
-            let which = usize::from(!is_of_blocks(key));
+            let which = usize::from(!is_block_index_key(key));
             // One that is begun without a row would leave a file.
             let tables = match &mut all[which] {
                 Some(tables) => tables,
@@ -266,8 +267,9 @@ impl Tree {
 
     #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a compaction has ended")]
     fn wait_for_compaction(&self, keyspace: &Keyspace) -> fjall::Result<()> {
-        while keyspace.tree.l0_run_count() >= MOST_RUNS && self.database.active_compactions() > 0 {
-            std::thread::sleep(COMPACTION_LOOK);
+        while keyspace.tree.l0_run_count() >= MAX_L0_RUNS && self.database.active_compactions() > 0
+        {
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
         }
         // It fails when a compaction has.
         self.database.persist(PersistMode::Buffer)
@@ -276,16 +278,16 @@ impl Tree {
 
 /// The rows of one moment. It keeps the memtables of that moment, and none that came later.
 pub(super) struct View<'t> {
-    tree: &'t Tree,
+    tree: &'t LsmTree,
     /// Of the newest memtable; the others are sealed.
-    moment: usize,
+    watermark: usize,
     memtables: Arc<VecDeque<Arc<Memtable>>>,
     tables: Snapshot,
 }
 
 impl View<'_> {
     fn layers(&self) -> impl Iterator<Item = (&Arc<Memtable>, usize)> {
-        self.memtables.iter().zip(std::iter::once(self.moment).chain(std::iter::repeat(NOW)))
+        self.memtables.iter().zip(std::iter::once(self.watermark).chain(std::iter::repeat(LATEST)))
     }
 
     fn scan_from(
@@ -294,12 +296,12 @@ impl View<'_> {
         range: (&[u8], &[u8]),
         visit: &mut Visit<'_>,
     ) -> Result<(), MetadataError> {
-        if let Some((memtable, moment)) = self.layers().nth(layer) {
+        if let Some((memtable, watermark)) = self.layers().nth(layer) {
             let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range, visit);
-            return scan_over((|| memtable.rows.read(), moment), range, lower, visit);
+            return scan_over((|| memtable.rows.read(), watermark), range, lower, visit);
         }
         for row in self.tables.range(self.tree.keyspace(range.0), range.0..range.1) {
-            let (key, value) = row.into_inner().map_err(|e| storage(&e))?;
+            let (key, value) = row.into_inner().map_err(|e| storage_error(&e))?;
             if visit(&key, &value).is_break() {
                 break;
             }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::free_space::{LAST_BYTES, RESERVE_BYTES, SPACE_EVERY};
+use super::free_space::{COMMITS_PER_PROBE, DELETE_RESERVE_BYTES, RESERVE_BYTES};
 use super::*;
 use crate::metadata::{keys, tests};
 use crate::types::{FileKind, Ino};
@@ -21,17 +21,17 @@ fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(u64::MAX));
     let probe = Arc::clone(&free);
-    let space = Space::new(move || Ok(probe.load(Ordering::Relaxed)));
+    let space = FreeSpace::new(move || Ok(probe.load(Ordering::Relaxed)));
     let engine = EmbeddedEngine::open_with(dir.path(), 1 << 20, MEMTABLE_BYTES, space).unwrap();
     assert_eq!(put(&engine, b"a").unwrap(), Commit::Done);
     free.store(RESERVE_BYTES - 1, Ordering::Relaxed);
-    let full = (0..=SPACE_EVERY).find_map(|_| put(&engine, b"b").err());
+    let full = (0..=COMMITS_PER_PROBE).find_map(|_| put(&engine, b"b").err());
     assert!(matches!(full, Some(MetadataError::NoSpace)), "{full:?}");
     assert!(matches!(put(&engine, b"c"), Err(MetadataError::NoSpace)));
     let mut tx = engine.begin().unwrap();
     tx.delete(b"a");
     assert_eq!(tx.commit().unwrap(), Commit::Done);
-    free.store(LAST_BYTES - 1, Ordering::Relaxed);
+    free.store(DELETE_RESERVE_BYTES - 1, Ordering::Relaxed);
     let mut tx = engine.begin().unwrap();
     tx.delete(b"b");
     assert!(matches!(tx.commit(), Err(MetadataError::NoSpace)));
@@ -127,7 +127,7 @@ fn a_compaction_that_is_ended_loses_nothing_and_the_next_opening_makes_it() {
     set(&engine, b'k', 0..MANY + 2, Some(&[1]));
     set(&engine, b'k', 2..MANY + 2, None);
     set(&engine, b'k', 1..2, Some(&[2]));
-    engine.expired.end_compactions();
+    engine.expired.abort_compactions();
     engine.tree.rows.major_compact().unwrap_err();
     drop(engine);
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
@@ -141,7 +141,7 @@ fn what_has_expired_goes_with_a_compaction_and_nothing_beside_it() {
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     for number in 0..6 {
         set(&engine, b'k', number..6, Some(&[number as u8]));
-        engine.tree.empty_log().unwrap();
+        engine.tree.flush_all().unwrap();
     }
     assert!(engine.expire(&keys::number(b'k', 1), &keys::number(b'k', 4)));
     engine.tree.rows.major_compact().unwrap();

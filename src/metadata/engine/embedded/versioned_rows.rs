@@ -14,7 +14,7 @@ use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::metadata::engine::row_buffer::{Row, Run};
+use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 use crate::metadata::error::MetadataError;
 
 /// What a key takes beside its row: its slot, and its place in the order.
@@ -24,7 +24,7 @@ const NONE: u32 = u32::MAX;
 /// Keys that a scan takes at a time: at first, as many scans want one row, and at most.
 const PAGE: (usize, usize) = (4, 256);
 /// The moment that has all versions.
-pub(super) const NOW: usize = usize::MAX;
+pub(super) const LATEST: usize = usize::MAX;
 
 /// Names are their users' to choose; their hashes must not be.
 static SEED: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..));
@@ -34,9 +34,9 @@ pub(super) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
 
 /// See the module. Of less than 4 GiB.
 #[derive(Default)]
-pub(super) struct Rows {
+pub(super) struct VersionedRows {
     /// Each row follows the offset of its version before, a u32.
-    versions: Run,
+    versions: RowBuffer,
     newest: HashTable<Slot>,
     order: Mutex<Order>,
 }
@@ -49,13 +49,13 @@ struct Slot {
 
 #[derive(Default)]
 struct Order {
-    keys: BTreeSet<(Head, Slice)>,
+    keys: BTreeSet<(KeyPrefix, Slice)>,
     /// By table: the moment up to which its keys are among them.
     until: BTreeMap<u8, usize>,
 }
 
 /// The first 16 bytes of a key: they decide nearly all comparisons, without a look elsewhere.
-type Head = (u64, u64);
+type KeyPrefix = (u64, u64);
 
 struct Version<'r> {
     at: usize,
@@ -64,7 +64,7 @@ struct Version<'r> {
     next: usize,
 }
 
-fn head(key: &[u8]) -> Head {
+fn head(key: &[u8]) -> KeyPrefix {
     let (mut head, len) = ([0; 16], key.len().min(16));
     head[..len].copy_from_slice(&key[..len]);
     let head = u128::from_be_bytes(head);
@@ -80,26 +80,27 @@ fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
-fn version_at(versions: &Run, at: usize) -> Option<Version<'_>> {
+fn version_at(versions: &RowBuffer, at: usize) -> Option<Version<'_>> {
     let older = u32::from_le_bytes(*versions.0.get(at..)?.first_chunk()?);
     versions.row_at(at + 4).map(|(row, next)| Version { at, older, row, next })
 }
 
 impl Slot {
-    fn is_of(self, versions: &Run, key: &[u8], hash: u32) -> bool {
+    fn matches_key(self, versions: &RowBuffer, key: &[u8], hash: u32) -> bool {
         self.hash == hash && version_at(versions, self.at as usize).is_some_and(|v| v.row.0 == key)
     }
 }
 
-impl Rows {
+impl VersionedRows {
     /// With room for so many bytes, and so many keys.
     pub fn with_capacity(bytes: usize, keys: usize) -> Self {
-        let (versions, newest) = (Run(Vec::with_capacity(bytes)), HashTable::with_capacity(keys));
+        let (versions, newest) =
+            (RowBuffer(Vec::with_capacity(bytes)), HashTable::with_capacity(keys));
         Self { versions, newest, order: Mutex::default() }
     }
 
     /// Sees all that was put so far, and nothing that follows.
-    pub fn moment(&self) -> usize {
+    pub fn watermark(&self) -> usize {
         self.versions.0.len()
     }
 
@@ -110,14 +111,14 @@ impl Rows {
 
     /// Bytes that it takes, roughly, when all of it is sorted.
     pub fn bytes(&self) -> usize {
-        self.moment() + self.len() * KEY_BYTES
+        self.watermark() + self.len() * KEY_BYTES
     }
 
     /// Adds a version of a row.
     pub fn put(&mut self, row: Row<'_>) {
         let (slot, versions) =
-            (Slot { hash: hash(row.0), at: self.moment() as u32 }, &self.versions);
-        let is_same = |other: &Slot| other.is_of(versions, row.0, slot.hash);
+            (Slot { hash: hash(row.0), at: self.watermark() as u32 }, &self.versions);
+        let is_same = |other: &Slot| other.matches_key(versions, row.0, slot.hash);
         let older = match self.newest.entry(spread(slot.hash), is_same, |other| spread(other.hash))
         {
             Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).at,
@@ -131,18 +132,19 @@ impl Rows {
     }
 
     /// The row at that moment, perhaps a removal; `None` when nothing was said of it until then.
-    pub fn get(&self, key: &[u8], moment: usize) -> Option<Row<'_>> {
+    pub fn get(&self, key: &[u8], watermark: usize) -> Option<Row<'_>> {
         let hash = hash(key);
-        let slot = self.newest.find(spread(hash), |slot| slot.is_of(&self.versions, key, hash))?;
+        let slot =
+            self.newest.find(spread(hash), |slot| slot.matches_key(&self.versions, key, hash))?;
         let mut version = version_at(&self.versions, slot.at as usize)?;
-        while version.at >= moment {
+        while version.at >= watermark {
             version = version_at(&self.versions, version.older as usize)?;
         }
         Some(version.row)
     }
 
-    fn since(&self, moment: usize) -> impl Iterator<Item = Version<'_>> {
-        let first = version_at(&self.versions, moment);
+    fn since(&self, watermark: usize) -> impl Iterator<Item = Version<'_>> {
+        let first = version_at(&self.versions, watermark);
         std::iter::successors(first, |version| version_at(&self.versions, version.next))
     }
 
@@ -154,18 +156,18 @@ impl Rows {
     /// The newest version of each row, by key.
     pub fn sorted(&self) -> impl Iterator<Item = Row<'_>> {
         let row = |at: u32| version_at(&self.versions, at as usize).map(|version| version.row);
-        let place = |slot: &Slot| Some((head(row(slot.at)?.0), slot.at));
-        let mut places = Vec::with_capacity(self.len());
-        places.extend(self.newest.iter().filter_map(place));
-        places.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).cmp(&row(b.1))));
-        places.into_iter().filter_map(move |(_, at)| row(at))
+        let sort_entry = |slot: &Slot| Some((head(row(slot.at)?.0), slot.at));
+        let mut sort_entries = Vec::with_capacity(self.len());
+        sort_entries.extend(self.newest.iter().filter_map(sort_entry));
+        sort_entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).cmp(&row(b.1))));
+        sort_entries.into_iter().filter_map(move |(_, at)| row(at))
     }
 
     /// Sorts the keys in that the tables of `start..end` got since their last scan.
-    fn catch_up(&self, order: &mut Order, (start, end): (&[u8], &[u8])) {
+    fn sort_new_keys(&self, order: &mut Order, (start, end): (&[u8], &[u8])) {
         let table_of = |key: &[u8]| key.first().copied().unwrap_or(0);
         for table in table_of(start)..=table_of(end).saturating_sub(u8::from(end.len() == 1)) {
-            let from = order.until.insert(table, self.moment()).unwrap_or(0);
+            let from = order.until.insert(table, self.watermark()).unwrap_or(0);
             let new = self.since(from).filter(|version| version.older == NONE).map(|v| v.row.0);
             let keys = new.filter(|key| table_of(key) == table);
             order.keys.extend(keys.map(|key| (head(key), key.into())));
@@ -176,28 +178,28 @@ impl Rows {
 /// A scan of rows that others add to: they are at hand, and locked, for a page at a time.
 struct Cursor<'k, F> {
     rows: F,
-    moment: usize,
+    watermark: usize,
     range: (&'k [u8], &'k [u8]),
     /// Where the next page begins, if there is one.
-    from: Option<Bound<(Head, Slice)>>,
+    from: Option<Bound<(KeyPrefix, Slice)>>,
     len: usize,
-    page: Run,
+    page: RowBuffer,
     at: usize,
 }
 
-impl<R: Deref<Target = Rows>, F: Fn() -> R> Cursor<'_, F> {
+impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     fn peek(&mut self) -> Option<(Row<'_>, usize)> {
         while self.at == self.page.0.len() {
             let (from, rows) = (self.from.take()?, (self.rows)());
             let mut order = rows.order.lock();
             if self.len == PAGE.0 {
-                rows.catch_up(&mut order, self.range);
+                rows.sort_new_keys(&mut order, self.range);
             }
             self.page.0.clear();
             self.at = 0;
             let keys = order.keys.range((from, Bound::Unbounded));
             for (count, key) in (1..=self.len).zip(keys.take_while(|key| &*key.1 < self.range.1)) {
-                rows.get(&key.1, self.moment).into_iter().for_each(|row| self.page.push(row));
+                rows.get(&key.1, self.watermark).into_iter().for_each(|row| self.page.push(row));
                 self.from = (count == self.len).then(|| Bound::Excluded(key.clone()));
             }
             self.len = (self.len * 4).min(PAGE.1);
@@ -225,16 +227,17 @@ impl<R: Deref<Target = Rows>, F: Fn() -> R> Cursor<'_, F> {
     }
 }
 
-/// Visits `range` of the scan `lower`, with `rows` as they were at `moment` laid over it. What
+/// Visits `range` of the scan `lower`, with `rows` as they were at `watermark` laid over it. What
 /// `rows` gives is not held during a visit.
-pub(super) fn scan_over<R: Deref<Target = Rows>>(
-    (rows, moment): (impl Fn() -> R, usize),
+pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
+    (rows, watermark): (impl Fn() -> R, usize),
     range: (&[u8], &[u8]),
     lower: impl FnOnce(&mut Visit<'_>) -> Result<(), MetadataError>,
     visit: &mut Visit<'_>,
 ) -> Result<(), MetadataError> {
     let from = Some(Bound::Included((head(range.0), range.0.into())));
-    let mut upper = Cursor { rows, moment, range, from, len: PAGE.0, page: Run::default(), at: 0 };
+    let mut upper =
+        Cursor { rows, watermark, range, from, len: PAGE.0, page: RowBuffer::default(), at: 0 };
     if upper.peek().is_none() {
         return lower(visit);
     }

@@ -17,24 +17,24 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::errors::{damaged, failure, poisoned};
-use crate::metadata::engine::row_buffer::{Row, Run};
+use super::errors::{damaged, io_error, poisoned_error};
+use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 use crate::metadata::error::MetadataError;
 use crate::runtime::{failpoint, replace_file};
 
 const VERSION: u8 = 1;
 /// Version, length of the rows, and the durable position.
-const HEAD: usize = 13;
+const HEADER_BYTES: usize = 13;
 /// Zeros that are written ahead of small syncs. Those then change no block map and no length,
 /// which halves their time (decision 0032).
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 /// A sync of more bytes gains too little by them.
-const SMALL_SYNC: u64 = 32 << 10;
+const SMALL_SYNC_BYTES: u64 = 32 << 10;
 /// A larger buffer is not kept for the next record.
-const KEPT_BYTES: usize = 1 << 20;
+const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
 /// See the module.
-pub(super) struct Log {
+pub(super) struct Wal {
     dir: PathBuf,
     folder: File,
     state: Mutex<State>,
@@ -52,11 +52,11 @@ struct State {
     zeroed: u64,
     durable: u64,
     /// The start of the newest file whose name is durable.
-    named: u64,
+    durable_name_start: u64,
     is_syncing: bool,
     /// Why nothing is taken any more.
     failed: Option<String>,
-    record: Run,
+    record: RowBuffer,
 }
 
 struct Record<'b> {
@@ -64,9 +64,9 @@ struct Record<'b> {
     len: usize,
 }
 
-/// What [`Log::open`] finds.
+/// What [`Wal::open`] finds.
 pub(super) enum Replayed<'r> {
-    /// The rows of a commit as a [`Run`] has them.
+    /// The rows of a commit as a [`RowBuffer`] has them.
     Commit(&'r [u8]),
     /// The next file begins at this position.
     File(u64),
@@ -79,8 +79,9 @@ fn checksum(bytes: &[u8], position: u64) -> [u8; 8] {
 
 /// The record that `bytes` begin with, if it is whole and says that the log was durable up to
 /// `at_least`.
-fn record_in(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
-    let (&[VERSION, l0, l1, l2, l3, ref durable @ ..], rest) = bytes.split_first_chunk::<HEAD>()?
+fn parse_record(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
+    let (&[VERSION, l0, l1, l2, l3, ref durable @ ..], rest) =
+        bytes.split_first_chunk::<HEADER_BYTES>()?
     else {
         return None;
     };
@@ -88,7 +89,7 @@ fn record_in(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
         return None;
     }
     let (rows, rest) = rest.split_at_checked(u32::from_le_bytes([l0, l1, l2, l3]) as usize)?;
-    let summed = HEAD + rows.len();
+    let summed = HEADER_BYTES + rows.len();
     let is_whole = *rest.first_chunk()? == checksum(&bytes[..summed], position);
     is_whole.then_some(Record { rows, len: summed + 8 })
 }
@@ -98,7 +99,7 @@ fn path_of(dir: &Path, start: u64) -> PathBuf {
 }
 
 /// Where the files begin, in order.
-fn starts_in(dir: &Path) -> io::Result<Vec<u64>> {
+fn list_file_starts(dir: &Path) -> io::Result<Vec<u64>> {
     let mut starts = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -128,29 +129,34 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 
 /// The file that begins at `start` has whole records up to `end`. What follows there and in
 /// `later` files was never synced and is set aside, or it is damage and nothing is changed.
-fn drop_tail(dir: &Path, (start, end): (u64, u64), later: &[u64]) -> Result<(), MetadataError> {
+fn truncate_torn_tail(
+    dir: &Path,
+    (start, end): (u64, u64),
+    later: &[u64],
+) -> Result<(), MetadataError> {
     let mut tails = Vec::new();
     for (first, whole) in later.iter().map(|first| (*first, 0)).chain([(start, end - start)]) {
         let path = path_of(dir, first);
-        let bytes = std::fs::read(&path).map_err(failure)?;
+        let bytes = std::fs::read(&path).map_err(io_error)?;
         let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
-        if (whole..len).any(|at| record_in(&bytes[at as usize..], first + at, end + 1).is_some()) {
+        if (whole..len).any(|at| parse_record(&bytes[at as usize..], first + at, end + 1).is_some())
+        {
             return Err(damaged(&path_of(dir, start), end - start));
         }
         tails.push((path, whole..len, first != start));
     }
     for (path, tail, is_later) in tails {
         if !tail.is_empty() {
-            set_aside(&path, tail).map_err(failure)?;
+            set_aside(&path, tail).map_err(io_error)?;
         }
         if is_later {
-            std::fs::remove_file(&path).map_err(failure)?;
+            std::fs::remove_file(&path).map_err(io_error)?;
         }
     }
     Ok(())
 }
 
-impl Log {
+impl Wal {
     /// Replays the commits from the position `from` on, and makes them durable. `None`: tables
     /// have nothing of it yet, and it is begun if there is none.
     ///
@@ -161,9 +167,9 @@ impl Log {
         from: Option<u64>,
         replay: &mut dyn FnMut(Replayed<'_>),
     ) -> Result<Self, MetadataError> {
-        let (mut start, mut starts) = (from.unwrap_or(0), starts_in(dir).map_err(failure)?);
+        let (mut start, mut starts) = (from.unwrap_or(0), list_file_starts(dir).map_err(io_error)?);
         if from.is_none() && starts.is_empty() {
-            File::create_new(path_of(dir, start)).map_err(failure)?;
+            File::create_new(path_of(dir, start)).map_err(io_error)?;
         } else if !starts.contains(&start) {
             let path = path_of(dir, start);
             return Err(MetadataError::Unopenable(format!("{} is gone", path.display())));
@@ -172,25 +178,25 @@ impl Log {
         let (file, end) = loop {
             starts.retain(|later| *later > start);
             let path = path_of(dir, start);
-            let (bytes, mut end) = (std::fs::read(&path).map_err(failure)?, start);
-            while let Some(record) = record_in(&bytes[(end - start) as usize..], end, 0) {
+            let (bytes, mut end) = (std::fs::read(&path).map_err(io_error)?, start);
+            while let Some(record) = parse_record(&bytes[(end - start) as usize..], end, 0) {
                 end += record.len as u64;
                 replay(Replayed::Commit(record.rows));
             }
-            let goes_on = starts.first() == Some(&end);
-            if !goes_on {
-                drop_tail(dir, (start, end), &starts)?;
+            let has_next_file = starts.first() == Some(&end);
+            if !has_next_file {
+                truncate_torn_tail(dir, (start, end), &starts)?;
             }
-            let file = File::options().write(true).open(&path).map_err(failure)?;
-            file.sync_data().map_err(failure)?;
-            if !goes_on {
+            let file = File::options().write(true).open(&path).map_err(io_error)?;
+            file.sync_data().map_err(io_error)?;
+            if !has_next_file {
                 break (Arc::new(file), end);
             }
             start = end;
             replay(Replayed::File(start));
         };
-        let folder = File::open(dir).map_err(failure)?;
-        folder.sync_all().map_err(failure)?;
+        let folder = File::open(dir).map_err(io_error)?;
+        folder.sync_all().map_err(io_error)?;
         let state = Mutex::new(State {
             file,
             start,
@@ -198,10 +204,10 @@ impl Log {
             end,
             zeroed: end,
             durable: end,
-            named: start,
+            durable_name_start: start,
             is_syncing: false,
             failed: None,
-            record: Run::default(),
+            record: RowBuffer::default(),
         });
         let log = Self { dir: dir.to_owned(), folder, state, synced: Condvar::new() };
         log.remove_before(first);
@@ -214,9 +220,9 @@ impl Log {
         state.start..state.end
     }
 
-    fn sound(&self) -> Result<MutexGuard<'_, State>, MetadataError> {
+    fn lock_unpoisoned(&self) -> Result<MutexGuard<'_, State>, MetadataError> {
         let state = self.state.lock();
-        state.failed.as_deref().map(poisoned).map_or(Ok(state), Err)
+        state.failed.as_deref().map(poisoned_error).map_or(Ok(state), Err)
     }
 
     /// Goes on in `file`, which may be one that fails; the one before.
@@ -227,7 +233,7 @@ impl Log {
 
     /// Whether it takes commits.
     pub fn check(&self) -> Result<(), MetadataError> {
-        self.sound().map(drop)
+        self.lock_unpoisoned().map(drop)
     }
 
     /// Nothing is taken from now on, for this reason.
@@ -238,19 +244,19 @@ impl Log {
     /// Hands a commit of less than 4 GiB to the operating system. After an error it is not
     /// in the log, and later ones may be.
     pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<(), MetadataError> {
-        let state = &mut *self.sound()?;
+        let state = &mut *self.lock_unpoisoned()?;
         let mut record = std::mem::take(&mut state.record);
         record.0.clear();
         record.0.extend([VERSION, 0, 0, 0, 0]);
         record.0.extend(state.durable.to_le_bytes());
         rows.for_each(|row| record.push(row));
-        let len = (record.0.len() - HEAD) as u32;
+        let len = (record.0.len() - HEADER_BYTES) as u32;
         record.0[1..5].copy_from_slice(&len.to_le_bytes());
         record.0.extend(checksum(&record.0, state.end));
         // What a failure leaves is no record: it is written over, or a torn tail.
-        state.file.write_all_at(&record.0, state.end - state.start).map_err(failure)?;
+        state.file.write_all_at(&record.0, state.end - state.start).map_err(io_error)?;
         state.end += record.0.len() as u64;
-        if record.0.capacity() <= KEPT_BYTES {
+        if record.0.capacity() <= MAX_RETAINED_BUFFER_BYTES {
             state.record = record;
         }
         Ok(())
@@ -258,8 +264,8 @@ impl Log {
 
     /// Goes on in a new file; the position of its first byte. The newest must not be empty.
     pub fn rotate(&self) -> Result<u64, MetadataError> {
-        let state = &mut *self.sound()?;
-        let file = File::create_new(path_of(&self.dir, state.end)).map_err(failure)?;
+        let state = &mut *self.lock_unpoisoned()?;
+        let file = File::create_new(path_of(&self.dir, state.end)).map_err(io_error)?;
         state.unsynced.push(std::mem::replace(&mut state.file, Arc::new(file)));
         (state.start, state.zeroed) = (state.end, state.end);
         Ok(state.start)
@@ -272,9 +278,9 @@ impl Log {
         let wanted = (state.end, state.start);
         loop {
             if let Some(reason) = &state.failed {
-                return Err(poisoned(reason));
+                return Err(poisoned_error(reason));
             }
-            if state.durable >= wanted.0 && state.named >= wanted.1 {
+            if state.durable >= wanted.0 && state.durable_name_start >= wanted.1 {
                 return Ok(());
             }
             if state.is_syncing {
@@ -282,8 +288,9 @@ impl Log {
                 continue;
             }
             state.is_syncing = true;
-            state.zero_ahead();
-            let (end, start, is_named) = (state.end, state.start, state.named == state.start);
+            state.preallocate_zeros();
+            let (end, start, is_named) =
+                (state.end, state.start, state.durable_name_start == state.start);
             let mut files = std::mem::take(&mut state.unsynced);
             files.push(Arc::clone(&state.file));
             let result = MutexGuard::unlocked(&mut state, || {
@@ -293,7 +300,7 @@ impl Log {
                 if is_named { Ok(()) } else { self.folder.sync_all() }
             });
             match result {
-                Ok(()) => (state.durable, state.named) = (end, start),
+                Ok(()) => (state.durable, state.durable_name_start) = (end, start),
                 Err(error) => state.failed = Some(format!("a sync failed: {error}")),
             }
             state.is_syncing = false;
@@ -306,12 +313,12 @@ impl Log {
         self.sync()?;
         self.append(std::iter::empty())?;
         let state = self.state.lock();
-        state.file.set_len(state.end - state.start).map_err(failure)
+        state.file.set_len(state.end - state.start).map_err(io_error)
     }
 
     /// Removes the files that tables have all of. One that stays goes the next time.
     pub fn remove_before(&self, position: u64) {
-        let removed = starts_in(&self.dir).and_then(|starts| {
+        let removed = list_file_starts(&self.dir).and_then(|starts| {
             let mut done = starts.into_iter().filter(|start| *start < position);
             done.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
         });
@@ -322,9 +329,9 @@ impl Log {
 }
 
 impl State {
-    fn zero_ahead(&mut self) {
-        let is_small = self.end > self.start && self.end - self.durable <= SMALL_SYNC;
-        if !is_small || self.zeroed > self.end + SMALL_SYNC {
+    fn preallocate_zeros(&mut self) {
+        let is_small = self.end > self.start && self.end - self.durable <= SMALL_SYNC_BYTES;
+        if !is_small || self.zeroed > self.end + SMALL_SYNC_BYTES {
             return;
         }
         let from = self.zeroed.max(self.end);

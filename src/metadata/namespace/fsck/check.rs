@@ -7,7 +7,7 @@ use super::problem::Problem;
 use super::repair::Fixes;
 use crate::metadata::catalog::coverage::TrustedSince;
 use crate::metadata::catalog::pins::PinOrder;
-use crate::metadata::catalog::stats::{Delta, Stats};
+use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::catalog::{backends, pins};
 use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Reader;
@@ -25,11 +25,11 @@ use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 
 /// Inodes and contents that one pass keeps in memory, some 100 bytes each. A
 /// larger volume is read in several passes, each with its share of the numbers.
-const PER_PASS: u64 = 1 << 20;
+const ITEMS_PER_PASS: u64 = 1 << 20;
 
 /// What names say about an inode.
 #[derive(Default)]
-struct Named {
+struct LinkSummary {
     names: u32,
     /// Where one of its names is.
     parent: u64,
@@ -41,13 +41,13 @@ struct Named {
     next_cookie: u64,
 }
 
-struct Check<'c> {
+struct Checker<'c> {
     reader: &'c dyn Reader,
     report: &'c mut dyn FnMut(Problem),
     fixes: Fixes,
     found: u64,
     repairable: u64,
-    delta: Delta,
+    delta: StatsDelta,
     trusted_since: TrustedSince,
     passes: u64,
     pass: u64,
@@ -73,19 +73,19 @@ impl Namespace {
         let kept = self.snapshots().unwrap_or_default().into_iter();
         let frozen: u64 = kept.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
-            let sequenced = self.sequenced.lock();
-            (self.engine.snapshot()?, sequenced.stats.clone())
+            let commit_state = self.commit_state.lock();
+            (self.engine.snapshot()?, commit_state.stats.clone())
         };
-        let most = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
-        let mut check = Check {
+        let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
+        let mut check = Checker {
             reader: snapshot.as_ref(),
             report,
             fixes: Fixes::default(),
             found: 0,
             repairable: 0,
-            delta: Delta::default(),
+            delta: StatsDelta::default(),
             trusted_since: backends::trusted_since(snapshot.as_ref())?,
-            passes: 1 + most / PER_PASS,
+            passes: 1 + max_items / ITEMS_PER_PASS,
             pass: 0,
         };
         for pass in 0..check.passes {
@@ -95,12 +95,12 @@ impl Namespace {
         check.indexes()?;
         check.pin_indexes()?;
         check.numbers()?;
-        check.circles()?;
+        check.check_cycles()?;
         check.quotas()?;
         if !Stats::default().plus(&check.delta).agrees(stats) {
-            check.tell(Problem::Counters);
+            check.report_problem(Problem::Counters);
         }
-        let Check { fixes, found, repairable, .. } = check;
+        let Checker { fixes, found, repairable, .. } = check;
         drop(snapshot);
         if repair && repairable > 0 {
             self.repair(fixes)?;
@@ -110,15 +110,15 @@ impl Namespace {
     }
 }
 
-impl Check<'_> {
-    fn tell(&mut self, problem: Problem) {
+impl Checker<'_> {
+    fn report_problem(&mut self, problem: Problem) {
         self.found += 1;
         self.repairable += u64::from(problem.is_repairable());
         (self.report)(problem);
     }
 
     fn index(&mut self, key: &[u8], what: &'static str) {
-        self.tell(Problem::Index { key: key.escape_ascii().to_string(), what });
+        self.report_problem(Problem::Index { key: key.escape_ascii().to_string(), what });
     }
 
     /// A row, or a report and nothing when it does not decode.
@@ -126,7 +126,7 @@ impl Check<'_> {
         match decode(key, value) {
             Ok(row) => Some(row),
             Err(error) => {
-                self.tell(Problem::Damaged(error.to_string()));
+                self.report_problem(Problem::Damaged(error.to_string()));
                 None
             }
         }
@@ -139,14 +139,14 @@ impl Check<'_> {
     }
 
     /// Whether a number belongs to this pass.
-    fn mine(&self, number: u64) -> bool {
+    fn is_in_pass(&self, number: u64) -> bool {
         number % self.passes == self.pass
     }
 
-    fn my_content(&self, root: &Cid) -> bool {
+    fn is_content_in_pass(&self, root: &Cid) -> bool {
         let digest = root.hash().digest();
         let number = digest.get(..8).and_then(|bytes| bytes.try_into().ok());
-        self.mine(number.map_or(0, u64::from_be_bytes))
+        self.is_in_pass(number.map_or(0, u64::from_be_bytes))
     }
 
     /// Calls `each` for every row of a table; it may stop with an error.
@@ -166,7 +166,7 @@ impl Check<'_> {
     /// Names against inodes against contents, for the numbers of this pass.
     fn tree(&mut self) -> Result<(), MetadataError> {
         self.each(keys::ORDER, &mut Self::order)?;
-        let mut named: HashMap<u64, Named> = HashMap::new();
+        let mut named: HashMap<u64, LinkSummary> = HashMap::new();
         self.each(keys::DENTRY, &mut |check, key, value| check.name(key, value, &mut named))?;
         let mut refs: HashMap<Cid, (u64, Ino)> = HashMap::new();
         self.each(keys::INODE, &mut |check, key, value| {
@@ -175,27 +175,27 @@ impl Check<'_> {
             if check.pass == 0 && !ino.is_frozen() {
                 check.delta.inode(None, Some(&inode));
             }
-            if let Some(root) = inode.content.filter(|root| check.my_content(root)) {
+            if let Some(root) = inode.content.filter(|root| check.is_content_in_pass(root)) {
                 refs.entry(root).or_insert((0, ino)).0 += 1;
             }
-            if check.mine(ino.0) {
+            if check.is_in_pass(ino.0) {
                 check.links(ino, &inode, &named.remove(&ino.0).unwrap_or_default())?;
             }
             Ok(())
         })?;
         self.each(keys::CONTENT, &mut |check, key, value| {
             let Ok(root) = Cid::try_from(&key[1..]) else {
-                check.tell(Problem::Damaged(key.escape_ascii().to_string()));
+                check.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
                 return Ok(());
             };
-            if !check.my_content(&root) {
+            if !check.is_content_in_pass(&root) {
                 return Ok(());
             }
             let found = refs.remove(&root).map_or(0, |(count, _)| count);
             let Some(record) = check.row::<ContentRecord>(key, value) else { return Ok(()) };
             check.delta.content(None, Some(&record), &check.trusted_since);
             if found != record.refs {
-                check.tell(Problem::ReferenceCount { root, found, said: record.refs });
+                check.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
                 if found == 0 {
                     // It is no pin any more.
                     for key in check.pin_keys(&root, &record)? {
@@ -207,7 +207,7 @@ impl Check<'_> {
             check.pin(&root, &ContentRecord { refs: found, ..record })
         })?;
         for (root, (_, ino)) in refs {
-            self.tell(Problem::UnknownContent { ino, root });
+            self.report_problem(Problem::UnknownContent { ino, root });
         }
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Check<'_> {
             self.fixes.remove(key);
             return Ok(());
         };
-        if !self.mine(parent) {
+        if !self.is_in_pass(parent) {
             return Ok(());
         }
         let name = decode::<OrderRecord>(key, value).ok().map(|row| row.name);
@@ -292,56 +292,56 @@ impl Check<'_> {
         &mut self,
         key: &[u8],
         value: &[u8],
-        named: &mut HashMap<u64, Named>,
+        named: &mut HashMap<u64, LinkSummary>,
     ) -> Result<(), MetadataError> {
         let name = keys::rest_of(key).and_then(|name| Name::new(name).ok());
         let (Some(parent), Some(name)) = (keys::number_in(key), name) else {
             if self.pass == 0 {
-                self.tell(Problem::Damaged(key.escape_ascii().to_string()));
+                self.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
             }
             return Ok(());
         };
         let dentry: DentryRecord = match decode(key, value) {
             Ok(dentry) => dentry,
             Err(error) => {
-                if self.mine(parent) {
-                    self.tell(Problem::Damaged(error.to_string()));
+                if self.is_in_pass(parent) {
+                    self.report_problem(Problem::Damaged(error.to_string()));
                 }
                 return Ok(());
             }
         };
-        let (mine, child_mine) = (self.mine(parent), self.mine(dentry.ino.0));
-        if !mine && !child_mine {
+        let (is_in_pass, child_in_pass) = (self.is_in_pass(parent), self.is_in_pass(dentry.ino.0));
+        if !is_in_pass && !child_in_pass {
             return Ok(());
         }
         let parent = Ino(parent);
         let Some(inode) = self.inode(dentry.ino)? else {
             // An inode that is damaged is still there: its names stay.
             let exists = self.reader.get(&keys::inode(dentry.ino))?.is_some();
-            if mine && !exists {
+            if is_in_pass && !exists {
                 let text = name.as_bytes().escape_ascii().to_string();
-                self.tell(Problem::DanglingName { parent, name: text, ino: dentry.ino });
+                self.report_problem(Problem::DanglingName { parent, name: text, ino: dentry.ino });
                 self.fixes.remove(key);
                 self.fixes.remove(&order_key(parent, dentry.cookie));
                 return Ok(());
             }
-            if mine {
+            if is_in_pass {
                 count_entry(named.entry(parent.0).or_default(), &name, &dentry);
             }
             return Ok(());
         };
-        if child_mine {
+        if child_in_pass {
             let child = named.entry(dentry.ino.0).or_default();
             child.names += 1;
             child.parent = parent.0;
         }
-        if !mine {
+        if !is_in_pass {
             return Ok(());
         }
         let right = DentryRecord { kind: inode.kind, ..dentry };
         if right.kind != dentry.kind {
             let text = name.as_bytes().escape_ascii().to_string();
-            self.tell(Problem::Kind { parent, name: text, ino: dentry.ino });
+            self.report_problem(Problem::Kind { parent, name: text, ino: dentry.ino });
             self.fixes.put(key, encode(&right));
         }
         let order = order_key(parent, dentry.cookie);
@@ -356,7 +356,12 @@ impl Check<'_> {
     }
 
     /// An inode's row against its names.
-    fn links(&mut self, ino: Ino, inode: &InodeRecord, named: &Named) -> Result<(), MetadataError> {
+    fn links(
+        &mut self,
+        ino: Ino,
+        inode: &InodeRecord,
+        named: &LinkSummary,
+    ) -> Result<(), MetadataError> {
         let directory = inode.kind == FileKind::Directory;
         // No directory lists them.
         let top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
@@ -365,7 +370,7 @@ impl Check<'_> {
         let orphan = self.reader.get(&orphan_key)?.is_some();
         let mut right = inode.clone();
         if names == 0 && inode.nlink > 0 {
-            self.tell(Problem::Nameless { ino, said: inode.nlink });
+            self.report_problem(Problem::Nameless { ino, said: inode.nlink });
             self.fixes.rescue(ino);
         }
         let links = match (names, directory) {
@@ -374,7 +379,7 @@ impl Check<'_> {
             (names, false) => names,
         };
         if links != inode.nlink {
-            self.tell(Problem::LinkCount { ino, found: links, said: inode.nlink });
+            self.report_problem(Problem::LinkCount { ino, found: links, said: inode.nlink });
             right.nlink = links;
         }
         if orphan != (right.nlink == 0) {
@@ -387,11 +392,11 @@ impl Check<'_> {
         }
         if directory {
             if names > 1 {
-                self.tell(Problem::Directory { ino, reason: "it has several names" });
+                self.report_problem(Problem::Directory { ino, reason: "it has several names" });
             }
             if (named.entries, named.bytes) != (inode.entries, inode.size) {
                 let (found, said) = (named.entries, inode.entries);
-                self.tell(Problem::EntryCount { ino, found, said });
+                self.report_problem(Problem::EntryCount { ino, found, said });
                 (right.entries, right.size) = (named.entries, named.bytes);
             }
             if inode.next_cookie < named.next_cookie.max(FIRST_COOKIE) {
@@ -411,7 +416,7 @@ impl Check<'_> {
         }
         if (names == 1 || several && !listed) && !top && inode.parent.0 != named.parent {
             let found = Ino(named.parent);
-            self.tell(Problem::Parent { ino, found, said: inode.parent });
+            self.report_problem(Problem::Parent { ino, found, said: inode.parent });
             right.parent = found;
         }
         let mut xattrs = false;
@@ -481,7 +486,7 @@ impl Check<'_> {
             None => Ino::ROOT.0 + 1,
         };
         if highest >= said {
-            self.tell(Problem::NextNumber { highest: Ino(highest), said });
+            self.report_problem(Problem::NextNumber { highest: Ino(highest), said });
             self.fixes.put(keys::NEXT_INO, encode(&(highest.saturating_add(1))));
         }
         Ok(())
@@ -496,14 +501,14 @@ impl Check<'_> {
         };
         for (ino, (found, said)) in manage::compare(self.reader)? {
             if found != said {
-                self.tell(Problem::Quota { ino, found: text(found), said: text(said) });
+                self.report_problem(Problem::Quota { ino, found: text(found), said: text(said) });
             }
         }
         Ok(())
     }
 
     /// Directories that lead to themselves instead of the root.
-    fn circles(&mut self) -> Result<(), MetadataError> {
+    fn check_cycles(&mut self) -> Result<(), MetadataError> {
         let mut rooted: HashSet<u64> = HashSet::new();
         self.each(keys::INODE, &mut |check, key, value| {
             let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };
@@ -511,7 +516,7 @@ impl Check<'_> {
             if inode.kind != FileKind::Directory || inode.nlink == 0 {
                 return Ok(());
             }
-            if rooted.len() as u64 > PER_PASS {
+            if rooted.len() as u64 > ITEMS_PER_PASS {
                 rooted.clear();
             }
             let (mut at, mut path) = (ino, vec![ino]);
@@ -522,7 +527,7 @@ impl Check<'_> {
                     None => return Ok(()),
                 }
                 if at == ino {
-                    check.tell(Problem::Directory {
+                    check.report_problem(Problem::Directory {
                         ino: Ino(ino),
                         reason: "it is its own ancestor",
                     });
@@ -538,7 +543,7 @@ impl Check<'_> {
     }
 }
 
-fn count_entry(directory: &mut Named, name: &Name, dentry: &DentryRecord) {
+fn count_entry(directory: &mut LinkSummary, name: &Name, dentry: &DentryRecord) {
     directory.entries += 1;
     directory.bytes += name.as_bytes().len() as u64;
     directory.subdirectories += u32::from(dentry.kind == FileKind::Directory);

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use crate::metadata::catalog::backends;
-use crate::metadata::catalog::stats::{Delta, Stats};
+use crate::metadata::catalog::stats::{Stats, StatsDelta};
 use crate::metadata::database::Namespace;
 use crate::metadata::engine::traits::Commit;
 use crate::metadata::error::MetadataError;
@@ -18,7 +18,7 @@ use crate::types::{FileKind, Ino, Name};
 /// Rows that one transaction repairs at most.
 const PAGE: usize = 512;
 /// Repairs that one run collects at most; a second run does the rest.
-const FIXES_MAX: usize = 1 << 20;
+const MAX_FIXES: usize = 1 << 20;
 /// Where inodes come that have lost their names.
 const LOST_AND_FOUND: &[u8] = b"lost+found";
 
@@ -35,7 +35,7 @@ pub(crate) struct Fixes {
 
 impl Fixes {
     fn add(&mut self, key: &[u8], value: Option<Vec<u8>>) {
-        if self.rows.len() < FIXES_MAX {
+        if self.rows.len() < MAX_FIXES {
             self.rows.push((key.to_vec(), value));
         }
     }
@@ -49,7 +49,7 @@ impl Fixes {
     }
 
     pub fn rescue(&mut self, ino: Ino) {
-        if self.rescues.len() < FIXES_MAX {
+        if self.rescues.len() < MAX_FIXES {
             self.rescues.push(ino);
         }
     }
@@ -58,14 +58,14 @@ impl Fixes {
         for parent in wrong.keys() {
             self.remove(&keys::under(keys::PARENT, ino, &parent.to_be_bytes()));
         }
-        if self.relinks.len() < FIXES_MAX {
+        if self.relinks.len() < MAX_FIXES {
             self.relinks.insert(ino);
         }
     }
 }
 
 impl Namespace {
-    pub(crate) fn repair(&self, fixes: Fixes) -> Result<(), MetadataError> {
+    pub(super) fn repair(&self, fixes: Fixes) -> Result<(), MetadataError> {
         for page in fixes.rows.chunks(PAGE) {
             self.run(|tx| {
                 for (key, value) in page {
@@ -175,11 +175,11 @@ impl Namespace {
     /// `Storage`.
     pub fn recount(&self) -> Result<(), MetadataError> {
         // Under the commit lock: no change can come between count and store.
-        let mut sequenced = self.sequenced.lock();
+        let mut commit_state = self.commit_state.lock();
         let snapshot = self.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
-        let mut delta = Delta::default();
-        let mut count = |table: u8, add: &mut dyn FnMut(&mut Delta, &[u8], &[u8])| {
+        let mut delta = StatsDelta::default();
+        let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
             snapshot.scan(&[table], &[table + 1], &mut |key, value| {
                 add(&mut delta, key, value);
                 ControlFlow::Continue(())
@@ -202,11 +202,11 @@ impl Namespace {
                 delta.queue(None, Some(&row));
             }
         })?;
-        let stats = Stats::default().plus(&delta).after(&sequenced.stats);
+        let stats = Stats::default().plus(&delta).after(&commit_state.stats);
         let mut inner = self.engine.begin()?;
         inner.put(keys::STATS, &encode(&stats));
         match inner.commit()? {
-            Commit::Done => (sequenced.stats, sequenced.coverage) = (stats, delta.coverage),
+            Commit::Done => (commit_state.stats, commit_state.coverage) = (stats, delta.coverage),
             Commit::Conflict => return Err(MetadataError::Contended),
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::ledger::{Amount, Chain};
+use super::ledger::{Amount, QuotaChain};
 use super::records::orphan_row;
 use crate::metadata::database::Tx;
 use crate::metadata::error::MetadataError;
@@ -15,7 +15,7 @@ impl Tx<'_> {
         self.tree.quotas.generation() > 0
     }
 
-    fn chain_or_stale(&mut self, chain: Option<Chain>, directory: Ino) -> Chain {
+    fn chain_or_stale(&mut self, chain: Option<QuotaChain>, directory: Ino) -> QuotaChain {
         chain.unwrap_or_else(|| {
             self.charges.stale = Some(directory);
             Arc::clone(&self.tree.quotas.none)
@@ -23,7 +23,7 @@ impl Tx<'_> {
     }
 
     /// The quotas that hold in a directory.
-    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<Chain, MetadataError> {
+    pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<QuotaChain, MetadataError> {
         let tree = self.tree;
         let chain = tree.quotas.chain(&|key| tree.engine.get(key), directory)?;
         Ok(self.chain_or_stale(chain, directory))
@@ -34,7 +34,7 @@ impl Tx<'_> {
         &mut self,
         ino: Ino,
         inode: &InodeRecord,
-    ) -> Result<Chain, MetadataError> {
+    ) -> Result<QuotaChain, MetadataError> {
         let tree = self.tree;
         let chain = tree.quotas.chain_of(&|key| tree.engine.get(key), ino, inode)?;
         Ok(self.chain_or_stale(chain, inode.parent))
@@ -75,7 +75,7 @@ impl Tx<'_> {
         &mut self,
         ino: Ino,
         stored: &InodeRecord,
-        chain: Chain,
+        chain: QuotaChain,
         forced: bool,
     ) -> Result<(), MetadataError> {
         let old = self.quotas_of(ino, stored)?;

@@ -15,12 +15,12 @@ use crate::metadata::namespace::limits::MAX_DEPTH;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
 /// Quotas of a volume at most: some 200 bytes of memory each.
-pub(crate) const MAX_QUOTAS: usize = 16_384;
+pub(super) const MAX_QUOTAS: usize = 16_384;
 /// Directories whose chains are remembered.
 const CACHED_CHAINS: usize = 16_384;
 
 /// The quotas that something is charged to, the nearest first.
-pub(crate) type Chain = Arc<[Ino]>;
+pub(crate) type QuotaChain = Arc<[Ino]>;
 
 /// A number of bytes and inodes, or a change of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -58,7 +58,7 @@ impl Quota {
     }
 
     /// Whether so much more would exceed it. Only growth is refused.
-    fn refuses(&self, bytes: i64, inodes: i64) -> bool {
+    fn would_exceed(&self, bytes: i64, inodes: i64) -> bool {
         let over = |limit: Option<u64>, now: i64, more: i64| {
             more > 0 && limit.is_some_and(|limit| i128::from(now) + i128::from(more) > limit.into())
         };
@@ -79,27 +79,27 @@ impl Quota {
 }
 
 /// Growth of a file that is not committed.
-struct Staged {
+pub(super) struct StagedGrowth {
     pub(super) growth: i64,
-    pub(super) chain: Chain,
+    pub(super) chain: QuotaChain,
 }
 
 #[derive(Default)]
-pub(crate) struct Table {
+pub(crate) struct QuotaTable {
     pub quotas: HashMap<Ino, Quota>,
-    pub(super) staged: HashMap<Ino, Staged>,
+    pub(super) staged: HashMap<Ino, StagedGrowth>,
     /// Rises when an inode gets another chain.
     pub(super) moves: u64,
 }
 
 /// The quotas of a volume. Lock order: the commit lock, then this table's.
 pub(crate) struct Quotas {
-    pub(super) table: Mutex<Table>,
+    pub(super) table: Mutex<QuotaTable>,
     /// Zero while there are none and never were; rises when one is set or
     /// removed, under the commit lock.
     pub(super) generation: AtomicU64,
-    chains: Cache<Ino, (u64, Chain)>,
-    pub(super) none: Chain,
+    chains: Cache<Ino, (u64, QuotaChain)>,
+    pub(super) none: QuotaChain,
     /// One is set, counted or removed at a time.
     pub changing: Mutex<()>,
 }
@@ -117,7 +117,7 @@ impl Default for Quotas {
 }
 
 impl Quotas {
-    pub fn table(&self) -> MutexGuard<'_, Table> {
+    pub fn table(&self) -> MutexGuard<'_, QuotaTable> {
         self.table.lock()
     }
 
@@ -126,7 +126,7 @@ impl Quotas {
     }
 
     /// With the table's lock held, and the commit lock.
-    pub fn renew(&self, table: &mut Table) {
+    pub fn invalidate_chains(&self, table: &mut QuotaTable) {
         table.moves += 1;
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.chains.clear();
@@ -135,9 +135,9 @@ impl Quotas {
     /// The quotas at and above a directory; `None` when it is gone.
     pub(super) fn chain(
         &self,
-        reader: Get<'_>,
+        reader: Getter<'_>,
         directory: Ino,
-    ) -> Result<Option<Chain>, MetadataError> {
+    ) -> Result<Option<QuotaChain>, MetadataError> {
         let generation = self.generation();
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.none)));
@@ -148,7 +148,7 @@ impl Quotas {
             return Ok(Some(chain));
         }
         let is_quota = |ino: Ino| self.table.lock().quotas.contains_key(&ino);
-        let chain = climb(reader, directory, &is_quota)?;
+        let chain = find_quota_chain(reader, directory, &is_quota)?;
         if let Some(chain) = &chain {
             self.chains.insert(directory, (generation, Arc::clone(chain)));
         }
@@ -158,10 +158,10 @@ impl Quotas {
     /// What a row is charged to; `None` when the directory it names is gone.
     pub fn chain_of(
         &self,
-        reader: Get<'_>,
+        reader: Getter<'_>,
         ino: Ino,
         inode: &InodeRecord,
-    ) -> Result<Option<Chain>, MetadataError> {
+    ) -> Result<Option<QuotaChain>, MetadataError> {
         if ino == Ino::ROOT || self.generation() == 0 {
             return Ok(Some(Arc::clone(&self.none)));
         }
@@ -175,19 +175,19 @@ impl Quotas {
 }
 
 /// Of a directory whose way to the root ends.
-pub(crate) fn adrift(directory: Ino) -> MetadataError {
+pub(crate) fn detached_directory_error(directory: Ino) -> MetadataError {
     damaged(&keys::inode(directory), "a file is in it, and it or a directory above it is gone")
 }
 
 /// Reads the newest value of a key.
-pub(crate) type Get<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
+pub(crate) type Getter<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
 
 /// Climbs from a directory to the root; `None` when it is gone.
-pub(crate) fn climb(
-    get: Get<'_>,
+pub(super) fn find_quota_chain(
+    get: Getter<'_>,
     directory: Ino,
     is_quota: &dyn Fn(Ino) -> bool,
-) -> Result<Option<Chain>, MetadataError> {
+) -> Result<Option<QuotaChain>, MetadataError> {
     let (mut at, mut chain) = (directory, Vec::new());
     for _ in 0..MAX_DEPTH {
         if is_quota(at) {
@@ -212,7 +212,7 @@ pub(crate) struct Charges {
     /// Files whose staged growth is committed, or gone.
     pub(super) settled: Vec<Ino>,
     /// Files that are charged to other quotas now.
-    pub(super) moved: Vec<(Ino, Chain)>,
+    pub(super) moved: Vec<(Ino, QuotaChain)>,
     /// Quotas whose directory is gone.
     pub(super) gone: Vec<Ino>,
     /// A directory vanished while it was looked at: the transaction will not hold.
@@ -220,7 +220,7 @@ pub(crate) struct Charges {
 }
 
 impl Charges {
-    fn is_nothing(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.amounts.is_empty()
             && self.settled.is_empty()
             && self.moved.is_empty()
@@ -236,9 +236,9 @@ impl Charges {
 
 /// A transaction's changes of quotas, compared with the limits and held until it
 /// is known whether it commits.
-pub(crate) struct Pending<'q> {
+pub(crate) struct PendingCharges<'q> {
     pub(super) quotas: &'q Quotas,
-    pub(super) table: MutexGuard<'q, Table>,
+    pub(super) table: MutexGuard<'q, QuotaTable>,
     /// New amounts by quota.
     pub(super) after: Vec<(Ino, Quota)>,
 }
@@ -250,8 +250,8 @@ impl Quotas {
         &self,
         charges: &Charges,
         put: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<Option<Pending<'_>>, MetadataError> {
-        if charges.is_nothing() {
+    ) -> Result<Option<PendingCharges<'_>>, MetadataError> {
+        if charges.is_empty() {
             return Ok(None);
         }
         let table = self.table.lock();
@@ -280,7 +280,7 @@ impl Quotas {
             };
             let amount = charges.amounts.get(ino).copied().unwrap_or_default();
             let moved = staged.get(ino).copied().unwrap_or_default();
-            if !charges.forced && quota.refuses(amount.bytes + moved, amount.inodes) {
+            if !charges.forced && quota.would_exceed(amount.bytes + moved, amount.inodes) {
                 return Err(MetadataError::QuotaExceeded(*ino));
             }
             let mut new = *quota;
@@ -291,7 +291,7 @@ impl Quotas {
             }
             after.push((*ino, new));
         }
-        Ok(Some(Pending { quotas: self, table, after }))
+        Ok(Some(PendingCharges { quotas: self, table, after }))
     }
 
     /// Whether a transaction that began in this generation saw quotas that are
@@ -301,7 +301,7 @@ impl Quotas {
     }
 }
 
-impl Pending<'_> {
+impl PendingCharges<'_> {
     /// The transaction has committed.
     pub fn done(mut self, charges: &Charges) {
         for (ino, quota) in std::mem::take(&mut self.after) {
@@ -318,13 +318,13 @@ impl Pending<'_> {
         }
         for ino in &charges.gone {
             if self.table.drop_quota(*ino) {
-                self.quotas.renew(&mut self.table);
+                self.quotas.invalidate_chains(&mut self.table);
             }
         }
     }
 }
 
-impl Table {
+impl QuotaTable {
     /// True when there was one.
     pub fn drop_quota(&mut self, ino: Ino) -> bool {
         if self.quotas.remove(&ino).is_none() {
@@ -337,7 +337,7 @@ impl Table {
     }
 
     /// A new quota counts what is staged below it. Nothing, on an error.
-    pub fn take_staged(
+    pub fn adopt_staged(
         &mut self,
         ino: Ino,
         is_below: &dyn Fn(Ino) -> Result<bool, MetadataError>,
@@ -363,11 +363,11 @@ impl Table {
     }
 }
 
-impl Table {
+impl QuotaTable {
     pub(super) fn stage(
         &mut self,
         ino: Ino,
-        chain: Chain,
+        chain: QuotaChain,
         more: i64,
         growth: i64,
         forced: bool,
@@ -379,7 +379,7 @@ impl Table {
         } else {
             chain.iter().copied().filter(|at| self.quotas.contains_key(at)).collect()
         };
-        let full = |at: &&Ino| self.quotas.get(at).is_some_and(|quota| quota.refuses(more, 0));
+        let full = |at: &&Ino| self.quotas.get(at).is_some_and(|quota| quota.would_exceed(more, 0));
         if let Some(full) = chain.iter().find(full).filter(|_| !forced) {
             return Err(MetadataError::QuotaExceeded(*full));
         }
@@ -391,14 +391,14 @@ impl Table {
         if growth == 0 {
             self.staged.remove(&ino);
         } else {
-            self.staged.insert(ino, Staged { growth, chain });
+            self.staged.insert(ino, StagedGrowth { growth, chain });
         }
         Ok(())
     }
 }
 
-/// A snapshot's values, as [`climb`] reads them.
-pub(crate) fn get_of(
+/// A snapshot's values, as [`find_quota_chain`] reads them.
+pub(super) fn getter(
     reader: &dyn Reader,
 ) -> impl Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
     |key| reader.get(key)

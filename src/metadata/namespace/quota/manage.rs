@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
-use super::ledger::{Amount, Chain, Get, MAX_QUOTAS, Quota, climb, get_of};
+use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas};
-use crate::metadata::database::{Namespace, Sequenced};
+use crate::metadata::database::{CommitState, Namespace};
 use crate::metadata::engine::traits::{Commit, Reader};
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
@@ -13,7 +13,7 @@ use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino, Timestamp};
 
 /// Chains that a count remembers; beyond it they are found again.
-const REMEMBERED: usize = 1 << 16;
+const MAX_CACHED_CHAINS: usize = 1 << 16;
 
 /// What a count found, by quota.
 pub(crate) type Counts = BTreeMap<Ino, Amount>;
@@ -23,9 +23,9 @@ pub(crate) fn count(
     reader: &dyn Reader,
     is_quota: &dyn Fn(Ino) -> bool,
 ) -> Result<Counts, MetadataError> {
-    let get = get_of(reader);
-    let get: Get<'_> = &get;
-    let mut known: HashMap<Ino, Option<Chain>> = HashMap::new();
+    let get = getter(reader);
+    let get: Getter<'_> = &get;
+    let mut known: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
     let mut one = |key: &[u8], value: &[u8]| -> Result<(), MetadataError> {
         // A row that does not decode counts for nothing; `check` tells of it.
@@ -44,10 +44,10 @@ pub(crate) fn count(
         } else if let Some(chain) = known.get(&inode.parent) {
             chain.clone()
         } else {
-            if known.len() == REMEMBERED {
+            if known.len() == MAX_CACHED_CHAINS {
                 known.clear();
             }
-            let chain = match climb(get, inode.parent, is_quota) {
+            let chain = match find_quota_chain(get, inode.parent, is_quota) {
                 // Parents that lead nowhere are damage; `check` tells of it.
                 Err(MetadataError::Damaged { .. }) => None,
                 found => found?,
@@ -94,7 +94,7 @@ fn limits_key(ino: Ino) -> Vec<u8> {
     keys::under(keys::XATTR, ino, XATTR)
 }
 
-pub(crate) fn usage_key(ino: Ino) -> Vec<u8> {
+pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
     keys::number(keys::USAGE, ino.0)
 }
 
@@ -129,7 +129,7 @@ impl Namespace {
         if !found.is_empty() {
             let mut table = self.quotas.table();
             table.quotas = found;
-            self.quotas.renew(&mut table);
+            self.quotas.invalidate_chains(&mut table);
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ impl Namespace {
     pub fn recount_quotas(&self) -> Result<(), MetadataError> {
         let _one = self.quotas.changing.lock();
         self.engine.admit()?;
-        let _sequenced = self.sequenced.lock();
+        let _sequenced = self.commit_state.lock();
         let snapshot = self.engine.snapshot()?;
         let reader = snapshot.as_ref();
         let all = all_limits(reader)?;
@@ -170,7 +170,7 @@ impl Namespace {
         let had = !table.quotas.is_empty();
         table.quotas = found;
         if had || !table.quotas.is_empty() {
-            self.quotas.renew(&mut table);
+            self.quotas.invalidate_chains(&mut table);
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl Namespace {
         self.engine.admit()?;
         let snapshot = {
             // No change comes between the quota and the snapshot that it counts.
-            let mut sequenced = self.sequenced.lock();
+            let mut commit_state = self.commit_state.lock();
             let (known, quotas) = {
                 let table = self.quotas.table();
                 (table.quotas.get(&ino).copied(), table.quotas.len())
@@ -205,12 +205,12 @@ impl Namespace {
             }
             if let Some(counted) = known.filter(|known| known.counted) {
                 let quota = Quota { limits, ..counted };
-                return self.put_quota(&mut sequenced, ino, Some(quota), now);
+                return self.put_quota(&mut commit_state, ino, Some(quota), now);
             }
             // One that is known was left by a count that failed: from the beginning.
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
-            self.put_quota(&mut sequenced, ino, Some(quota), now)
+            self.put_quota(&mut commit_state, ino, Some(quota), now)
                 .and_then(|()| self.engine.snapshot())
         };
         let counted = snapshot.and_then(|snapshot| {
@@ -218,9 +218,9 @@ impl Namespace {
             self.count_quota(ino, snapshot.as_ref())
         });
         if counted.is_err() {
-            let mut sequenced = self.sequenced.lock();
+            let mut commit_state = self.commit_state.lock();
             let left = self.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
-            if left && let Err(error) = self.put_quota(&mut sequenced, ino, None, now) {
+            if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
                 tracing::warn!(%error, %ino, "a quota that could not be counted holds nothing back");
             }
         }
@@ -231,7 +231,7 @@ impl Namespace {
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<(), MetadataError> {
         let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
         self.engine.admit()?;
-        let _sequenced = self.sequenced.lock();
+        let _sequenced = self.commit_state.lock();
         let mut table = self.quotas.table();
         // Its directory may be gone.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
@@ -254,17 +254,17 @@ impl Namespace {
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<(), MetadataError> {
         let _one = self.quotas.changing.lock();
         self.engine.admit()?;
-        let mut sequenced = self.sequenced.lock();
+        let mut commit_state = self.commit_state.lock();
         if !self.quotas.table().quotas.contains_key(&ino) {
             return Err(MetadataError::NoAttribute);
         }
-        self.put_quota(&mut sequenced, ino, None, now)
+        self.put_quota(&mut commit_state, ino, None, now)
     }
 
     /// Writes a quota's rows, and takes it into the table or out of it.
     fn put_quota(
         &self,
-        sequenced: &mut Sequenced,
+        commit_state: &mut CommitState,
         ino: Ino,
         quota: Option<Quota>,
         now: Timestamp,
@@ -284,28 +284,29 @@ impl Namespace {
             } else {
                 tx.remove(key);
                 tx.inner.delete(&usage_key(ino));
-                inode.has_xattrs = tx.first_below(&keys::number(keys::XATTR, ino.0))?.is_some();
+                inode.has_xattrs =
+                    tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             }
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())
         })?;
         // Under the commit lock: nobody else can have changed what it read.
-        if self.commit(sequenced, begun, &changes)? == Commit::Conflict {
+        if self.commit(commit_state, begun, &changes)? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
         let mut table = self.quotas.table();
         let Some(quota) = quota else {
             table.drop_quota(ino);
-            self.quotas.renew(&mut table);
+            self.quotas.invalidate_chains(&mut table);
             return Ok(());
         };
         if table.quotas.insert(ino, quota).is_none() {
-            self.quotas.renew(&mut table);
+            self.quotas.invalidate_chains(&mut table);
         }
         if !quota.counted {
-            let get: Get<'_> = &|key| self.engine.get(key);
-            table.take_staged(ino, &|file| {
+            let get: Getter<'_> = &|key| self.engine.get(key);
+            table.adopt_staged(ino, &|file| {
                 let key = keys::inode(file);
                 let Some(row) = get(&key)? else { return Ok(false) };
                 let inode: InodeRecord = decode(&key, &row)?;
@@ -318,7 +319,7 @@ impl Namespace {
                     let Some(row) = get(&key)? else { return Ok(false) };
                     return Ok(orphan_quotas(&key, &row)?.contains(&ino));
                 }
-                let chain = climb(get, inode.parent, &|at| at == ino)?;
+                let chain = find_quota_chain(get, inode.parent, &|at| at == ino)?;
                 Ok(chain.is_some_and(|chain| !chain.is_empty()))
             })?;
         }
@@ -327,11 +328,11 @@ impl Namespace {
 }
 
 /// The rows `U` that a tree should have, and those that it has.
-pub(crate) type Compared = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
+pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
 
 /// For `check`: counts and rows of one snapshot.
-pub(crate) fn compare(reader: &dyn Reader) -> Result<Compared, MetadataError> {
-    let mut compared = Compared::new();
+pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison, MetadataError> {
+    let mut compared = UsageComparison::new();
     reader.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, value| {
         if let Some(ino) = keys::number_in(key) {
             compared.insert(Ino(ino), (None, decode(key, value).ok()));

@@ -88,7 +88,7 @@ pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     }
 }
 
-pub(crate) fn orphan_quotas(key: &[u8], row: &[u8]) -> Result<Vec<Ino>, MetadataError> {
+pub(super) fn orphan_quotas(key: &[u8], row: &[u8]) -> Result<Vec<Ino>, MetadataError> {
     match row {
         [1] => Ok(Vec::new()),
         row => Ok(decode::<OrphanRecord>(key, row)?.quotas),

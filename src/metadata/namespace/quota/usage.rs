@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::ledger::{Get, adrift, climb, get_of};
+use super::ledger::{Getter, detached_directory_error, find_quota_chain, getter};
 use super::records::QuotaUsage;
 use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
@@ -45,7 +45,7 @@ impl Namespace {
             let chain = self.quotas.chain_of(&|key| self.engine.get(key), ino, &inode)?;
             let Some(chain) = chain else {
                 // What moves between the looks is found at the next.
-                self.refuse_adrift(ino)?;
+                self.ensure_attached(ino)?;
                 continue;
             };
             let mut table = self.quotas.table();
@@ -57,13 +57,13 @@ impl Namespace {
     }
 
     /// Fails for what hangs, at one moment, in a directory that does not exist.
-    fn refuse_adrift(&self, ino: Ino) -> Result<(), MetadataError> {
+    fn ensure_attached(&self, ino: Ino) -> Result<(), MetadataError> {
         let snapshot = self.engine.snapshot()?;
-        let (get, key) = (get_of(snapshot.as_ref()), keys::inode(ino));
+        let (get, key) = (getter(snapshot.as_ref()), keys::inode(ino));
         let Some(row) = get(&key)? else { return Ok(()) };
         let inode: InodeRecord = decode(&key, &row)?;
-        if inode.nlink > 0 && climb(&get, inode.parent, &|_| false)?.is_none() {
-            return Err(adrift(inode.parent));
+        if inode.nlink > 0 && find_quota_chain(&get, inode.parent, &|_| false)?.is_none() {
+            return Err(detached_directory_error(inode.parent));
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Namespace {
             return Ok(Vec::new());
         }
         let inode = self.inode(ino)?;
-        let get: Get<'_> = &|key| self.engine.get(key);
+        let get: Getter<'_> = &|key| self.engine.get(key);
         let chain = match inode.kind {
             FileKind::Directory => self.quotas.chain(get, ino)?,
             _ => self.quotas.chain_of(get, ino, &inode)?,
@@ -97,8 +97,8 @@ impl Namespace {
         all.sort_by_key(|quota| quota.ino);
         let mut below = Vec::new();
         for quota in all {
-            let get: Get<'_> = &|key| self.engine.get(key);
-            let path = climb(get, quota.ino, &|at| at == ino)?;
+            let get: Getter<'_> = &|key| self.engine.get(key);
+            let path = find_quota_chain(get, quota.ino, &|at| at == ino)?;
             if path.is_some_and(|path| !path.is_empty()) {
                 below.push(quota);
             }

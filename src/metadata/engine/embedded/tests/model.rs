@@ -65,7 +65,7 @@ fn snapshots_of_any_age_see_their_moment_through_memtables_tables_and_openings()
             match random.u8(0..200) {
                 0..8 if moments.len() < 4 => moments.push((engine.view(), model.clone())),
                 8..12 => moments.clear(),
-                12..14 => engine.tree.empty_log().unwrap(),
+                12..14 => engine.tree.flush_all().unwrap(),
                 _ => {}
             }
             for (view, then) in &moments {

@@ -104,7 +104,7 @@ fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
     let [live, before, after] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     three_files(live.path(), before.path(), 14);
     copy_folder(before.path(), after.path());
-    open(after.path()).unwrap().tree.empty_log().unwrap();
+    open(after.path()).unwrap().tree.flush_all().unwrap();
     assert_eq!(logged_bytes(after.path()), 0);
     // Fjall numbers keyspaces as they are made: tables of `blocks` (2), then of `rows` (1).
     for written in [&[][..], &["2"], &["2", "1"]] {
@@ -127,7 +127,7 @@ fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before(
     commit(&engine, 1);
     let (tables, away) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
     fs::rename(&tables, &away).unwrap();
-    for refused in [engine.tree.empty_log(), engine.persist(), put(&engine, b"x").map(drop)] {
+    for refused in [engine.tree.flush_all(), engine.persist(), put(&engine, b"x").map(drop)] {
         assert!(refused.unwrap_err().to_string().contains("a table was not written"));
     }
     drop(engine);
@@ -168,7 +168,7 @@ fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_
     commit(&engine, 2);
     let failed = engine.persist();
     engine.tree.log.swap(file);
-    for refused in [failed, engine.persist(), put(&engine, b"x").map(drop), engine.tree.empty_log()]
+    for refused in [failed, engine.persist(), put(&engine, b"x").map(drop), engine.tree.flush_all()]
     {
         assert!(refused.unwrap_err().to_string().contains("a sync failed"));
     }

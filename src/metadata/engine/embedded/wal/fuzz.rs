@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::{Log, Replayed, VERSION, checksum, path_of};
-use crate::metadata::engine::embedded::errors::failure;
+use super::{Replayed, VERSION, Wal, checksum, path_of};
+use crate::metadata::engine::embedded::errors::io_error;
 use crate::metadata::engine::row_buffer::rows_in;
 use crate::metadata::error::MetadataError;
 
@@ -33,7 +33,7 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
                 intact.extend((!is_damaged).then(|| bytes.to_vec()));
             }
             2 if !file.is_empty() => {
-                std::fs::write(path_of(dir, start), std::mem::take(&mut file)).map_err(failure)?;
+                std::fs::write(path_of(dir, start), std::mem::take(&mut file)).map_err(io_error)?;
                 start = position + len as u64;
                 is_damaged |= len > 0;
             }
@@ -43,7 +43,7 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
             }
         }
     }
-    std::fs::write(path_of(dir, start), file).map_err(failure)?;
+    std::fs::write(path_of(dir, start), file).map_err(io_error)?;
     let (log, mut commits) = match replay(dir) {
         Err(MetadataError::Unopenable(_)) if is_damaged => return Ok(()),
         opened => opened?,
@@ -56,9 +56,9 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
     Ok(())
 }
 
-fn replay(dir: &Path) -> Result<(Log, Vec<Vec<u8>>), MetadataError> {
+fn replay(dir: &Path) -> Result<(Wal, Vec<Vec<u8>>), MetadataError> {
     let mut commits = Vec::new();
-    let log = Log::open(dir, Some(0), &mut |replayed| {
+    let log = Wal::open(dir, Some(0), &mut |replayed| {
         if let Replayed::Commit(rows) = replayed {
             assert!(rows_in(rows).count() * 8 <= rows.len());
             commits.push(rows.to_vec());
