@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::io::Write;
 
+use super::block_index::Key;
 use super::error::ArchiveError;
-use super::places::Key;
 use crate::content::car::{
     V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len, write_index,
 };

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::block_index::{Key, Place, Places};
+use super::dag_scan::Survey;
 use super::error::{ArchiveError, io_error};
 use super::limits::{Allowance, Census};
-use super::places::{Key, Place, Places};
 use super::report::{IndexState, Report};
-use super::survey::Survey;
 use crate::content::car::{
     self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
 };

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::error::ArchiveError;
 use super::import::Archive;
-use super::pages::too_large;
-use super::tables::{TABLES, Tables, file_name};
+use super::metadata_db::{TABLES, Tables, file_name};
+use super::parquet_limits::too_large;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
     measure_file, parse_node, read_directory,

@@ -6,28 +6,28 @@
 //! checked, and the DAG is held against the `limits` before anything is stored.
 //! Nothing here writes into a volume: an [`ImportPlan`] says what to make, and
 //! [`Archive::load`] gives the blocks.
+mod block_index;
+mod dag_scan;
 mod error;
 mod export;
+mod folder;
 mod import;
 mod limits;
 mod metadata;
-mod pages;
-mod places;
+mod metadata_db;
+mod parquet_limits;
 mod plan;
 mod report;
-mod shelf;
-mod survey;
-mod tables;
 mod tree;
 
 pub use self::error::{ArchiveError, io_error};
 pub use self::export::{ExportReport, Soon, export, export_telling};
+pub use self::folder::Shelf;
 pub use self::import::{Archive, verify};
 pub(crate) use self::limits::Allowance;
 pub use self::metadata::encode_metadata;
 pub use self::plan::{ImportContent, ImportEntry, ImportNode, ImportPlan};
 pub use self::report::{Finding, Findings, IndexState, Report};
-pub use self::shelf::Shelf;
 pub(crate) use self::tree::{Step, Tree};
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 
 mod build;
 mod damage;
+mod folder;
 mod limits;
 mod metadata;
 mod plan;
 mod round_trip;
-mod shelf;

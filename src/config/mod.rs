@@ -8,10 +8,10 @@ mod commit;
 mod hooks;
 mod http;
 mod load;
+mod local_role;
 mod memory;
-mod role;
+mod runtime_settings;
 mod set;
-mod upkeep;
 
 pub(crate) use self::commit::Settings;
 pub use self::hooks::HookConfig;
@@ -20,6 +20,6 @@ pub use self::load::{
     CheckpointConfig, Config, ConfigError, EventsConfig, LogConfig, MountConfig, Origin,
     StoreConfig, TEMPLATE,
 };
+pub use self::local_role::{LEAST_CACHE, LocalChange, LocalRole};
 pub use self::memory::MemoryPlan;
-pub use self::role::{LEAST_CACHE, LocalChange, LocalRole};
-pub use self::upkeep::{CapacityConfig, ReplicationConfig, Upkeep};
+pub use self::runtime_settings::{CapacityConfig, ReplicationConfig, Upkeep};

@@ -5,7 +5,7 @@ use toml_edit::Value;
 
 use super::commit::Settings;
 use super::load::{Config, ConfigError, hint, typed, variable};
-use super::upkeep::Upkeep;
+use super::runtime_settings::Upkeep;
 
 /// A text as the file has it: what is a number or a truth value there is no text.
 fn value(text: &str, default: &toml::Value) -> Value {

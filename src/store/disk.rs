@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom};
 use rustix::io::Errno;
 
-use super::pages::PAGE;
+use super::staging::page_map::PAGE;
 use crate::runtime::{Room, Writeback};
 
 /// How a file is opened.

@@ -12,50 +12,36 @@
 //! Not here: which file has which content, replication, and deciding what is
 //! garbage.
 
-mod aside;
-mod budget;
 mod cache;
-mod collect;
-mod compact;
 mod disk;
 mod error;
 mod file_pool;
+mod gc;
 mod index;
 mod layout;
-mod lend;
 mod local;
-mod mark_set;
-mod pack;
-mod pages;
 mod recover;
 pub(crate) mod reindex;
-mod seal;
-mod segment;
+mod segments;
 #[cfg(test)]
 pub(crate) mod sim;
 mod staging;
-mod staging_file;
-mod staging_record;
 mod verify;
 
-pub use self::aside::{Aside, Unlinked};
-pub use self::budget::Kept;
-pub use self::collect::{CollectReport, Collection, CommitGuard, Hold};
+pub use self::cache::admission::Kept;
 pub use self::error::StoreError;
+pub use self::gc::mark_set::MarkSet;
+pub use self::gc::sweep::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};
 pub use self::local::{LocalStore, PackTicket, StoreOptions, StoreUsage, VerifyProblem};
-pub use self::mark_set::MarkSet;
 pub(crate) use self::reindex::{copy_index, reindex};
-pub use self::staging::{
+pub use self::staging::overlay::{
     BaseReader, LeafReader, SealedLeaf, StagedLeaves, Staging, StagingOptions,
 };
-pub use self::staging_record::StagedPages;
+pub use self::staging::record::StagedPages;
+pub use self::staging::retired::{Aside, Unlinked};
 
-#[cfg(test)]
-mod collect_tests;
 #[cfg(test)]
 mod crash_tests;
 #[cfg(test)]
 mod local_tests;
-#[cfg(test)]
-mod staging_tests;

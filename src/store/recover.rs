@@ -6,7 +6,7 @@ use super::disk::{Disk, OpenHow};
 use super::error::StoreError;
 use super::index::BlockIndex;
 use super::layout::{self, Layout, SegmentKind};
-use super::pack::{PREFIX_LEN, PackWriter};
+use super::segments::pack::{PREFIX_LEN, PackWriter};
 use crate::runtime::failpoint;
 use crate::types::SegmentId;
 

@@ -12,7 +12,7 @@ use parquet::schema::parser::parse_message_type;
 
 use super::build::*;
 use crate::archive::limits::{Census, Edge, Totals};
-use crate::archive::pages::rows_per_batch;
+use crate::archive::parquet_limits::rows_per_batch;
 use crate::archive::{Allowance, Archive, ArchiveError};
 use crate::content::car::{CarReader, encode_header};
 use crate::content::{Link, Profile, read_directory};

@@ -4,14 +4,15 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::disk::{Disk, DiskFile, OpenHow};
-use super::error::StoreError;
-use super::file_pool::machine;
-use super::layout::{self, Layout, SegmentKind};
-use super::pages::PAGE;
-use super::staging::{BaseReader, Body, Staging, StagingOptions, create};
-use super::staging_record::{APPEND_LEAVES, ROW_BYTES};
+use super::overlay::{BaseReader, Body, Staging, StagingOptions, create};
+use super::page_map::PAGE;
+use super::record::{APPEND_LEAVES, ROW_BYTES};
 use crate::runtime::failpoint;
+use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::error::StoreError;
+use crate::store::file_pool::machine;
+use crate::store::layout;
+use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
 
 impl Staging {
@@ -47,7 +48,7 @@ impl Staging {
         Self::adopt_on(machine(), dir, ino, sizes, pages, options)
     }
 
-    pub(super) fn adopt_on(
+    pub(crate) fn adopt_on(
         disk: Arc<dyn Disk>,
         dir: &Path,
         ino: Ino,
@@ -133,7 +134,7 @@ impl Staging {
 
     /// Before a change: a sealed file (whose commit failed afterwards) belongs
     /// to the store, so the change goes to a copy.
-    pub(super) fn thaw(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn thaw(&mut self) -> Result<(), StoreError> {
         if self.sealed
             && let Body::File { file, .. } = &self.body
         {
@@ -146,7 +147,7 @@ impl Staging {
 
     /// Before all is cut away: what a record names stays as it is, so that a
     /// crash finds all of the old bytes, never new ones between them.
-    pub(super) fn begin_anew(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn begin_anew(&mut self) -> Result<(), StoreError> {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
@@ -321,7 +322,7 @@ impl Staging {
 
     /// Removes the staging file. A file that a sync acknowledged is set aside
     /// among the segments instead, unindexed: should a crash bring its record
-    /// back, it is found there by its id. See [`super::Aside`].
+    /// back, it is found there by its id. See [`crate::store::Aside`].
     ///
     /// # Errors
     /// `Io`.
@@ -329,7 +330,7 @@ impl Staging {
         self.release()
     }
 
-    pub(super) fn release(&self) -> Result<(), StoreError> {
+    pub(crate) fn release(&self) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         if self.sealed {
             return Ok(());
@@ -357,7 +358,7 @@ impl Staging {
 
     /// Gets a body that can take writes up to `end`: memory while everything
     /// is small, else the file.
-    pub(super) fn materialize(
+    pub(crate) fn materialize(
         &mut self,
         end: u64,
         base: &dyn BaseReader,
@@ -378,7 +379,7 @@ impl Staging {
 
     /// Writes to the file without marking anything. When it fails, the file
     /// is not left longer than the staged file: the tail would show later.
-    pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
@@ -404,7 +405,7 @@ fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
     header.map(|(_, header)| header.as_slice())
 }
 
-pub(super) fn parse_header(bytes: &[u8]) -> Option<(SegmentId, u64)> {
+pub(crate) fn parse_header(bytes: &[u8]) -> Option<(SegmentId, u64)> {
     let (id, size) = bytes.split_at_checked(8)?;
     let id = u64::from_le_bytes(id.try_into().ok()?);
     Some((SegmentId(id), u64::from_le_bytes(size.try_into().ok()?)))

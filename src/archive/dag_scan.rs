@@ -5,9 +5,9 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
+use super::block_index::{Place, Places};
 use super::error::ArchiveError;
 use super::limits::{Census, Edge, MAX_PENDING, Totals, too_many_pending};
-use super::places::{Place, Places};
 use super::report::Report;
 use crate::content::{Node, inline_block, parse_node};
 use crate::types::{Cid, cid};

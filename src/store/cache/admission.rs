@@ -4,7 +4,7 @@
 //! The budget binds what is brought from elsewhere ([`LocalStore::keep`]): it finds
 //! room or is not kept. What is written here is taken whatever there is: nobody else
 //! has it yet. What goes is decided above, where it is known what lies elsewhere,
-//! and goes by a [`super::Collection`], after a crash as any other.
+//! and goes by a [`crate::store::Collection`], after a crash as any other.
 //!
 //! A content was used when its root came here (a segment's number is a time), or
 //! when it was last read in this life: after a restart only the first is known.
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::error::StoreError;
-use super::local::{LocalStore, PackTicket};
+use crate::store::error::StoreError;
+use crate::store::local::{LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
 
@@ -57,7 +57,7 @@ struct Readings {
     older: HashMap<[u8; 16], u64>,
 }
 
-pub(super) struct Budget {
+pub(crate) struct Budget {
     bytes: u64,
     state: Mutex<State>,
     /// There is something to do for who makes room.

@@ -16,18 +16,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::MutexGuard;
 
-use super::disk::DiskFile;
-use super::error::StoreError;
-use super::index::{IndexChange, Location};
-use super::layout::{self, SegmentKind};
-use super::local::LocalStore;
 use super::mark_set::MarkSet;
-use super::pages::PAGE;
 use crate::runtime::failpoint;
+use crate::store::disk::DiskFile;
+use crate::store::error::StoreError;
+use crate::store::index::{IndexChange, Location};
+use crate::store::layout;
+use crate::store::layout::SegmentKind;
+use crate::store::local::LocalStore;
+use crate::store::staging::page_map::PAGE;
 use crate::types::{Cid, SegmentId};
 
 /// Index entries looked at under one lock.
-pub(super) const PAGE_ROWS: usize = 4096;
+pub(crate) const PAGE_ROWS: usize = 4096;
 /// Dropped entries whose bytes wait for one persist: bounds memory.
 const DEAD_MAX: usize = 64 * 1024;
 /// Bits for some 1.6 million blocks between two collections; beyond that
@@ -36,7 +37,7 @@ const RECENT_BYTES: u64 = 2 << 20;
 
 /// What was written or found lately. A collection begins a new generation; the
 /// one before is kept while a commit that began in it still runs.
-pub(super) struct Recent {
+pub(crate) struct Recent {
     current: MarkSet,
     previous: Option<MarkSet>,
     generation: usize,
@@ -101,7 +102,7 @@ pub struct CollectReport {
 
 /// What a pass over the index found in one segment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Tally {
+pub(crate) struct Tally {
     pub blocks: u64,
     pub bytes: u64,
     /// Of them, bytes that are dead: they are in a pack that is written.
@@ -358,7 +359,7 @@ impl Collection<'_> {
 }
 
 /// Punches the whole pages of `start..end` out of a file of `len` bytes.
-pub(super) fn punch_pages(
+pub(crate) fn punch_pages(
     file: &dyn DiskFile,
     start: u64,
     end: u64,

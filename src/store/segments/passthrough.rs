@@ -10,14 +10,14 @@ use std::io;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 use rustix::io::Errno;
 
-use super::error::StoreError;
-use super::index::Location;
-use super::local::LocalStore;
-use super::staging::SealedLeaf;
+use crate::store::error::StoreError;
+use crate::store::index::Location;
+use crate::store::local::LocalStore;
+use crate::store::staging::overlay::SealedLeaf;
 use crate::types::SegmentId;
 
 /// The extended attribute, with its version.
-pub(super) const LENT: &str = "user.cairn.lent.1";
+pub(crate) const LENT: &str = "user.cairn.lent.1";
 
 /// A UUID as a line of text, another after each boot (random(4)).
 fn boot_id() -> io::Result<Vec<u8>> {
@@ -62,7 +62,7 @@ impl LocalStore {
     }
 
     /// Whether somebody may still read all of it; in doubt, yes.
-    pub(super) fn is_lent(&self, segment: SegmentId) -> bool {
+    pub(crate) fn is_lent(&self, segment: SegmentId) -> bool {
         let mut mark = [0; 64];
         match getxattr(self.layout.file(segment), LENT, &mut mark) {
             Ok(len) => !boot_id().is_ok_and(|id| id != mark[..len]),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ArchiveError;
 use super::limits::{Allowance, Census};
-use super::pages::{rows_per_batch, too_large};
+use super::parquet_limits::{rows_per_batch, too_large};
 use super::plan::ImportNode;
 use crate::metadata::Change;
 use crate::metadata::checkpoint::{Table, read_table_in_batches};

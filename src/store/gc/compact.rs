@@ -7,12 +7,13 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::collect::{CollectReport, PAGE_ROWS, Tally, punch_pages};
-use super::error::StoreError;
-use super::index::Location;
-use super::layout::{self, SegmentKind};
-use super::local::LocalStore;
+use super::sweep::{CollectReport, PAGE_ROWS, Tally, punch_pages};
 use crate::runtime::failpoint;
+use crate::store::error::StoreError;
+use crate::store::index::Location;
+use crate::store::layout;
+use crate::store::layout::SegmentKind;
+use crate::store::local::LocalStore;
 use crate::types::{Block, Cid, SegmentId};
 
 /// Entries looked at in one collection: bounds memory and time.
@@ -22,11 +23,11 @@ const MOVED_MAX: u64 = 256 << 20;
 /// Bytes that one sync makes durable.
 const BATCH_BYTES: usize = 4 << 20;
 /// Less garbage than this in one segment is let be.
-pub(super) const WORTH: u64 = 1 << 20;
+pub(crate) const WORTH: u64 = 1 << 20;
 
 /// Makes room in the segments of `files`. A full disk ends it early: the next
 /// collection goes on with what this one freed.
-pub(super) fn compact(
+pub(crate) fn compact(
     store: &LocalStore,
     files: &HashSet<SegmentId>,
     busy: &HashSet<SegmentId>,

@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::error::StoreError;
-use super::index::{IndexChange, Location};
-use super::local::LocalStore;
-use super::staging::{Body, SealedLeaf, Staging};
 use crate::runtime::failpoint;
+use crate::store::error::StoreError;
+use crate::store::index::{IndexChange, Location};
+use crate::store::local::LocalStore;
+use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId};
 
@@ -53,7 +53,7 @@ impl LocalStore {
 
     /// Segments that may still get entries: packs that are written, and files
     /// of stagings. A staging whose commit failed is sealed again later.
-    pub(super) fn unfinished(&self) -> HashSet<SegmentId> {
+    pub(crate) fn unfinished(&self) -> HashSet<SegmentId> {
         let mut busy = self.packs.active();
         let mut sealing = self.sealing.lock();
         sealing.retain(|(_, file)| file.strong_count() > 0);

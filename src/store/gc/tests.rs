@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::*;
+use crate::store::*;
 use crate::types::{Block, Cid, Ino};
 
 const LEAF: u64 = 65_536;

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::disk::{DiskFile, OpenHow};
-use super::error::StoreError;
-use super::local::LocalStore;
-use super::staging_file::parse_header;
+use super::backing_file::parse_header;
+use crate::store::disk::{DiskFile, OpenHow};
+use crate::store::error::StoreError;
+use crate::store::local::LocalStore;
 use crate::types::{Ino, SegmentId};
 
 /// Most files that are kept in mind.
@@ -39,8 +39,8 @@ pub struct Unlinked {
 }
 
 impl Aside {
-    /// Whether the page that [`super::Staging::pages`] keeps under
-    /// [`super::Staging::HEADER_LEAF`] names it. One that is not understood may.
+    /// Whether the page that [`crate::store::Staging::pages`] keeps under
+    /// [`crate::store::Staging::HEADER_LEAF`] names it. One that is not understood may.
     #[must_use]
     pub fn is_named_by(&self, header: &[u8]) -> bool {
         parse_header(header).is_none_or(|(id, _)| id == self.id)
@@ -49,7 +49,7 @@ impl Aside {
 
 /// Those of one store.
 #[derive(Debug, Default)]
-pub(super) struct Asides {
+pub(crate) struct Asides {
     files: Mutex<VecDeque<Aside>>,
     bytes: AtomicU64,
 }

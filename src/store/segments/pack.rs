@@ -17,11 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::disk::{Disk, DiskFile, OpenHow};
-use super::error::StoreError;
-use super::index::{BlockIndex, IndexChange, Location};
-use super::layout::{self, Layout, SegmentKind};
 use crate::runtime::failpoint;
+use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::error::StoreError;
+use crate::store::index::{BlockIndex, IndexChange, Location};
+use crate::store::layout;
+use crate::store::layout::{Layout, SegmentKind};
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId, cid};
 
@@ -32,10 +33,10 @@ const RESERVE_STEP: u64 = 8 << 20;
 const PENDING_MAX: usize = 64 * 1024;
 
 /// Bytes before the first block of every pack: header (59), empty block (37).
-pub(super) const PREFIX_LEN: u64 = 96;
+pub(crate) const PREFIX_LEN: u64 = 96;
 
 /// The header and the first section.
-pub(super) fn prefix() -> Vec<u8> {
+pub(crate) fn prefix() -> Vec<u8> {
     let root = cid::of_raw(b"").to_bytes();
     // DAG-CBOR {"roots": [42(h'00' root)], "version": 1}, keys by length.
     let mut header = vec![0xa2, 0x65];
@@ -92,7 +93,7 @@ struct State {
     sealing: Vec<SegmentId>,
 }
 
-pub(super) struct PackWriter {
+pub(crate) struct PackWriter {
     disk: Arc<dyn Disk>,
     layout: Layout,
     index: Arc<dyn BlockIndex>,

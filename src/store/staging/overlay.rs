@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::aside::Asides;
-use super::disk::{Disk, DiskFile, OpenHow};
-use super::error::StoreError;
-use super::file_pool::machine;
-use super::layout::{self, SegmentKind};
-use super::pages::{Generations, PAGE, PageMap};
-use super::staging_record::Record;
+use super::page_map::{Generations, PAGE, PageMap};
+use super::record::Record;
+use super::retired::Asides;
 use crate::runtime::buffers;
+use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::error::StoreError;
+use crate::store::file_pool::machine;
+use crate::store::layout;
+use crate::store::layout::SegmentKind;
 use crate::types::{Cid, Ino, SegmentId};
 
 /// What a block takes in a pack besides its bytes, and its share of the index.
@@ -79,7 +80,7 @@ pub struct SealedLeaf {
 }
 
 /// Where the changed bytes live.
-pub(super) enum Body {
+pub(crate) enum Body {
     /// Nowhere: nothing was written, every byte is the base's or zero.
     Nothing,
     /// Here, whole: a small base was read into it.
@@ -104,33 +105,33 @@ pub(super) enum Body {
 /// the disk can: `create_file` is the place. The overlay is what every disk can.
 #[expect(clippy::struct_excessive_bools, reason = "each is a state of its own")]
 pub struct Staging {
-    pub(super) disk: Arc<dyn Disk>,
-    pub(super) dir: PathBuf,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
     /// Where it is noted that this file was set aside.
-    pub(super) asides: Arc<Asides>,
-    pub(super) ino: Ino,
+    pub(crate) asides: Arc<Asides>,
+    pub(crate) ino: Ino,
     /// The id this file has as a segment, given when it is begun.
-    pub(super) id: SegmentId,
-    pub(super) options: StagingOptions,
-    pub(super) len: u64,
-    pub(super) base_size: u64,
+    pub(crate) id: SegmentId,
+    pub(crate) options: StagingOptions,
+    pub(crate) len: u64,
+    pub(crate) base_size: u64,
     /// Size of the whole content below, as its DAG has it.
-    pub(super) original_size: u64,
-    pub(super) body: Body,
-    pub(super) valid: PageMap,
-    pub(super) generations: Generations,
-    pub(super) record: Record,
+    pub(crate) original_size: u64,
+    pub(crate) body: Body,
+    pub(crate) valid: PageMap,
+    pub(crate) generations: Generations,
+    pub(crate) record: Record,
     /// The file's bytes are on stable storage.
-    pub(super) synced: bool,
+    pub(crate) synced: bool,
     /// The file's name is too.
-    pub(super) named: bool,
+    pub(crate) named: bool,
     /// A sync failed.
-    pub(super) poisoned: bool,
+    pub(crate) poisoned: bool,
     /// A sync was acknowledged: a record may name this file for as long as the
     /// metadata that replaces it is not persisted.
-    pub(super) recorded: bool,
+    pub(crate) recorded: bool,
     /// The file is a segment now: it is not written again.
-    pub(super) sealed: bool,
+    pub(crate) sealed: bool,
 }
 
 impl Staging {
@@ -151,7 +152,7 @@ impl Staging {
         Self::on(machine(), dir, ino, base_size, options)
     }
 
-    pub(super) fn on(
+    pub(crate) fn on(
         disk: Arc<dyn Disk>,
         dir: &Path,
         ino: Ino,
@@ -339,7 +340,7 @@ impl Staging {
         self.resize(len)
     }
 
-    pub(super) fn resize(&mut self, len: u64) -> Result<(), StoreError> {
+    pub(crate) fn resize(&mut self, len: u64) -> Result<(), StoreError> {
         Self::end_of(len, 0)?;
         if len == self.len {
             return Ok(());
@@ -648,7 +649,7 @@ impl Staging {
         }
     }
 
-    pub(super) fn read_base(
+    pub(crate) fn read_base(
         &self,
         offset: u64,
         buf: &mut [u8],
@@ -769,7 +770,7 @@ impl LeafReader {
     }
 }
 
-pub(super) fn read_exact(
+pub(crate) fn read_exact(
     path: &Path,
     file: &dyn DiskFile,
     offset: u64,
@@ -784,6 +785,6 @@ pub(super) fn read_exact(
 }
 
 /// Opens for reading and writing, as a new file.
-pub(super) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
+pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
     disk.open(path, OpenHow::CreateNew).map_err(|e| StoreError::io(path, e))
 }

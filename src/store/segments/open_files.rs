@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quick_cache::sync::Cache;
 
-use super::disk::{Disk, DiskFile, OpenHow};
-use super::error::StoreError;
-use super::index::Location;
-use super::layout::Layout;
+use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::error::StoreError;
+use crate::store::index::Location;
+use crate::store::layout::Layout;
 use crate::types::{Cid, SegmentId};
 
 struct OpenSegment {
@@ -19,7 +19,7 @@ struct OpenSegment {
 }
 
 /// A bounded set of open segment files.
-pub(super) struct Files {
+pub(crate) struct Files {
     disk: Arc<dyn Disk>,
     layout: Layout,
     open: Cache<SegmentId, Arc<OpenSegment>>,

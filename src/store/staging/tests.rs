@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 
-use super::*;
+use crate::store::*;
 use crate::types::Ino;
 
 struct Slice(Vec<u8>);

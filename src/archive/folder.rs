@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
+use super::block_index::Key;
 use super::error::ArchiveError;
-use super::places::Key;
 use crate::content::car::{CarReader, ReadSection, varint_len};
 use crate::types::{Cid, cid};
 

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::index::Location;
-use super::local::StoreOptions;
+use crate::store::index::Location;
+use crate::store::local::StoreOptions;
 use crate::types::{Cid, SegmentId};
 
 /// Larger blocks are left to the kernel's page cache: most are file leaves
@@ -32,7 +32,7 @@ impl Weighter<Cid, Bytes> for ByBytes {
 /// A large block, locked while it is read and hashed.
 type Slot = Arc<Mutex<Option<Bytes>>>;
 
-pub(super) struct ReadCache {
+pub(crate) struct ReadCache {
     /// By place, not by CID: a block that moved must be verified again.
     verified: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByBytes>,

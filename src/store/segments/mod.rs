@@ -1,0 +1,7 @@
+//! Segment files, which hold the blocks. Small blocks are appended to a pack, and a large file's
+//! staging file is sealed in place as a flat segment.
+
+pub(super) mod open_files;
+pub(super) mod pack;
+mod passthrough;
+mod seal;

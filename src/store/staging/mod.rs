@@ -1,0 +1,10 @@
+//! Staging: the changed bytes of files that are being written. A small file stays in memory. A
+//! larger one becomes a sparse file that overlays its last committed content.
+
+mod backing_file;
+pub(super) mod overlay;
+pub(super) mod page_map;
+pub(super) mod record;
+pub(super) mod retired;
+#[cfg(test)]
+mod tests;
