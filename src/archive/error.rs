@@ -1,3 +1,5 @@
+//! Errors from reading and writing archives.
+
 use super::report::Report;
 use crate::content::ContentError;
 use crate::content::car::CarError;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ArchiveError;
 use super::limits::{Allowance, Census};
+use super::node::ImportNode;
 use super::parquet_limits::{rows_per_batch, too_large};
-use super::plan::ImportNode;
 use crate::metadata::Change;
 use crate::metadata::checkpoint::{Table, read_table_in_batches};
 use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};

@@ -15,6 +15,7 @@ mod import;
 mod limits;
 mod metadata;
 mod metadata_db;
+mod node;
 mod parquet_limits;
 mod plan;
 mod report;
@@ -26,7 +27,8 @@ pub use self::folder::Shelf;
 pub use self::import::{Archive, verify};
 pub(crate) use self::limits::Allowance;
 pub use self::metadata::encode_metadata;
-pub use self::plan::{ImportContent, ImportEntry, ImportNode, ImportPlan};
+pub use self::node::{ImportContent, ImportNode};
+pub use self::plan::{ImportEntry, ImportPlan};
 pub use self::report::{Finding, Findings, IndexState, Report};
 pub(crate) use self::tree::{Step, Tree};
 

@@ -8,7 +8,7 @@ use super::import::Archive;
 use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
 use super::metadata_db::{Lookup, Made, Tables};
-use super::plan::{ImportContent, ImportNode};
+use super::node::{ImportContent, ImportNode};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
     unescape_name,

@@ -1,14 +1,11 @@
 //! `[commit]`: how soon changes become durable when no program syncs them.
 //!
-//! The section is not a field of [`Config`], because a new field would break programs that
+//! The section is not a field of [`super::Config`], because a new field would break programs that
 //! construct one.
 
-use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-
-use super::load::{Config, ConfigError};
 
 pub(super) const SECTION: &str = "commit";
 const LONGEST_S: u64 = 24 * 60 * 60;
@@ -46,24 +43,11 @@ impl CommitConfig {
     }
 }
 
-/// Every section of `cairn.toml`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Settings {
-    #[serde(flatten)]
-    pub config: Config,
-    pub commit: CommitConfig,
-}
-
-impl Settings {
-    /// As [`Config::load`].
-    pub fn load(volume: &Path) -> Result<(Self, super::load::Origins), ConfigError> {
-        Config::load_settings(volume, &|name| std::env::var(name).ok())
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::path::Path;
+
+    use crate::config::{Config, Settings};
 
     fn set(volume: &Path, key: &str, value: &str) -> Result<(), String> {
         let values = [(key.to_owned(), value.to_owned())].into();
@@ -73,7 +57,7 @@ mod tests {
     #[test]
     fn intervals_are_set_and_checked() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(Config::path(dir.path()), crate::config::load::TEMPLATE).unwrap();
+        std::fs::write(Config::path(dir.path()), crate::config::template::TEMPLATE).unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap().0, Settings::default());
         set(dir.path(), "commit.interval_s", "30").unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap().0.commit.interval().as_secs(), 30);

@@ -1,3 +1,5 @@
+//! `[[hooks]]`: where alerts are delivered.
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};

@@ -1,3 +1,5 @@
+//! `[http]`: settings of the HTTP server.
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 

@@ -1,11 +1,9 @@
 //! What the local store is to the volume.
 
-use std::path::Path;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::load::{Config, ConfigError};
 use crate::types::ByteSize;
 
 /// A smaller cache would be busy with itself: packs, and what is being written.
@@ -75,29 +73,10 @@ impl LocalChange {
     }
 }
 
-impl Config {
-    /// Writes what the local store is into the file.
-    ///
-    /// # Errors
-    /// [`ConfigError`].
-    pub fn set_local(volume: &Path, change: &LocalChange) -> Result<(), ConfigError> {
-        Self::edit(volume, |document| {
-            let store = document.entry("store").or_insert_with(toml_edit::table);
-            if let Some(role) = change.role {
-                store["role"] = toml_edit::value(role.as_str());
-            }
-            if let Some(size) = change.cache_bytes {
-                let bytes = i64::try_from(size.0).unwrap_or(i64::MAX);
-                store["cache_bytes"] = toml_edit::value(bytes);
-            }
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::load::TEMPLATE;
+    use crate::config::{Config, TEMPLATE};
 
     #[test]
     fn the_role_is_written_into_the_file_and_a_size_needs_a_cache() {

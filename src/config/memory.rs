@@ -19,7 +19,7 @@
 //! | checkpoint | 1/32 | row groups of 2 MiB, one a table |
 //! | program | 3/32 | code, stacks, queues with a bound in items, the allocator's slack |
 
-use super::load::Config;
+use super::sections::Config;
 use crate::types::ByteSize;
 
 /// With less than this not every part has what it needs to work.

@@ -5,21 +5,27 @@
 //! comments when a verb changes it.
 
 mod commit;
+mod edit;
+mod error;
 mod hooks;
 mod http;
 mod load;
 mod local_role;
 mod memory;
 mod runtime_settings;
+mod sections;
 mod set;
+mod template;
 
-pub(crate) use self::commit::Settings;
+pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;
 pub use self::http::HttpConfig;
-pub use self::load::{
-    CheckpointConfig, Config, ConfigError, EventsConfig, LogConfig, MountConfig, Origin,
-    StoreConfig, TEMPLATE,
-};
+pub use self::load::Origin;
+pub(crate) use self::load::Settings;
 pub use self::local_role::{LEAST_CACHE, LocalChange, LocalRole};
 pub use self::memory::MemoryPlan;
 pub use self::runtime_settings::{CapacityConfig, ReplicationConfig, Upkeep};
+pub use self::sections::{
+    CheckpointConfig, Config, EventsConfig, LogConfig, MountConfig, StoreConfig,
+};
+pub use self::template::TEMPLATE;

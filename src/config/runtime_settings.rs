@@ -1,3 +1,5 @@
+//! `[replication]` and `[capacity]`, most of which can change without a remount.
+
 use serde::{Deserialize, Serialize};
 
 use crate::backends::Micros;

@@ -1,11 +1,14 @@
+//! Sets values by `section.key`, and validates the result before writing it.
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use toml_edit::Value;
 
-use super::commit::Settings;
-use super::load::{Config, ConfigError, hint, typed, variable};
+use super::error::ConfigError;
+use super::load::{Settings, hint, typed, variable};
 use super::runtime_settings::Upkeep;
+use super::sections::Config;
 
 /// A text as the file has it: what is a number or a truth value there is no text.
 fn value(text: &str, default: &toml::Value) -> Value {
@@ -97,7 +100,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::load::TEMPLATE;
+    use crate::config::template::TEMPLATE;
 
     fn set(volume: &Path, values: &[(&str, &str)]) -> Result<Config, String> {
         let values = values.iter().map(|(key, text)| ((*key).to_owned(), (*text).to_owned()));

@@ -1,3 +1,5 @@
+//! Builds and reads `UnixFS` directories and symbolic links.
+
 use std::collections::HashSet;
 
 use bytes::Bytes;
@@ -5,20 +7,10 @@ use bytes::Bytes;
 use super::dag_pb::{PbLink, TYPE_DIRECTORY, TYPE_SYMLINK, UnixFs, encode, link_field_len};
 use super::error::ContentError;
 use super::hamt::{self, node_cid};
+use super::link::{DirectoryEntry, Link, Load, Sink};
 use super::node::{Node, inline_block, parse_node};
 use super::profile::{DirectoryEstimate, Profile};
-use super::{Link, Load, Sink};
 use crate::types::Cid;
-
-/// One entry of a `UnixFS` directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DirectoryEntry {
-    /// The `UnixFS` name: UTF-8, escaped by [`super::escape_name`] where the
-    /// file's name is not.
-    pub name: String,
-    /// What it names. `size` is not used in a directory.
-    pub link: Link,
-}
 
 /// Builds a directory, flat or sharded as the profile says; a pure function of
 /// the set of entries. Entries may come in any order. `Link::size` is 0.

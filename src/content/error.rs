@@ -1,3 +1,5 @@
+//! Errors from building and reading DAGs.
+
 use crate::types::Cid;
 
 /// What can be wrong with content.

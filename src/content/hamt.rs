@@ -5,10 +5,9 @@ use std::io::Cursor;
 use bytes::Bytes;
 
 use super::dag_pb::{PbLink, TYPE_HAMT, UnixFs, encode};
-use super::directory::DirectoryEntry;
 use super::error::ContentError;
+use super::link::{DirectoryEntry, Link, Sink};
 use super::profile::Profile;
-use super::{Link, Sink};
 use crate::types::{Cid, cid};
 
 /// Multicodec of murmur3-x64-64.

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use super::error::ContentError;
+use super::link::{Link, Load};
 use super::node::{Node, inline_block, parse_node};
 use super::profile::Profile;
-use super::{Link, Load};
 use crate::types::{Cid, cid};
 
 /// No builder makes a deeper file.

@@ -1,9 +1,10 @@
+//! Decodes and validates one `UnixFS` node.
+
 use bytes::Bytes;
 
-use super::Link;
 use super::dag_pb::{self, PbNode, UnixFs};
-use super::directory::DirectoryEntry;
 use super::error::ContentError;
+use super::link::{DirectoryEntry, Link};
 use crate::types::{Cid, Timestamp, cid};
 
 /// Longest digest of an identity CID that readers accept (ipfs/specs,

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::dag_pb::{PbLink, TYPE_DIRECTORY, TYPE_FILE, TYPE_HAMT, TYPE_SYMLINK, UnixFs, encode};
 use super::*;
-use crate::types::{Timestamp, cid};
+use crate::types::{Cid, Timestamp, cid};
 
 type Blocks = RefCell<HashMap<Cid, Bytes>>;
 

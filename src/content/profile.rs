@@ -1,3 +1,5 @@
+//! Import profiles: the parameters that determine a file's CID.
+
 use std::fmt;
 use std::str::FromStr;
 

@@ -1,12 +1,14 @@
+//! Traversals of a DAG: the leaves of a byte range, and all blocks in post-order.
+
 use std::collections::HashSet;
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
 use super::error::ContentError;
+use super::link::{Link, Load};
 use super::node::{Node, inline_block, parse_node};
 use super::zeros::Zeros;
-use super::{Link, Load};
 use crate::types::{Cid, cid};
 
 /// No builder makes deeper trees: 64 levels of files, shards and directories.

@@ -1,3 +1,5 @@
+//! Runs futures on the tokio runtime for synchronous callers.
+
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::cancel::Cancel;
+use super::worker::Worker;
 
 /// A wait that is younger is not looked at.
 const YOUNG: Duration = Duration::from_millis(50);
@@ -197,7 +198,7 @@ impl Callers {
     pub fn start() -> std::io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let watcher = Arc::clone(&shared);
-        std::thread::Builder::new().name("cairn-signals".into()).spawn(move || watcher.run())?;
+        Worker::new("cairn-signals").run(move || watcher.run())?;
         Ok(Self { shared })
     }
 

@@ -1,3 +1,5 @@
+//! A cancellation flag for one waiting request.
+
 use std::sync::Arc;
 
 use tokio::sync::watch;

@@ -1,3 +1,5 @@
+//! The injectable clock.
+
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::SystemTime;
 

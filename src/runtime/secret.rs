@@ -1,3 +1,5 @@
+//! Reads secrets from their configured sources.
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
@@ -10,6 +12,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::worker::Worker;
 use crate::types::Secret;
 
 /// The longest secret, in bytes.
@@ -134,7 +137,7 @@ fn of_command(text: &str) -> Result<String, String> {
         // Who does not listen any more killed it.
         sender.send(read.map(|_| bytes)).unwrap_or_default();
     };
-    std::thread::Builder::new().name("cairn-secret".into()).spawn(run).map_err(fail)?;
+    Worker::new("cairn-secret").run(run).map_err(fail)?;
     let read = receiver.recv_timeout(COMMAND);
     if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MOST)
         && let Err(error) = kill_process_group(group, Signal::KILL)

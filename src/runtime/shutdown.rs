@@ -1,3 +1,5 @@
+//! The shutdown signal for background work.
+
 use std::sync::Arc;
 use std::time::Duration;
 

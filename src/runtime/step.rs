@@ -1,3 +1,5 @@
+//! The result of an operation that either finishes or must wait for a future.
+
 use futures_util::future::BoxFuture;
 
 /// How far work has come that may have to wait for a place elsewhere.

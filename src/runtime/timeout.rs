@@ -1,5 +1,9 @@
+//! A timeout for blocking calls that cannot be interrupted.
+
 use std::sync::mpsc::channel;
 use std::time::Duration;
+
+use super::worker::Worker;
 
 /// Runs work that may never come back (a call of a dead disk) on a thread of its
 /// own. `None` when it is late: the thread is left behind, and ends when the
@@ -16,7 +20,7 @@ pub fn within<T: Send + 'static>(
         // Nobody listens any more when it is late.
         sender.send(work()).unwrap_or_default();
     };
-    std::thread::Builder::new().name("cairn-late".into()).spawn(run)?;
+    Worker::new("cairn-late").run(run)?;
     Ok(receiver.recv_timeout(deadline).ok())
 }
 

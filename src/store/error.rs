@@ -1,3 +1,5 @@
+//! Errors of the local store.
+
 use std::io;
 use std::path::{Path, PathBuf};
 

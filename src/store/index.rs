@@ -1,3 +1,5 @@
+//! The block index, which maps a CID to its location in a segment.
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 

@@ -1,3 +1,5 @@
+//! [`LocalStore`]: opening the store, and reading and appending blocks.
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -5,14 +7,15 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::cache::admission::Budget;
+use super::cache::budget::Budget;
 use super::cache::read_cache::ReadCache;
 use super::disk::{Disk, DiskFile};
 use super::error::StoreError;
 use super::file_pool::machine;
-use super::gc::sweep::Recent;
+use super::gc::recent::Recent;
 use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::Layout;
+use super::options::StoreOptions;
 use super::segments::open_files::Files;
 use super::segments::pack::PackWriter;
 use super::staging::overlay::{Staging, StagingOptions};
@@ -20,34 +23,6 @@ use super::staging::retired::Asides;
 use crate::runtime::{buffers, descriptor_share};
 use crate::telemetry;
 use crate::types::{Block, Cid, Ino, SegmentId, cid};
-
-/// Sizes and limits of the store.
-#[derive(Debug, Clone)]
-pub struct StoreOptions {
-    /// A pack is sealed and a new one begun at this many bytes (default 64 MiB).
-    pub pack_bytes: u64,
-    /// Bound of the set that remembers which blocks were verified (entries).
-    pub verified_entries: usize,
-    /// Bound of the cache of dag-pb nodes and small blocks, in bytes.
-    pub cache_bytes: u64,
-    /// Open segment files kept (default 256).
-    pub open_files: usize,
-    /// The store is a cache, and takes so many bytes of the disk.
-    pub budget: Option<u64>,
-}
-
-impl Default for StoreOptions {
-    fn default() -> Self {
-        Self {
-            pack_bytes: 64 << 20,
-            // 1 TiB of 1 MiB leaves; some 64 bytes each.
-            verified_entries: 1 << 20,
-            cache_bytes: 32 << 20,
-            open_files: 256,
-            budget: None,
-        }
-    }
-}
 
 /// A place in the pack's stream; [`LocalStore::sync`] makes it durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -569,7 +544,7 @@ impl LocalStore {
             return;
         };
         if let Some(budget) = &self.budget {
-            budget.note(used);
+            budget.note_usage(used);
         }
     }
 

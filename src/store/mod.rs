@@ -20,6 +20,7 @@ mod gc;
 mod index;
 mod layout;
 mod local;
+mod options;
 mod recover;
 pub(crate) mod reindex;
 mod segments;
@@ -31,15 +32,17 @@ mod verify;
 pub use self::cache::admission::Kept;
 pub use self::error::StoreError;
 pub use self::gc::mark_set::MarkSet;
+pub use self::gc::retired_files::Unlinked;
 pub use self::gc::sweep::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};
-pub use self::local::{LocalStore, PackTicket, StoreOptions, StoreUsage, VerifyProblem};
+pub use self::local::{LocalStore, PackTicket, StoreUsage, VerifyProblem};
+pub use self::options::StoreOptions;
 pub(crate) use self::reindex::{copy_index, reindex};
-pub use self::staging::overlay::{
-    BaseReader, LeafReader, SealedLeaf, StagedLeaves, Staging, StagingOptions,
-};
+pub use self::staging::base::BaseReader;
+pub use self::staging::leaf_reader::LeafReader;
+pub use self::staging::overlay::{SealedLeaf, StagedLeaves, Staging, StagingOptions};
 pub use self::staging::record::StagedPages;
-pub use self::staging::retired::{Aside, Unlinked};
+pub use self::staging::retired::Aside;
 
 #[cfg(test)]
 mod crash_tests;

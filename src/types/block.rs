@@ -1,3 +1,5 @@
+//! A block: a CID and its bytes.
+
 use bytes::Bytes;
 
 use super::cid;

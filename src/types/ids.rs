@@ -1,3 +1,5 @@
+//! Identifier types.
+
 use std::fmt;
 use std::str::FromStr;
 

@@ -1,3 +1,5 @@
+//! Inode numbers, file kinds and timestamps.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};

@@ -1,3 +1,5 @@
+//! The name of a directory entry.
+
 use std::fmt;
 
 use serde::{Deserialize, Serialize};

@@ -1,3 +1,5 @@
+//! A string that is redacted when printed.
+
 use std::fmt;
 
 /// A value that never prints itself.

@@ -1,3 +1,5 @@
+//! Quantities with units, and their text forms.
+
 use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,3 +1,5 @@
+//! Errors from decoding a CAR.
+
 use crate::types::Cid;
 
 /// What can be wrong with a CAR. Offsets are bytes from its start.

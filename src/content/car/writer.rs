@@ -1,3 +1,5 @@
+//! Writes a CAR to a stream.
+
 use std::io::Write;
 
 use super::error::CarError;

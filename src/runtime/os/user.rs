@@ -1,3 +1,5 @@
+//! Cached lookup of a local user and their groups.
+
 use std::collections::HashMap;
 use std::ffi::CString;
 use std::sync::Arc;

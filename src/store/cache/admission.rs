@@ -11,24 +11,13 @@
 //!
 //! Lock order: after the gate and the pack's state; nothing is locked below.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-
+use super::budget::Budget;
 use crate::store::error::StoreError;
 use crate::store::local::{LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
-
-/// What is brought is synced when so much of it is not: until then it cannot go.
-const SYNC_BYTES: u64 = 4 << 20;
-/// How long what is brought waits for room while something goes.
-const PATIENCE: Duration = Duration::from_millis(250);
-/// Contents whose last reading is remembered, in each of two halves (some 40 bytes
-/// each).
-const READINGS: usize = 32_768;
 
 /// What became of a block that was brought from elsewhere.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,87 +30,11 @@ pub enum Kept {
     PassedBy,
 }
 
-#[derive(Default)]
-struct State {
-    /// The last look found nothing that may go.
-    stuck: bool,
-    /// Somebody waits for room.
-    asked: bool,
-}
-
-/// When contents were last read, roughly: the older half is forgotten when the newer
-/// one is full.
-#[derive(Default)]
-struct Readings {
-    newer: HashMap<[u8; 16], u64>,
-    older: HashMap<[u8; 16], u64>,
-}
-
-pub(crate) struct Budget {
-    bytes: u64,
-    state: Mutex<State>,
-    /// There is something to do for who makes room.
-    above: Condvar,
-    /// There is room, or none will come.
-    below: Condvar,
-    readings: Mutex<Readings>,
-    unsynced: AtomicU64,
-}
-
-impl Budget {
-    pub fn new(bytes: u64) -> Self {
-        Self {
-            bytes,
-            state: Mutex::default(),
-            above: Condvar::new(),
-            below: Condvar::new(),
-            readings: Mutex::default(),
-            unsynced: AtomicU64::new(0),
-        }
-    }
-
-    /// A pack is no large part of the budget: nothing leaves one that is written.
-    pub fn pack_bytes(&self, wanted: u64) -> u64 {
-        wanted.min((self.bytes / 16).max(1 << 20))
-    }
-
-    /// Above it something goes.
-    fn high(&self) -> u64 {
-        self.bytes - self.bytes / 16
-    }
-
-    /// And then as much that no more than this is left.
-    fn low(&self) -> u64 {
-        self.bytes - self.bytes / 8
-    }
-
-    /// So much is used now.
-    pub fn note(&self, used: u64) {
-        if used > self.high() {
-            self.above.notify_all();
-        }
-    }
-}
-
-/// Half of a digest, which is random.
-fn key(root: &Cid) -> [u8; 16] {
-    let mut key = [0; 16];
-    for (to, from) in key.iter_mut().zip(root.hash().digest()) {
-        *to = *from;
-    }
-    key
-}
-
-fn now_us() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    u64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
-}
-
 impl LocalStore {
     /// Bytes that it may take as a cache; `None`: it is a replica.
     #[must_use]
     pub fn budget(&self) -> Option<u64> {
-        self.budget.as_ref().map(|budget| budget.bytes)
+        self.budget.as_ref().map(Budget::bytes)
     }
 
     /// Keeps a block that was brought from elsewhere because it is missing or bad
@@ -145,7 +58,7 @@ impl LocalStore {
         // Without its nodes nothing of a file can be found, and they are few: they take
         // an eighth more, and wait for nobody.
         let fits = match block.cid.codec() {
-            cid::DAG_PB => self.used()?.saturating_add(len) <= budget.bytes + budget.bytes / 8,
+            cid::DAG_PB => self.used()?.saturating_add(len) <= budget.bytes() + budget.bytes() / 8,
             _ => self.find_room(budget, len)?,
         };
         if !fits || matches!(self.admit(len, 0), Err(StoreError::NoSpace)) {
@@ -156,8 +69,7 @@ impl LocalStore {
             let recent = self.gate.read();
             self.put(&recent, &[block], false)?
         };
-        if budget.unsynced.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES {
-            budget.unsynced.store(0, Ordering::Relaxed);
+        if budget.add_unsynced(len) {
             self.sync(ticket)?;
         }
         telemetry::metrics().store_cache_filled_bytes.inc_by(len);
@@ -169,24 +81,19 @@ impl LocalStore {
     fn find_room(&self, budget: &Budget, len: u64) -> Result<bool, StoreError> {
         let start = Instant::now();
         loop {
-            if self.used()?.saturating_add(len) <= budget.bytes {
+            if self.used()?.saturating_add(len) <= budget.bytes() {
                 return Ok(true);
             }
-            let mut state = budget.state.lock();
-            state.asked = true;
-            budget.above.notify_all();
-            let left = PATIENCE.saturating_sub(start.elapsed());
-            if state.stuck || left.is_zero() {
+            if !budget.wait_for_eviction(start) {
                 return Ok(false);
             }
-            budget.below.wait_for(&mut state, left);
         }
     }
 
     /// Whether so many bytes more would be kept now. Never waits.
     pub fn has_room(&self, bytes: u64) -> bool {
         let within = self.budget.as_ref().is_none_or(|budget| {
-            self.used().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes)
+            self.used().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
         });
         within && self.admit(bytes, 0).is_ok()
     }
@@ -197,28 +104,20 @@ impl LocalStore {
     /// `Io`.
     pub fn excess(&self) -> Result<u64, StoreError> {
         let Some(budget) = &self.budget else { return Ok(0) };
-        let used = self.used()?;
-        let asked = budget.state.lock().asked;
-        let above = used > budget.high() || asked;
-        Ok(if above { used.saturating_sub(budget.low()) } else { 0 })
+        Ok(budget.excess(self.used()?))
     }
 
     /// Waits until something should go, at most so long.
     pub fn wait_for_excess(&self, most: Duration) {
         let Some(budget) = &self.budget else { return };
-        let mut state = budget.state.lock();
-        if !state.asked {
-            budget.above.wait_for(&mut state, most);
-        }
+        budget.wait_for_excess(most);
     }
 
     /// A look for what may go is over: `stuck` when nothing was found. Who waits for
     /// room goes on.
     pub fn looked(&self, stuck: bool) {
         let Some(budget) = &self.budget else { return };
-        let mut state = budget.state.lock();
-        (state.stuck, state.asked) = (stuck, false);
-        budget.below.notify_all();
+        budget.finish_eviction(stuck);
     }
 
     /// Makes all that was brought durable, so that it can go again.
@@ -227,7 +126,7 @@ impl LocalStore {
     /// As [`LocalStore::sync`].
     pub fn sync_kept(&self) -> Result<(), StoreError> {
         let Some(budget) = &self.budget else { return Ok(()) };
-        if budget.unsynced.swap(0, Ordering::Relaxed) > 0 {
+        if budget.take_unsynced() > 0 {
             let ticket = PackTicket(self.packs.appended());
             self.sync(ticket)?;
         }
@@ -237,11 +136,7 @@ impl LocalStore {
     /// A content was read.
     pub fn note_read(&self, root: &Cid) {
         let Some(budget) = &self.budget else { return };
-        let mut readings = budget.readings.lock();
-        if readings.newer.len() >= READINGS {
-            readings.older = std::mem::take(&mut readings.newer);
-        }
-        readings.newer.insert(key(root), now_us());
+        budget.note_read(root);
     }
 
     /// When a content whose root is here was last used, in microseconds since 1970;
@@ -251,15 +146,12 @@ impl LocalStore {
     /// `Index`.
     pub fn last_used(&self, root: &Cid) -> Result<Option<u64>, StoreError> {
         let Some(place) = self.find(root)? else { return Ok(None) };
-        let read = self.budget.as_ref().and_then(|budget| {
-            let (readings, key) = (budget.readings.lock(), key(root));
-            readings.newer.get(&key).or_else(|| readings.older.get(&key)).copied()
-        });
+        let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         Ok(Some((place.segment.0 >> 1).max(read.unwrap_or(0))))
     }
 
     /// Bytes of all segments, as [`LocalStore::usage`] counts them.
-    fn used(&self) -> Result<u64, StoreError> {
+    pub(super) fn used(&self) -> Result<u64, StoreError> {
         let known = *self.used.lock();
         known.map_or_else(|| self.usage().map(|usage| usage.used_bytes), Ok)
     }
@@ -283,7 +175,7 @@ mod tests {
 
     use super::*;
     use crate::store::index::MemoryIndex;
-    use crate::store::local::StoreOptions;
+    use crate::store::options::StoreOptions;
 
     fn block(n: u32, len: usize) -> Block {
         Block::raw(Bytes::from(n.to_le_bytes().repeat(len / 4)))

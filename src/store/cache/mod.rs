@@ -2,4 +2,5 @@
 //! store itself is a cache of the backends.
 
 pub(super) mod admission;
+pub(super) mod budget;
 pub(super) mod read_cache;

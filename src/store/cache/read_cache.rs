@@ -9,7 +9,7 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use crate::store::index::Location;
-use crate::store::local::StoreOptions;
+use crate::store::options::StoreOptions;
 use crate::types::{Cid, SegmentId};
 
 /// Larger blocks are left to the kernel's page cache: most are file leaves

@@ -1,3 +1,5 @@
+//! A Bloom filter of CIDs, used for the mark phase of garbage collection.
+
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::types::Cid;

@@ -3,6 +3,8 @@
 
 mod compact;
 pub(super) mod mark_set;
+pub(super) mod recent;
+pub(super) mod retired_files;
 pub(super) mod sweep;
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::MutexGuard;
 
-use super::mark_set::MarkSet;
 use crate::runtime::failpoint;
 use crate::store::disk::DiskFile;
 use crate::store::error::StoreError;
@@ -31,31 +30,6 @@ use crate::types::{Cid, SegmentId};
 pub(crate) const PAGE_ROWS: usize = 4096;
 /// Dropped entries whose bytes wait for one persist: bounds memory.
 const DEAD_MAX: usize = 64 * 1024;
-/// Bits for some 1.6 million blocks between two collections; beyond that
-/// garbage stays longer.
-const RECENT_BYTES: u64 = 2 << 20;
-
-/// What was written or found lately. A collection begins a new generation; the
-/// one before is kept while a commit that began in it still runs.
-pub(crate) struct Recent {
-    current: MarkSet,
-    previous: Option<MarkSet>,
-    generation: usize,
-}
-
-impl Recent {
-    pub fn new() -> Self {
-        Self { current: MarkSet::new(u64::MAX, RECENT_BYTES), previous: None, generation: 0 }
-    }
-
-    pub fn touch(&self, cid: &Cid) {
-        self.current.insert(cid);
-    }
-
-    fn contains(&self, cid: &Cid) -> bool {
-        self.current.contains(cid) || self.previous.as_ref().is_some_and(|set| set.contains(cid))
-    }
-}
 
 /// While it lives nothing is collected.
 #[derive(Debug)]
@@ -131,7 +105,7 @@ impl LocalStore {
     /// it short: what it covers is kept, and what the one before covered.
     pub fn begin_commit(&self) -> CommitGuard<'_> {
         let recent = self.gate.read();
-        let running = &self.commits[recent.generation % 2];
+        let running = &self.commits[recent.generation() % 2];
         running.fetch_add(1, Ordering::AcqRel);
         CommitGuard { running }
     }
@@ -146,11 +120,8 @@ impl LocalStore {
         }
         let running = |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
         // The counter of the generation before is the next one's, too.
-        if !running(recent.generation + 1) {
-            let fresh = Recent::new();
-            let last = std::mem::replace(&mut recent.current, fresh.current);
-            recent.previous = running(recent.generation).then_some(last);
-            recent.generation += 1;
+        if !running(recent.generation() + 1) {
+            recent.rotate(running);
         }
         drop(recent);
         Some(Collection { store: self, _only: only, newest: layout::new_id(SegmentKind::Flat) })

@@ -3,5 +3,5 @@
 
 pub(super) mod open_files;
 pub(super) mod pack;
-mod passthrough;
+pub(super) mod passthrough;
 mod seal;

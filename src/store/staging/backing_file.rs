@@ -4,7 +4,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::overlay::{BaseReader, Body, Staging, StagingOptions, create};
+use super::base::BaseReader;
+use super::header::{encode_header, parse_header};
+use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::{APPEND_LEAVES, ROW_BYTES};
 use crate::runtime::failpoint;
@@ -263,8 +265,7 @@ impl Staging {
             row.extend_from_slice(bytes);
             return vec![(Self::BYTES_LEAF, row)];
         }
-        let mut header = self.id.0.to_le_bytes().to_vec();
-        header.extend(self.original_size.to_le_bytes());
+        let header = encode_header(self.id, self.original_size);
         let mut pages = self.valid.export();
         pages.push((Self::HEADER_LEAF, header));
         pages
@@ -403,12 +404,6 @@ impl Staging {
 fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
     let header = pages.iter().find(|(leaf, _)| *leaf == Staging::HEADER_LEAF);
     header.map(|(_, header)| header.as_slice())
-}
-
-pub(crate) fn parse_header(bytes: &[u8]) -> Option<(SegmentId, u64)> {
-    let (id, size) = bytes.split_at_checked(8)?;
-    let id = u64::from_le_bytes(id.try_into().ok()?);
-    Some((SegmentId(id), u64::from_le_bytes(size.try_into().ok()?)))
 }
 
 /// For a record without header: unambiguous only when the inode has one file.

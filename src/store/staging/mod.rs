@@ -2,6 +2,9 @@
 //! larger one becomes a sparse file that overlays its last committed content.
 
 mod backing_file;
+pub(super) mod base;
+mod header;
+pub(super) mod leaf_reader;
 pub(super) mod overlay;
 pub(super) mod page_map;
 pub(super) mod record;

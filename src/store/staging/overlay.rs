@@ -1,10 +1,12 @@
+//! [`Staging`]: reads and writes of a changed file, as an overlay on its committed content.
+
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-
+use super::base::{BaseReader, NoBase};
+use super::leaf_reader::{LeafReader, read_exact};
 use super::page_map::{Generations, PAGE, PageMap};
 use super::record::Record;
 use super::retired::Asides;
@@ -30,24 +32,6 @@ fn cost(
     let below = offset / leaf..end.div_ceil(leaf);
     let whole = below.filter(|index| !has(*index)).count() as u64;
     len.saturating_add(whole.saturating_mul(leaf))
-}
-
-/// Reads the sealed content below staged bytes. Bytes past its end read as 0.
-pub trait BaseReader {
-    /// Fills `buf` from `offset`.
-    ///
-    /// # Errors
-    /// When the bytes cannot be had from any copy.
-    fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError>;
-
-    /// The next data (or hole) at or after `offset`, as far as it is known;
-    /// `None` when there is none.
-    ///
-    /// # Errors
-    /// When the content's nodes cannot be had.
-    fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>, StoreError> {
-        Ok((!hole).then_some(offset))
-    }
 }
 
 /// The leaves that a commit has to make anew.
@@ -723,64 +707,6 @@ impl fmt::Debug for Staging {
             .field("base_size", &self.base_size)
             .field("in_memory", &self.is_in_memory())
             .finish_non_exhaustive()
-    }
-}
-
-/// For reads that must not need a base.
-struct NoBase;
-
-impl BaseReader for NoBase {
-    fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), StoreError> {
-        Err(StoreError::invalid(Path::new("staging"), "a leaf is read before it is complete"))
-    }
-}
-
-/// Reads one leaf of a staging file beside its writer.
-#[derive(Debug, Clone)]
-pub struct LeafReader {
-    path: PathBuf,
-    file: Arc<dyn DiskFile>,
-    offset: u64,
-    len: usize,
-    generation: u64,
-}
-
-impl LeafReader {
-    /// The leaf's generation when this was made.
-    #[must_use]
-    pub fn generation(&self) -> u64 {
-        self.generation
-    }
-
-    /// The leaf's bytes, torn if a writer is at work in it.
-    ///
-    /// # Errors
-    /// `Io`, also when the file was cut meanwhile.
-    pub fn read(&self) -> Result<Bytes, StoreError> {
-        buffers::filled(self.len, |buf| {
-            read_exact(&self.path, self.file.as_ref(), self.offset, buf)
-        })
-    }
-
-    /// Frees the memory that caches the leaf, as far as the disk has it.
-    pub fn uncache(&self) {
-        if let Err(error) = self.file.uncache(self.offset, self.len as u64) {
-            tracing::debug!(%error, "a leaf stays in the kernel's cache");
-        }
-    }
-}
-
-pub(crate) fn read_exact(
-    path: &Path,
-    file: &dyn DiskFile,
-    offset: u64,
-    buf: &mut [u8],
-) -> Result<(), StoreError> {
-    let got = file.read_at(offset, buf).map_err(|e| StoreError::io(path, e))?;
-    if got == buf.len() {
-        Ok(())
-    } else {
-        Err(StoreError::invalid(path, format!("ends at {}, inside its bytes", offset + got as u64)))
     }
 }
 

@@ -1,0 +1,121 @@
+//! Changes `cairn.toml` in place. An edit keeps comments and key order, and replaces the file
+//! atomically.
+
+use std::path::Path;
+
+use parking_lot::Mutex;
+
+use super::error::ConfigError;
+use super::local_role::LocalChange;
+use super::sections::Config;
+use crate::backends::BackendSpec;
+use crate::replication::Policy;
+
+/// Two changes of the file at a time: the second sees the first.
+static EDITING: Mutex<()> = Mutex::new(());
+
+impl Config {
+    /// Changes the file, keeping comments and order.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn edit(
+        volume: &Path,
+        change: impl FnOnce(&mut toml_edit::DocumentMut),
+    ) -> Result<(), ConfigError> {
+        Self::edit_checked(volume, |document| {
+            change(document);
+            Ok(())
+        })
+    }
+
+    /// The same where the change may be refused: then the file is as it was.
+    pub(super) fn edit_checked(
+        volume: &Path,
+        change: impl FnOnce(&mut toml_edit::DocumentMut) -> Result<(), ConfigError>,
+    ) -> Result<(), ConfigError> {
+        let _one = EDITING.lock();
+        let path = Self::path(volume);
+        let io = |source| ConfigError::Io { path: path.clone(), source };
+        let text = std::fs::read_to_string(&path).map_err(io)?;
+        let mut document: toml_edit::DocumentMut =
+            text.parse().map_err(|e: toml_edit::TomlError| ConfigError::Invalid {
+                path: path.clone(),
+                reason: e.to_string(),
+            })?;
+        change(&mut document)?;
+        let temporary = path.with_extension("toml.tmp");
+        std::fs::write(&temporary, document.to_string())
+            .and_then(|()| std::fs::File::open(&temporary)?.sync_all())
+            .and_then(|()| std::fs::rename(&temporary, &path))
+            .and_then(|()| std::fs::File::open(volume)?.sync_all())
+            .map_err(io)
+    }
+
+    /// Writes the policy into the file.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn set_policy(volume: &Path, policy: &Policy) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            document["volume"]["policy"] = toml_edit::value(policy.to_string());
+        })
+    }
+
+    /// Writes a named policy into the file, or removes it.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn set_definition(
+        volume: &Path,
+        name: &str,
+        text: Option<&str>,
+    ) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            let policies = document.entry("policies").or_insert_with(toml_edit::table);
+            if let Some(text) = text {
+                policies[name] = toml_edit::value(text);
+            } else if let Some(policies) = policies.as_table_like_mut() {
+                policies.remove(name);
+            }
+        })
+    }
+
+    /// Writes the list of backends into the file.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn set_backends(volume: &Path, backends: &[BackendSpec]) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            let mut tables = toml_edit::ArrayOfTables::new();
+            for spec in backends {
+                let mut table = toml_edit::Table::new();
+                table["id"] = toml_edit::value(spec.id.as_str());
+                table["url"] = toml_edit::value(spec.url.as_str());
+                tables.push(table);
+            }
+            if tables.is_empty() {
+                document.remove("backends");
+            } else {
+                document["backends"] = toml_edit::Item::ArrayOfTables(tables);
+            }
+        })
+    }
+
+    /// Writes what the local store is into the file.
+    ///
+    /// # Errors
+    /// [`ConfigError`].
+    pub fn set_local(volume: &Path, change: &LocalChange) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            let store = document.entry("store").or_insert_with(toml_edit::table);
+            if let Some(role) = change.role {
+                store["role"] = toml_edit::value(role.as_str());
+            }
+            if let Some(size) = change.cache_bytes {
+                let bytes = i64::try_from(size.0).unwrap_or(i64::MAX);
+                store["cache_bytes"] = toml_edit::value(bytes);
+            }
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! Finds the holes of a sparse file in its DAG, for `st_blocks`, `SEEK_HOLE` and `SEEK_DATA`.
+
+use std::collections::HashMap;
+use std::ops::{ControlFlow, Range};
+use std::slice::from_ref;
+
+use super::error::ContentError;
+use super::link::{Link, Load};
+use super::walk::{MAX_FILE_DEPTH, Run, file_node, runs};
+use super::zeros::Zeros;
+use crate::types::{Cid, cid};
+
+/// Nodes that one question may load: a file of 64 TiB has fewer.
+const MOST_NODES: u64 = 65_536;
+
+/// Bytes of a file within `ranges` (in order, apart) that are leaves of zeros.
+/// Only nodes that overlap a range are loaded, and a repeated subtree is counted once.
+/// At most too low: a tree of more distinct nodes than any file has is not walked to its end.
+///
+/// # Errors
+/// Of `load`; `Malformed` when `root` is not a file.
+pub fn holes(
+    root: &Link,
+    ranges: &[Range<u64>],
+    zeros: &Zeros,
+    load: &mut Load<'_>,
+) -> Result<u64, ContentError> {
+    Holes { ranges, zeros, load, loaded: 0, known: HashMap::new() }.below(root, 0, 0)
+}
+
+/// One count of [`holes`].
+struct Holes<'a, 'l> {
+    ranges: &'a [Range<u64>],
+    pub(super) zeros: &'a Zeros,
+    load: &'a mut Load<'l>,
+    loaded: u64,
+    /// The holes of whole subtrees, by CID and size.
+    pub(super) known: HashMap<(Cid, u64), u64>,
+}
+
+impl Holes<'_, '_> {
+    pub(super) fn below(
+        &mut self,
+        link: &Link,
+        offset: u64,
+        depth: usize,
+    ) -> Result<u64, ContentError> {
+        let end = offset.saturating_add(link.size);
+        let first = self.ranges.partition_point(|range| range.end <= offset);
+        let overlapping = self.ranges[first..].iter().take_while(|range| range.start < end);
+        let wanted: u64 = overlapping
+            .map(|range| range.end.min(end).saturating_sub(range.start.max(offset)))
+            .sum();
+        if wanted == 0 {
+            return Ok(0);
+        }
+        // Telling whether a short raw leaf is zeros takes a hash; a full one takes nothing.
+        let is_raw = link.cid.codec() == cid::RAW;
+        let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
+        let key = (wanted == link.size && !is_cheap).then_some((link.cid, link.size));
+        if let Some(known) = key.and_then(|key| self.known.get(&key)) {
+            return Ok(*known);
+        }
+        let mut total = 0;
+        if self.zeros.covers(link) {
+            total = wanted;
+        } else if !is_raw && self.loaded < MOST_NODES {
+            if depth > MAX_FILE_DEPTH {
+                return Err(ContentError::TooDeep(link.cid));
+            }
+            self.loaded += 1;
+            let (inline, children) = file_node(link, self.load)?;
+            let mut at = offset.saturating_add(inline);
+            for child in &children {
+                total += self.below(child, at, depth + 1)?;
+                at = at.saturating_add(child.size);
+            }
+        }
+        if let Some(key) = key.filter(|_| (self.known.len() as u64) < MOST_NODES) {
+            self.known.insert(key, total);
+        }
+        Ok(total)
+    }
+}
+
+/// The next data, or hole, at or after `offset`; `None` when no data follows.
+/// The end of the file is a hole.
+///
+/// # Errors
+/// Of `load`; `Malformed` when `root` is not a file.
+pub fn seek(
+    root: &Link,
+    offset: u64,
+    hole: bool,
+    zeros: &Zeros,
+    load: &mut Load<'_>,
+) -> Result<Option<u64>, ContentError> {
+    if offset >= root.size {
+        return Ok(None);
+    }
+    let (mut found, mut reached, mut loaded) = (None, offset, 0);
+    let mut load = |id: &Cid| {
+        loaded += 1;
+        if loaded > MOST_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
+    };
+    let rest = offset..root.size;
+    let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
+        let (at, end, is_hole) = match run {
+            Run::Hole(range) => (range.start, range.end, true),
+            Run::Leaf(span) => (span.offset, span.offset + span.len, false),
+        };
+        if is_hole == hole {
+            found = Some(at.max(offset));
+            return Ok(ControlFlow::Break(()));
+        }
+        reached = end;
+        Ok(ControlFlow::Continue(()))
+    });
+    match walked {
+        // What was not looked at counts as data.
+        Err(_) if loaded > MOST_NODES => Ok(Some(if hole { root.size } else { reached })),
+        Err(error) => Err(error),
+        Ok(()) => Ok(found.or(hole.then_some(root.size))),
+    }
+}

@@ -1,0 +1,165 @@
+//! The size limit of a store that is a cache: watermarks, read times for eviction, and the signals
+//! between writers and the evictor.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::types::Cid;
+
+/// Fetched blocks are synced once this many bytes are pending. Unsynced blocks cannot be evicted.
+const SYNC_BYTES: u64 = 4 << 20;
+
+/// How long a fetched block waits for eviction to free space.
+const SPACE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Entries in each generation of [`ReadTimes`], at about 40 bytes each.
+const READ_TIMES_MAX: usize = 32_768;
+
+#[derive(Default)]
+struct Eviction {
+    /// The last pass found nothing to evict.
+    stuck: bool,
+    /// A writer is waiting for space.
+    requested: bool,
+}
+
+/// Last read times by root CID, in two generations. The older one is dropped when the newer one
+/// is full.
+#[derive(Default)]
+struct ReadTimes {
+    newer: HashMap<[u8; 16], u64>,
+    older: HashMap<[u8; 16], u64>,
+}
+
+/// The disk budget. Its locks are taken last.
+pub(crate) struct Budget {
+    bytes: u64,
+    eviction: Mutex<Eviction>,
+    /// Wakes the evictor.
+    eviction_needed: Condvar,
+    /// Wakes writers after an eviction pass.
+    eviction_done: Condvar,
+    read_times: Mutex<ReadTimes>,
+    unsynced: AtomicU64,
+}
+
+impl Budget {
+    pub fn new(bytes: u64) -> Self {
+        Self {
+            bytes,
+            eviction: Mutex::default(),
+            eviction_needed: Condvar::new(),
+            eviction_done: Condvar::new(),
+            read_times: Mutex::default(),
+            unsynced: AtomicU64::new(0),
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Limits the pack size to a small part of the budget, because nothing can be evicted from
+    /// the open pack.
+    pub fn pack_bytes(&self, wanted: u64) -> u64 {
+        wanted.min((self.bytes / 16).max(1 << 20))
+    }
+
+    /// Eviction starts above this usage.
+    fn high_watermark(&self) -> u64 {
+        self.bytes - self.bytes / 16
+    }
+
+    /// Eviction stops at this usage.
+    fn low_watermark(&self) -> u64 {
+        self.bytes - self.bytes / 8
+    }
+
+    /// Wakes the evictor if `used` is above the high watermark.
+    pub fn note_usage(&self, used: u64) {
+        if used > self.high_watermark() {
+            self.eviction_needed.notify_all();
+        }
+    }
+
+    /// Requests eviction and waits for one pass. Returns false without waiting if the evictor is
+    /// stuck or [`SPACE_TIMEOUT`] has passed since `start`.
+    pub fn wait_for_eviction(&self, start: Instant) -> bool {
+        let mut eviction = self.eviction.lock();
+        eviction.requested = true;
+        self.eviction_needed.notify_all();
+        let left = SPACE_TIMEOUT.saturating_sub(start.elapsed());
+        if eviction.stuck || left.is_zero() {
+            return false;
+        }
+        self.eviction_done.wait_for(&mut eviction, left);
+        true
+    }
+
+    /// Returns the bytes to evict when `used` bytes are in use.
+    pub fn excess(&self, used: u64) -> u64 {
+        let requested = self.eviction.lock().requested;
+        let needed = used > self.high_watermark() || requested;
+        if needed { used.saturating_sub(self.low_watermark()) } else { 0 }
+    }
+
+    /// Blocks the evictor until it is needed, for at most `timeout`.
+    pub fn wait_for_excess(&self, timeout: Duration) {
+        let mut eviction = self.eviction.lock();
+        if !eviction.requested {
+            self.eviction_needed.wait_for(&mut eviction, timeout);
+        }
+    }
+
+    /// Ends an eviction pass and wakes the writers. `stuck` means that it found nothing to evict.
+    pub fn finish_eviction(&self, stuck: bool) {
+        let mut eviction = self.eviction.lock();
+        (eviction.stuck, eviction.requested) = (stuck, false);
+        self.eviction_done.notify_all();
+    }
+
+    /// Counts `len` unsynced bytes. Returns true, and resets the count, when the caller must sync.
+    pub fn add_unsynced(&self, len: u64) -> bool {
+        let due = self.unsynced.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES;
+        if due {
+            self.unsynced.store(0, Ordering::Relaxed);
+        }
+        due
+    }
+
+    /// Resets the count of unsynced bytes and returns it.
+    pub fn take_unsynced(&self) -> u64 {
+        self.unsynced.swap(0, Ordering::Relaxed)
+    }
+
+    pub fn note_read(&self, root: &Cid) {
+        let mut times = self.read_times.lock();
+        if times.newer.len() >= READ_TIMES_MAX {
+            times.older = std::mem::take(&mut times.newer);
+        }
+        times.newer.insert(key(root), now_us());
+    }
+
+    /// Returns the time of the last known read, in microseconds since the Unix epoch.
+    pub fn last_read(&self, root: &Cid) -> Option<u64> {
+        let (times, key) = (self.read_times.lock(), key(root));
+        times.newer.get(&key).or_else(|| times.older.get(&key)).copied()
+    }
+}
+
+/// Half of a digest, which is random.
+fn key(root: &Cid) -> [u8; 16] {
+    let mut key = [0; 16];
+    for (to, from) in key.iter_mut().zip(root.hash().digest()) {
+        *to = *from;
+    }
+    key
+}
+
+fn now_us() -> u64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    u64::try_from(now.unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
+}

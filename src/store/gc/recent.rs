@@ -1,0 +1,43 @@
+//! Blocks that were written or looked up recently. A GC pass keeps them, because its mark may
+//! predate the commit that refers to them.
+
+use super::mark_set::MarkSet;
+use crate::types::Cid;
+
+/// Bits for some 1.6 million blocks between two collections; beyond that
+/// garbage stays longer.
+const RECENT_BYTES: u64 = 2 << 20;
+
+/// What was written or found lately. A collection begins a new generation; the
+/// one before is kept while a commit that began in it still runs.
+pub(crate) struct Recent {
+    current: MarkSet,
+    previous: Option<MarkSet>,
+    generation: usize,
+}
+
+impl Recent {
+    pub fn new() -> Self {
+        Self { current: MarkSet::new(u64::MAX, RECENT_BYTES), previous: None, generation: 0 }
+    }
+
+    pub fn touch(&self, cid: &Cid) {
+        self.current.insert(cid);
+    }
+
+    pub fn contains(&self, cid: &Cid) -> bool {
+        self.current.contains(cid) || self.previous.as_ref().is_some_and(|set| set.contains(cid))
+    }
+
+    pub fn generation(&self) -> usize {
+        self.generation
+    }
+
+    /// Starts a new generation. The current set is kept if `has_commits` reports a running commit
+    /// for its generation.
+    pub fn rotate(&mut self, has_commits: impl FnOnce(usize) -> bool) {
+        let last = std::mem::replace(&mut self.current, Self::new().current);
+        self.previous = has_commits(self.generation).then_some(last);
+        self.generation += 1;
+    }
+}

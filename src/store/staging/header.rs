@@ -1,0 +1,17 @@
+//! The header row of a staged record. It names the staging file and the size of the base content.
+
+use crate::types::SegmentId;
+
+/// Encodes both values as 8 bytes, little endian.
+pub(super) fn encode_header(id: SegmentId, base_size: u64) -> Vec<u8> {
+    let mut header = id.0.to_le_bytes().to_vec();
+    header.extend(base_size.to_le_bytes());
+    header
+}
+
+/// The inverse of [`encode_header`]. Returns `None` unless `bytes` has exactly 16 bytes.
+pub(super) fn parse_header(bytes: &[u8]) -> Option<(SegmentId, u64)> {
+    let (id, size) = bytes.split_at_checked(8)?;
+    let id = u64::from_le_bytes(id.try_into().ok()?);
+    Some((SegmentId(id), u64::from_le_bytes(size.try_into().ok()?)))
+}
