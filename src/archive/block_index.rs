@@ -37,7 +37,7 @@ impl Key {
 
 /// Where a block lies, and what is known of it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct BlockEntry {
     // The fields of its key, apart: a nested struct would add eight bytes of padding.
     codec: u64,
     version: u8,
@@ -52,7 +52,7 @@ pub(super) struct Place {
     pub indexed: bool,
 }
 
-impl Place {
+impl BlockEntry {
     pub fn key(&self) -> Key {
         Key { codec: self.codec, version: self.version, digest: self.digest }
     }
@@ -60,22 +60,30 @@ impl Place {
 
 /// The blocks of an archive.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct BlockTable {
     /// In the archive's order.
-    rows: Vec<Place>,
+    rows: Vec<BlockEntry>,
     /// Row numbers by key. The block limit keeps them within 32 bits.
     table: HashTable<u32>,
     hasher: RandomState,
 }
 
-impl Places {
+impl BlockTable {
     /// Notes a block; false when it was noted before.
     pub fn insert(&mut self, key: Key, offset: u64, len: u32) -> bool {
         if self.row_of(&key).is_some() {
             return false;
         }
         let (Self { rows, table, hasher }, Key { codec, version, digest }) = (self, key);
-        rows.push(Place { codec, version, digest, offset, len, reached: false, indexed: false });
+        rows.push(BlockEntry {
+            codec,
+            version,
+            digest,
+            offset,
+            len,
+            reached: false,
+            indexed: false,
+        });
         let hash_of = |row: &u32| hasher.hash_one(rows[*row as usize].key());
         table.insert_unique(hasher.hash_one(key), rows.len() as u32 - 1, hash_of);
         true
@@ -90,18 +98,18 @@ impl Places {
         self.table.find(self.hasher.hash_one(key), is_it).map(|row| *row as usize)
     }
 
-    pub fn get(&self, id: &Cid) -> Option<&Place> {
+    pub fn get(&self, id: &Cid) -> Option<&BlockEntry> {
         self.rows.get(self.row_of(&Key::of(id)?)?)
     }
 
     /// A block with its row number.
-    pub fn find_mut(&mut self, id: &Cid) -> Option<(usize, &mut Place)> {
+    pub fn find_mut(&mut self, id: &Cid) -> Option<(usize, &mut BlockEntry)> {
         let row = self.row_of(&Key::of(id)?)?;
         Some((row, &mut self.rows[row]))
     }
 
     /// All blocks, in the archive's order.
-    pub fn iter(&self) -> impl Iterator<Item = &Place> {
+    pub fn iter(&self) -> impl Iterator<Item = &BlockEntry> {
         self.rows.iter()
     }
 
@@ -116,6 +124,10 @@ impl Places {
                 .into_iter()
                 .any(|(codec, version)| sibling(key, codec, version))
         };
-        self.iter().filter(|place| !place.indexed).map(Place::key).find(absent).map(|key| key.cid())
+        self.iter()
+            .filter(|stored| !stored.indexed)
+            .map(BlockEntry::key)
+            .find(absent)
+            .map(|key| key.cid())
     }
 }

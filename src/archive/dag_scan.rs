@@ -5,15 +5,15 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 
-use super::block_index::{Place, Places};
+use super::block_index::{BlockEntry, BlockTable};
 use super::error::ArchiveError;
-use super::limits::{Census, Edge, MAX_PENDING, Totals, too_many_pending};
+use super::limits::{DagStats, Edge, MAX_PENDING, Totals, too_many_pending};
 use super::report::Report;
 use crate::content::{Node, inline_block, parse_node};
 use crate::types::{Cid, cid};
 
 /// Bad blocks that are remembered so as to be reported once. Later ones may be counted twice.
-const REMEMBERED: usize = 1 << 16;
+const MAX_REPORTED: usize = 1 << 16;
 /// The memory of a frame, in pending links.
 const FRAME_COST: u64 = 4;
 
@@ -32,33 +32,33 @@ struct Frame {
     totals: Totals,
 }
 
-pub(super) struct Survey<'a> {
-    places: &'a mut Places,
+pub(super) struct DagScan<'a> {
+    block_table: &'a mut BlockTable,
     report: &'a mut Report,
-    load: &'a dyn Fn(&Cid, &Place) -> std::io::Result<Bytes>,
+    load: &'a dyn Fn(&Cid, &BlockEntry) -> std::io::Result<Bytes>,
     reported: HashSet<Cid>,
     /// Of finished nodes, by row.
     totals: Vec<Totals>,
     stack: Vec<Frame>,
     /// The sum of the costs on the stack.
     pending: u64,
-    census: Census,
+    dag_stats: DagStats,
 }
 
-impl<'a> Survey<'a> {
+impl<'a> DagScan<'a> {
     pub fn new(
-        places: &'a mut Places,
+        block_table: &'a mut BlockTable,
         report: &'a mut Report,
-        load: &'a dyn Fn(&Cid, &Place) -> std::io::Result<Bytes>,
+        load: &'a dyn Fn(&Cid, &BlockEntry) -> std::io::Result<Bytes>,
     ) -> Self {
         // What is damaged is not missing as well.
         let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
-        let totals = vec![Totals::default(); places.len() as usize];
-        let (stack, census) = (Vec::new(), Census::default());
-        Self { places, report, load, reported, totals, stack, pending: 0, census }
+        let totals = vec![Totals::default(); block_table.len() as usize];
+        let (stack, dag_stats) = (Vec::new(), DagStats::default());
+        Self { block_table, report, load, reported, totals, stack, pending: 0, dag_stats }
     }
 
-    pub fn run(mut self, roots: &[Cid]) -> Result<Census, ArchiveError> {
+    pub fn run(mut self, roots: &[Cid]) -> Result<DagStats, ArchiveError> {
         for root in roots {
             self.enter(*root, Edge::Entry)?;
             while let Some(frame) = self.stack.last_mut() {
@@ -68,25 +68,25 @@ impl<'a> Survey<'a> {
                 }
             }
         }
-        Ok(self.census)
+        Ok(self.dag_stats)
     }
 
     fn enter(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         let parent = self.stack.last().map(|frame| (frame.cid, frame.offset));
         let (block, row, offset) = if let Some(inline) = inline_block(&id) {
             (inline, None, parent.map_or(0, |(_, offset)| offset))
-        } else if let Some((row, place)) = self.places.find_mut(&id) {
+        } else if let Some((row, stored)) = self.block_table.find_mut(&id) {
             // A block cannot link to itself, so one that was reached before is finished.
-            if !std::mem::replace(&mut place.reached, true) && id.codec() != cid::RAW {
-                ((self.load)(&id, place)?, Some(row), place.offset)
+            if !std::mem::replace(&mut stored.reached, true) && id.codec() != cid::RAW {
+                ((self.load)(&id, stored)?, Some(row), stored.offset)
             } else {
-                let leaf = Totals::leaf(place.len.into());
+                let leaf = Totals::leaf(stored.len.into());
                 let known = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
                 self.finish(None, edge, known);
                 return Ok(());
             }
         } else {
-            if self.is_news(id) {
+            if self.is_unreported(id) {
                 let note = parent.map_or_else(
                     || "is a root".to_owned(),
                     |(parent, _)| format!("is linked from {parent}"),
@@ -98,7 +98,7 @@ impl<'a> Survey<'a> {
         let node = match parse_node(&id, &block) {
             Ok(node) => node,
             Err(error) => {
-                if row.is_some() || self.is_news(id) {
+                if row.is_some() || self.is_unreported(id) {
                     self.report.damaged.push(id, Some(offset), format!("is no UnixFS: {error}"));
                 }
                 return Ok(());
@@ -113,7 +113,7 @@ impl<'a> Survey<'a> {
             _ => (false, Totals::leaf(block.len() as u64)),
         };
         let cost = children.len() as u64 + FRAME_COST;
-        self.census.links += children.len() as u64;
+        self.dag_stats.links += children.len() as u64;
         self.pending += cost;
         if self.pending > MAX_PENDING {
             return Err(too_many_pending());
@@ -127,7 +127,7 @@ impl<'a> Survey<'a> {
         let Some(frame) = self.stack.pop() else { return };
         self.pending -= frame.cost;
         if frame.is_file {
-            self.census.add_file(&frame.totals);
+            self.dag_stats.add_file(&frame.totals);
         }
         self.finish(frame.row, frame.edge, frame.totals);
     }
@@ -137,12 +137,13 @@ impl<'a> Survey<'a> {
         if let Some(row) = row {
             self.totals[row] = totals;
         }
-        let parent = self.stack.last_mut().map_or(&mut self.census.all, |frame| &mut frame.totals);
+        let parent =
+            self.stack.last_mut().map_or(&mut self.dag_stats.all, |frame| &mut frame.totals);
         parent.add(edge, &totals);
     }
 
-    fn is_news(&mut self, id: Cid) -> bool {
-        if self.reported.len() < REMEMBERED {
+    fn is_unreported(&mut self, id: Cid) -> bool {
+        if self.reported.len() < MAX_REPORTED {
             self.reported.insert(id)
         } else {
             !self.reported.contains(&id)

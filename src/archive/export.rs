@@ -21,13 +21,13 @@ pub struct ExportReport {
 }
 
 /// A block that is written, and its length if that had to be learnt.
-type Listed = (Key, Option<u32>);
+type ListedBlock = (Key, Option<u32>);
 
 /// Told of a block that will be loaded soon, with its length where that is known.
 pub type Soon<'a> = dyn FnMut(&Cid, Option<u64>) + 'a;
 
 /// So many blocks before it is.
-const SOON: usize = 16;
+const LOOKAHEAD_BLOCKS: usize = 16;
 
 /// The blocks below `roots`, in order; identity CIDs have no section. Leaves
 /// that a file's node gives the length of are not loaded; any other leaf is only
@@ -37,19 +37,19 @@ fn list(
     lengths: bool,
     load: &mut Load<'_>,
     soon: &mut Soon<'_>,
-) -> Result<Vec<Listed>, ArchiveError> {
-    let mut tell = |(id, said): &(Cid, Option<u64>)| {
-        if id.codec() != cid::RAW || (lengths && said.is_none()) {
-            soon(id, *said);
+) -> Result<Vec<ListedBlock>, ArchiveError> {
+    let mut announce = |(id, declared_len): &(Cid, Option<u64>)| {
+        if id.codec() != cid::RAW || (lengths && declared_len.is_none()) {
+            soon(id, *declared_len);
         }
     };
     let mut seen = HashSet::new();
     let mut inlined = HashSet::new();
     let mut order = Vec::new();
     let mut stack: Vec<(Cid, Option<u64>)> = roots.iter().rev().map(|id| (*id, None)).collect();
-    while let Some((id, said)) = stack.pop() {
-        if let Some(at) = stack.len().checked_sub(SOON) {
-            tell(&stack[at]);
+    while let Some((id, declared_len)) = stack.pop() {
+        if let Some(at) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
+            announce(&stack[at]);
         }
         if let Some(block) = inline_block(&id) {
             if inlined.insert(id) {
@@ -63,9 +63,9 @@ fn list(
         if !seen.insert(key) {
             continue;
         }
-        let said = said.and_then(|len| u32::try_from(len).ok());
-        if id.codec() == cid::RAW && (said.is_some() || !lengths) {
-            order.push((key, said));
+        let declared_len = declared_len.and_then(|len| u32::try_from(len).ok());
+        if id.codec() == cid::RAW && (declared_len.is_some() || !lengths) {
+            order.push((key, declared_len));
             continue;
         }
         let block = load(&id)?;
@@ -75,7 +75,7 @@ fn list(
         }
         order.push((key, Some(block.len() as u32)));
         push_children(&parse_node(&id, &block)?, &mut stack);
-        stack.iter().rev().take(SOON).for_each(&mut tell);
+        stack.iter().rev().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     }
     Ok(order)
 }
@@ -137,12 +137,12 @@ pub fn export_telling(
     out.write_all(&header)?;
     let mut offset = header.len() as u64;
     let mut rows = Vec::with_capacity(if indexed { order.len() } else { 0 });
-    let mut tell = |(key, len): &Listed| soon(&key.cid(), len.map(u64::from));
-    order.iter().take(SOON).for_each(&mut tell);
+    let mut announce = |(key, len): &ListedBlock| soon(&key.cid(), len.map(u64::from));
+    order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     for (done, (key, len)) in order.iter().enumerate() {
         let id = key.cid();
-        if let Some(later) = order.get(done + SOON) {
-            tell(later);
+        if let Some(later) = order.get(done + LOOKAHEAD_BLOCKS) {
+            announce(later);
         }
         let data = load(&id)?;
         if len.is_some_and(|len| len as usize != data.len()) || data.len() > Block::MAX_LEN {

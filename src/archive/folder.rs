@@ -13,13 +13,13 @@ use crate::content::car::{CarReader, ReadSection, varint_len};
 use crate::types::{Cid, cid};
 
 /// Blocks that are remembered, some 80 bytes of memory each: 2 TiB of 1 MiB leaves.
-const MOST: usize = 1 << 21;
+const MAX_BLOCKS: usize = 1 << 21;
 /// Damaged archives that are named.
-const NAMED: usize = 16;
+const MAX_DAMAGED_REPORTED: usize = 16;
 
 /// Where a block's data lies.
 #[derive(Debug, Clone, Copy)]
-struct At {
+struct BlockLocation {
     archive: u32,
     offset: u64,
     len: u32,
@@ -29,7 +29,7 @@ struct At {
 #[derive(Debug, Default)]
 pub struct Shelf {
     files: Vec<PathBuf>,
-    blocks: HashMap<Key, At>,
+    blocks: HashMap<Key, BlockLocation>,
     damaged: Vec<String>,
 }
 
@@ -54,7 +54,7 @@ impl Shelf {
                 Err(error @ (ArchiveError::Io(_) | ArchiveError::Unusable(_))) => {
                     return Err(error);
                 }
-                Err(error) if shelf.damaged.len() < NAMED => {
+                Err(error) if shelf.damaged.len() < MAX_DAMAGED_REPORTED => {
                     shelf.damaged.push(format!("{}: {error}", path.display()));
                 }
                 Ok(()) | Err(_) => {}
@@ -73,9 +73,10 @@ impl Shelf {
             };
             let before = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
             let (offset, len) = (section.offset + before, section.data.len() as u32);
-            self.blocks.entry(key).or_insert(At { archive, offset, len });
-            if self.blocks.len() > MOST {
-                let reason = format!("they have more than {MOST} blocks: take a part of them");
+            self.blocks.entry(key).or_insert(BlockLocation { archive, offset, len });
+            if self.blocks.len() > MAX_BLOCKS {
+                let reason =
+                    format!("they have more than {MAX_BLOCKS} blocks: take a part of them");
                 return Err(ArchiveError::Unusable(reason));
             }
             progress(self.blocks.len() as u64);

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::block_index::{Key, Place, Places};
-use super::dag_scan::Survey;
+use super::block_index::{BlockEntry, BlockTable, Key};
+use super::dag_scan::DagScan;
 use super::error::{ArchiveError, io_error};
-use super::limits::{Allowance, Census};
+use super::limits::{Allowance, DagStats};
 use super::report::{IndexState, Report};
 use crate::content::car::{
     self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
@@ -27,9 +27,9 @@ pub struct Archive {
     header: CarHeader,
     spool: Spool,
     spool_dir: PathBuf,
-    places: Places,
+    block_table: BlockTable,
     report: Report,
-    census: Census,
+    dag_stats: DagStats,
     allowance: Allowance,
     /// Sections with a block that came before.
     pub duplicates: u64,
@@ -59,11 +59,11 @@ impl Spool {
         Ok(file)
     }
 
-    fn block(&self, id: &Cid, place: &Place) -> std::io::Result<Bytes> {
+    fn block(&self, id: &Cid, stored: &BlockEntry) -> std::io::Result<Bytes> {
         let head = id.encoded_len() as u64;
-        let data = place.offset + varint_len(head + u64::from(place.len)) + head;
+        let data = stored.offset + varint_len(head + u64::from(stored.len)) + head;
         let read = |buf: &mut [u8]| self.file.read_exact_at(buf, data - self.first);
-        let bytes = buffers::filled(place.len as usize, read)?;
+        let bytes = buffers::filled(stored.len as usize, read)?;
         if self.shared && cid::verify(id, &bytes) != cid::Verdict::Match {
             return Err(std::io::Error::other(format!(
                 "block {id} changed while the archive was read: try again when nobody writes to it"
@@ -128,7 +128,7 @@ impl Archive {
         spool_dir: &Path,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Self, ArchiveError> {
-        Self::scan(input, None, spool_dir, &Allowance::default(), progress)?.whole()
+        Self::scan(input, None, spool_dir, &Allowance::default(), progress)?.require_complete()
     }
 
     /// As [`Archive::read`]; a regular file is not copied, but read a second time.
@@ -153,10 +153,10 @@ impl Archive {
         let stays = file.metadata()?.is_file() && file.stream_position()? == 0;
         let itself = stays.then(|| file.try_clone()).transpose()?;
         let mut input = Interruptible { file, allowance };
-        Self::scan(&mut input, itself, spool_dir, allowance, progress)?.whole()
+        Self::scan(&mut input, itself, spool_dir, allowance, progress)?.require_complete()
     }
 
-    fn whole(self) -> Result<Self, ArchiveError> {
+    fn require_complete(self) -> Result<Self, ArchiveError> {
         if self.report.is_whole() {
             Ok(self)
         } else {
@@ -179,7 +179,7 @@ impl Archive {
         let shared = itself.is_some();
         let file = itself.map_or_else(|| Spool::create(spool_dir), Ok)?;
         let mut spool = BufWriter::with_capacity(1 << 20, file);
-        let mut places = Places::default();
+        let mut block_table = BlockTable::default();
         let mut report = Report::default();
         // Offsets of sections whose blocks came before: an index may have them.
         let mut repeated = HashSet::new();
@@ -195,7 +195,7 @@ impl Archive {
             };
             report.sections += 1;
             progress(report.sections);
-            if places.len() + repeated.len() as u64 >= allowance.blocks {
+            if block_table.len() + repeated.len() as u64 >= allowance.blocks {
                 return Err(allowance.too_many_blocks());
             }
             if !shared {
@@ -207,7 +207,7 @@ impl Archive {
             match (verdict, Key::of(&id)) {
                 (cid::Verdict::Match, Some(key)) => {
                     let len = section.data.len() as u32;
-                    if places.insert(key, section.offset, len) {
+                    if block_table.insert(key, section.offset, len) {
                         report.bytes += u64::from(len);
                     } else {
                         report.duplicates.push(id, at, "");
@@ -225,35 +225,36 @@ impl Archive {
                 }
             }
         }
-        report.blocks = places.len();
+        report.blocks = block_table.len();
         let file = spool.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let spool = Spool { file, first: if shared { 0 } else { reader.first_section() }, shared };
         if header.version == 2 && report.fault.is_none() {
             if header.index_offset == 0 {
                 report.trailing_bytes = reader.drain()?;
             } else if report.damaged.is_empty() {
-                report.index = check_index(&header, &mut reader, &spool, &mut places, &repeated);
+                report.index =
+                    check_index(&header, &mut reader, &spool, &mut block_table, &repeated);
             }
         }
         allowance.proceed()?;
-        let load = |id: &Cid, place: &Place| {
+        let load = |id: &Cid, stored: &BlockEntry| {
             allowance.proceed()?;
-            spool.block(id, place)
+            spool.block(id, stored)
         };
-        let census = Survey::new(&mut places, &mut report, &load).run(&header.roots)?;
+        let dag_stats = DagScan::new(&mut block_table, &mut report, &load).run(&header.roots)?;
         // Where a section is damaged or the end is missing, nobody can say what
         // its links would have led to.
         if report.is_whole() {
-            for place in places.iter().filter(|place| !place.reached) {
-                report.extra.push(place.key().cid(), Some(place.offset), "");
+            for stored in block_table.iter().filter(|stored| !stored.reached) {
+                report.extra.push(stored.key().cid(), Some(stored.offset), "");
             }
         }
         Ok(Self {
             header,
             spool,
             spool_dir: spool_dir.to_owned(),
-            places,
-            census,
+            block_table,
+            dag_stats,
             allowance: allowance.clone(),
             duplicates: report.duplicates.count,
             extra: report.extra.listed.iter().map(|found| found.cid).collect(),
@@ -264,11 +265,11 @@ impl Archive {
 
     /// Fails when the archive stands for more than an import accepts.
     pub(crate) fn check_limits(&self) -> Result<(), ArchiveError> {
-        self.census.check()
+        self.dag_stats.check()
     }
 
-    pub(super) fn census(&self) -> &Census {
-        &self.census
+    pub(super) fn dag_stats(&self) -> &DagStats {
+        &self.dag_stats
     }
 
     pub(super) fn allowance(&self) -> &Allowance {
@@ -296,7 +297,7 @@ impl Archive {
     /// Number of different blocks.
     #[must_use]
     pub fn blocks(&self) -> u64 {
-        self.places.len()
+        self.block_table.len()
     }
 
     /// The blocks that the roots lead to, in the archive's order. Identity
@@ -308,7 +309,7 @@ impl Archive {
 
     /// [`Archive::cids`] without the list.
     pub(crate) fn reached(&self) -> impl Iterator<Item = Cid> {
-        self.places.iter().filter(|place| place.reached).map(|place| place.key().cid())
+        self.block_table.iter().filter(|stored| stored.reached).map(|stored| stored.key().cid())
     }
 
     /// A block, from the spool.
@@ -320,8 +321,8 @@ impl Archive {
         if let Some(inline) = inline_block(id) {
             return Ok(inline);
         }
-        let place = self.places.get(id).ok_or(ArchiveError::Missing(*id))?;
-        Ok(self.spool.block(id, place)?)
+        let stored = self.block_table.get(id).ok_or(ArchiveError::Missing(*id))?;
+        Ok(self.spool.block(id, stored)?)
     }
 
     /// [`Archive::load`] for the callbacks of `content`.
@@ -335,8 +336,8 @@ impl Archive {
 
     /// Length of a block that is not loaded.
     pub(super) fn block_len(&self, id: &Cid) -> Result<u64, ContentError> {
-        let place = self.places.get(id).ok_or(ContentError::Missing(*id))?;
-        Ok(u64::from(place.len))
+        let stored = self.block_table.get(id).ok_or(ContentError::Missing(*id))?;
+        Ok(u64::from(stored.len))
     }
 
     /// A directory for temporary files, the one given to [`Archive::read`].
@@ -351,7 +352,7 @@ fn check_index(
     header: &CarHeader,
     reader: &mut CarReader<&mut dyn Read>,
     spool: &Spool,
-    places: &mut Places,
+    block_table: &mut BlockTable,
     repeated: &HashSet<u64>,
 ) -> IndexState {
     let mut visit = |row: &IndexRow<'_>| {
@@ -364,9 +365,9 @@ fn check_index(
             return Err(nothing());
         }
         // The bytes at an offset inside a block could look like a section.
-        match places.find_mut(&id) {
-            Some((_, place)) if place.offset == offset || repeated.contains(&offset) => {
-                place.indexed = true;
+        match block_table.find_mut(&id) {
+            Some((_, stored)) if stored.offset == offset || repeated.contains(&offset) => {
+                stored.indexed = true;
                 Ok(())
             }
             None if id.hash().code() == cid::IDENTITY => Ok(()),
@@ -379,7 +380,7 @@ fn check_index(
     };
     match read {
         Err(reason) => IndexState::Bad(reason),
-        Ok(()) => match places.not_indexed() {
+        Ok(()) => match block_table.not_indexed() {
             Some(id) => IndexState::Bad(format!("block {id} is not in it")),
             None => IndexState::Good,
         },

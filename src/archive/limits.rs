@@ -25,9 +25,9 @@ const EXPANSION_PER_LINK: u64 = 256;
 const BASE_FILE_BLOCKS: u64 = 1 << 20;
 const FILE_BLOCKS_PER_LINK: u64 = 16;
 /// Blocks of this average size never count as expansion, so sparse files pass.
-const USUAL_BLOCK: u64 = 64 << 10;
+const TYPICAL_BLOCK_BYTES: u64 = 64 << 10;
 /// A larger node of a file counts as several.
-const USUAL_LINKS: usize = 1024;
+const TYPICAL_LINKS: usize = 1024;
 /// A directory block is decoded wherever it occurs, so these many bytes of it count as a node.
 const DIRECTORY_UNIT: usize = 4096;
 /// Links that a walk has seen and not yet followed, about 100 bytes of memory each.
@@ -113,7 +113,7 @@ impl Totals {
 
     /// Of an inner node of a file, before its parts are added.
     pub fn file(size: u64, links: usize) -> Self {
-        Self { nodes: links.div_ceil(USUAL_LINKS) as u32, ..Self::leaf(size) }
+        Self { nodes: links.div_ceil(TYPICAL_LINKS) as u32, ..Self::leaf(size) }
     }
 
     /// Of a directory or shard of `len` bytes, before its links are added.
@@ -135,26 +135,26 @@ impl Totals {
 
     /// Blocks beyond those that the size explains.
     fn small_blocks(&self) -> u64 {
-        self.blocks.saturating_sub(self.bytes / USUAL_BLOCK)
+        self.blocks.saturating_sub(self.bytes / TYPICAL_BLOCK_BYTES)
     }
 }
 
 /// The figures of a whole archive.
 #[derive(Debug, Default)]
-pub(super) struct Census {
+pub(super) struct DagStats {
     /// Of all roots, as the entries of one directory.
     pub all: Totals,
     /// Links in the distinct blocks that the roots lead to.
     pub links: u64,
     largest_file: u64,
-    most_small_blocks: u64,
+    max_small_blocks: u64,
 }
 
-impl Census {
+impl DagStats {
     /// Records a file, or a part of one, whose totals are complete.
     pub fn add_file(&mut self, file: &Totals) {
         self.largest_file = self.largest_file.max(file.bytes);
-        self.most_small_blocks = self.most_small_blocks.max(file.small_blocks());
+        self.max_small_blocks = self.max_small_blocks.max(file.small_blocks());
     }
 
     /// The most entries that this archive may expand to.
@@ -169,7 +169,7 @@ impl Census {
         let refuse = |cause: String, limit: &str, next: &str| {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
         };
-        let Self { all, links, largest_file, most_small_blocks } = self;
+        let Self { all, links, largest_file, max_small_blocks } = self;
         // The root and the innermost entry are not levels below the root.
         if u64::from(all.depth) > MAX_DEPTH + 2 {
             let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));
@@ -192,7 +192,7 @@ impl Census {
             return refuse(expands(most, "directory entries"), limit, SPLIT);
         }
         let most_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
-        if *most_small_blocks > most_in_file {
+        if *max_small_blocks > most_in_file {
             return refuse(expands(most_in_file, "small blocks in one file"), "expansion", REPACK);
         }
         if all.small_blocks().max(all.nodes.into()) > most {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::error::ArchiveError;
 use super::import::Archive;
-use super::metadata_db::{TABLES, Tables, file_name};
+use super::metadata_db::{MetadataDb, TABLES, file_name};
 use super::parquet_limits::too_large;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
@@ -75,7 +75,7 @@ impl Drop for TableFiles {
 
 /// The metadata of an archive, in temporary files.
 pub(super) struct Metadata {
-    pub tables: Tables,
+    pub tables: MetadataDb,
     _files: TableFiles,
 }
 
@@ -100,7 +100,7 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
     for file in &files {
         copy_out(archive, &file.link.cid, &dir.0.join(&file.name))?;
     }
-    let tables = Tables::read(&dir.0, archive.census(), archive.allowance())?;
+    let tables = MetadataDb::read(&dir.0, archive.dag_stats(), archive.allowance())?;
     Ok(Some(Metadata { tables, _files: dir }))
 }
 

@@ -7,7 +7,7 @@ use rusqlite::{Connection, OptionalExtension, Statement, params};
 use serde::{Deserialize, Serialize};
 
 use super::error::ArchiveError;
-use super::limits::{Allowance, Census};
+use super::limits::{Allowance, DagStats};
 use super::node::ImportNode;
 use super::parquet_limits::{rows_per_batch, too_large};
 use crate::metadata::Change;
@@ -17,7 +17,7 @@ use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
 /// The tables that an archive carries.
 pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xattrs];
 /// Virtual attributes: computed, never stored.
-const VIRTUAL: &[u8] = b"user.cairn.";
+const VIRTUAL_XATTR_PREFIX: &[u8] = b"user.cairn.";
 /// Bytes of all extended attributes of one inode.
 const MAX_INODE_XATTRS: u64 = 16 << 20;
 /// Bytes of all extended attributes: this many, plus a full value for each stored link.
@@ -66,18 +66,22 @@ struct Attributes {
     times: [Timestamp; 4],
 }
 
-pub(super) struct Tables {
+pub(super) struct MetadataDb {
     db: Connection,
     /// The exported inode.
     pub top: Ino,
 }
 
-impl Tables {
+impl MetadataDb {
     /// Reads the Parquet files in `dir`, and keeps the database there.
-    pub fn read(dir: &Path, census: &Census, allowance: &Allowance) -> Result<Self, ArchiveError> {
+    pub fn read(
+        dir: &Path,
+        dag_stats: &DagStats,
+        allowance: &Allowance,
+    ) -> Result<Self, ArchiveError> {
         let db = Connection::open(dir.join("rows.sqlite")).map_err(spool_error)?;
         db.execute_batch(SCHEMA).map_err(spool_error)?;
-        let top = fill(&db, dir, census, allowance)?;
+        let top = fill(&db, dir, dag_stats, allowance)?;
         Ok(Self { db, top })
     }
 
@@ -106,7 +110,7 @@ impl Tables {
 fn fill(
     db: &Connection,
     dir: &Path,
-    census: &Census,
+    dag_stats: &DagStats,
     allowance: &Allowance,
 ) -> Result<Ino, ArchiveError> {
     let prepare = |sql| db.prepare(sql).map_err(spool_error);
@@ -114,7 +118,7 @@ fn fill(
     let mut names = prepare("INSERT OR REPLACE INTO names VALUES (?1, ?2, ?3, 0)")?;
     let mut xattrs = prepare("INSERT INTO xattrs VALUES (?1, ?2, ?3)")?;
     let (max_rows, max_xattrs) =
-        (census.max_entries(), BASE_XATTRS + XATTRS_PER_LINK * census.links);
+        (dag_stats.max_entries(), BASE_XATTRS + XATTRS_PER_LINK * dag_stats.links);
     let (mut top, mut xattr_bytes) = (None, 0);
     for table in TABLES {
         let path = dir.join(file_name(table));
@@ -145,7 +149,9 @@ fn fill(
                     let row = params![key(parent), name.as_bytes(), key(dentry.ino)];
                     names.execute(row).map_err(spool_error)?;
                 }
-                Change::Xattr(ino, name, Some(value)) if !name.starts_with(VIRTUAL) => {
+                Change::Xattr(ino, name, Some(value))
+                    if !name.starts_with(VIRTUAL_XATTR_PREFIX) =>
+                {
                     xattr_bytes += (name.len() + value.len()) as u64;
                     if xattr_bytes > max_xattrs {
                         return Err(too_large(&format!("over {} of xattrs", ByteSize(max_xattrs))));
@@ -160,7 +166,7 @@ fn fill(
 }
 
 /// The node that was made for an inode.
-pub(super) struct Made {
+pub(super) struct CreatedNode {
     pub node: u64,
     /// Its source; `None` for a directory or a special file.
     pub cid: Option<Cid>,
@@ -198,7 +204,7 @@ impl Lookup<'_> {
         Ok(Some((Name::new(name).map_err(spool_error)?, ino_of(ino))))
     }
 
-    pub fn made(&mut self, ino: Ino) -> Result<Option<Made>, ArchiveError> {
+    pub fn made(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
         let found = self.made.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
             found.optional().map_err(spool_error)?
@@ -206,10 +212,10 @@ impl Lookup<'_> {
             return Ok(None);
         };
         let cid = cid.map(Cid::try_from).transpose().map_err(spool_error)?;
-        Ok(Some(Made { node: node.cast_unsigned(), cid }))
+        Ok(Some(CreatedNode { node: node.cast_unsigned(), cid }))
     }
 
-    pub fn set_made(&mut self, ino: Ino, made: &Made) -> Result<(), ArchiveError> {
+    pub fn set_made(&mut self, ino: Ino, made: &CreatedNode) -> Result<(), ArchiveError> {
         let row = params![key(ino), made.node.cast_signed(), made.cid.map(|id| id.to_bytes())];
         self.set_made.execute(row).map(drop).map_err(spool_error)
     }

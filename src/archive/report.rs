@@ -41,11 +41,11 @@ pub struct Findings {
 
 impl Findings {
     /// A damaged archive of any size has a report of this size.
-    const LISTED: usize = 1000;
+    const MAX_LISTED: usize = 1000;
 
     pub(super) fn push(&mut self, cid: Cid, offset: Option<u64>, note: impl Into<String>) {
         self.count += 1;
-        if self.listed.len() < Self::LISTED {
+        if self.listed.len() < Self::MAX_LISTED {
             self.listed.push(Finding { cid, offset, note: note.into() });
         }
     }
@@ -109,16 +109,16 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Findings of a kind that one message spells out.
-        const SHOWN: usize = 8;
+        const MAX_SHOWN: usize = 8;
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));
         for (what, found) in [("damaged", &self.damaged), ("missing", &self.missing)] {
-            let shown = found.listed.iter().take(SHOWN);
+            let shown = found.listed.iter().take(MAX_SHOWN);
             parts.extend(shown.map(|one| match what {
                 "missing" => format!("missing: {one}"),
                 _ => one.to_string(),
             }));
-            if found.count > SHOWN as u64 {
+            if found.count > MAX_SHOWN as u64 {
                 parts.push(format!("{} blocks are {what} in all", found.count));
             }
         }

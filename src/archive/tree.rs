@@ -7,7 +7,7 @@ use super::error::ArchiveError;
 use super::import::Archive;
 use super::limits::{MAX_PENDING, too_many_pending};
 use super::metadata::{self, Metadata};
-use super::metadata_db::{Lookup, Made, Tables};
+use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, measure_file, parse_node, read_directory,
@@ -64,7 +64,7 @@ impl<'a> Tree<'a> {
         let mut walk = Walk {
             archive: self.archive,
             own: own.map(|profile| profile.name),
-            rows: tables.map(Tables::lookup).transpose()?,
+            rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
             stack: Vec::new(),
             nodes: HashMap::new(),
@@ -82,7 +82,7 @@ impl<'a> Tree<'a> {
 }
 
 /// A directory whose entries are still to be made.
-struct Open {
+struct PendingDirectory {
     node: u64,
     cid: Cid,
     /// The row that describes it.
@@ -96,7 +96,7 @@ struct Walk<'a, 'v> {
     own: Option<&'static str>,
     rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
-    stack: Vec<Open>,
+    stack: Vec<PendingDirectory>,
     nodes: HashMap<Cid, ImportNode>,
     notes: Vec<String>,
 }
@@ -144,13 +144,13 @@ impl Walk<'_, '_> {
         let node = self.step(Step::Make { place, node })?;
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
             // A directory has one name; no CID equals `None`.
-            rows.set_made(ino, &Made { node, cid: (!is_directory).then_some(cid) })?;
+            rows.set_made(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
         }
         if is_directory {
             if self.stack.len() as u64 >= MAX_PENDING {
                 return Err(too_many_pending());
             }
-            self.stack.push(Open { node, cid, ino, atime, mtime });
+            self.stack.push(PendingDirectory { node, cid, ino, atime, mtime });
         }
         Ok(())
     }
@@ -163,7 +163,7 @@ impl Walk<'_, '_> {
 
     /// Makes the entries of a directory. What is in the tree is made as the tree has it; rows
     /// add attributes, hard links and the nodes that `UnixFS` cannot express.
-    fn fill(&mut self, open: &Open) -> Result<(), ArchiveError> {
+    fn fill(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
         let (archive, mut names, mut failure) = (self.archive, HashSet::new(), None);
         let read = read_directory(&open.cid, &mut |id| archive.load_node(id), &mut |entry| {
             self.entry(open, &entry, &mut names).map_err(|error| {
@@ -174,14 +174,14 @@ impl Walk<'_, '_> {
         });
         failure.map_or(Ok(()), Err)?;
         read?;
-        self.specials(open)?;
+        self.create_special_files(open)?;
         self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
     }
 
     /// `names` holds hashes of the directory's names so far.
     fn entry(
         &mut self,
-        open: &Open,
+        open: &PendingDirectory,
         entry: &DirectoryEntry,
         names: &mut HashSet<u128>,
     ) -> Result<(), ArchiveError> {
@@ -222,7 +222,7 @@ impl Walk<'_, '_> {
     }
 
     /// Makes the entries that only the metadata has.
-    fn specials(&mut self, open: &Open) -> Result<(), ArchiveError> {
+    fn create_special_files(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
         let (parent, mut last) = (open.node, None);
         while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
             && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
@@ -230,12 +230,12 @@ impl Walk<'_, '_> {
             self.archive.allowance().proceed()?;
             last = Some(name.clone());
             match (rows.made(ino)?, rows.special(ino)?) {
-                (Some(Made { node, cid: None }), Some(_)) => {
+                (Some(CreatedNode { node, cid: None }), Some(_)) => {
                     (self.visit)(Step::Link { parent, name, node })?;
                 }
                 (None, Some(node)) => {
                     let node = (self.visit)(Step::Make { place: Some((parent, name)), node })?;
-                    rows.set_made(ino, &Made { node, cid: None })?;
+                    rows.set_made(ino, &CreatedNode { node, cid: None })?;
                 }
                 _ => self.note(|| format!("{name:?} is in the metadata only and is left out")),
             }

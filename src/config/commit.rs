@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub(super) const SECTION: &str = "commit";
-const LONGEST_S: u64 = 24 * 60 * 60;
+const MAX_SECONDS: u64 = 24 * 60 * 60;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -34,9 +34,9 @@ impl CommitConfig {
 
     pub(super) fn check(self) -> Result<(), String> {
         let values = [("interval_s", self.interval_s), ("replicate_open_s", self.replicate_open_s)];
-        match values.iter().find(|(_, seconds)| !(1..=LONGEST_S).contains(seconds)) {
+        match values.iter().find(|(_, seconds)| !(1..=MAX_SECONDS).contains(seconds)) {
             Some((key, seconds)) => {
-                Err(format!("{SECTION}.{key} = {seconds}: use a value from 1 to {LONGEST_S}"))
+                Err(format!("{SECTION}.{key} = {seconds}: use a value from 1 to {MAX_SECONDS}"))
             }
             None => Ok(()),
         }

@@ -12,7 +12,7 @@ use crate::backends::BackendSpec;
 use crate::replication::Policy;
 
 /// Two changes of the file at a time: the second sees the first.
-static EDITING: Mutex<()> = Mutex::new(());
+static EDIT_LOCK: Mutex<()> = Mutex::new(());
 
 impl Config {
     /// Changes the file, keeping comments and order.
@@ -34,7 +34,7 @@ impl Config {
         volume: &Path,
         change: impl FnOnce(&mut toml_edit::DocumentMut) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
-        let _one = EDITING.lock();
+        let _one = EDIT_LOCK.lock();
         let path = Self::path(volume);
         let io = |source| ConfigError::Io { path: path.clone(), source };
         let text = std::fs::read_to_string(&path).map_err(io)?;

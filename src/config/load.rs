@@ -97,9 +97,9 @@ impl Config {
                 let full = format!("{section}.{key}");
                 let in_file = table.get(section).and_then(|s| s.get(key)).is_some();
                 origins.insert(full.clone(), if in_file { Origin::File } else { Origin::Default });
-                let name = variable(section, key);
+                let name = env_name(section, key);
                 if let Some(value) = environment(&name) {
-                    let value = typed(&value, default)
+                    let value = parse_like_default(&value, default)
                         .map_err(|reason| ConfigError::Environment { name, reason })?;
                     let entry =
                         table.entry(section.clone()).or_insert_with(|| toml::Table::new().into());
@@ -148,12 +148,12 @@ impl Config {
 }
 
 /// The variable that goes over a key.
-pub(super) fn variable(section: &str, key: &str) -> String {
+pub(super) fn env_name(section: &str, key: &str) -> String {
     format!("CAIRN_{}_{}", section.to_uppercase(), key.to_uppercase())
 }
 
 /// Reads a variable's text as the type of the default.
-pub(super) fn typed(text: &str, default: &toml::Value) -> Result<toml::Value, String> {
+pub(super) fn parse_like_default(text: &str, default: &toml::Value) -> Result<toml::Value, String> {
     Ok(match default {
         toml::Value::Integer(_) => match text.parse::<ByteSize>() {
             Ok(size) => toml::Value::Integer(i64::try_from(size.0).map_err(|e| e.to_string())?),
@@ -186,8 +186,8 @@ pub(super) fn hint(message: &str, defaults: &toml::Table) -> String {
     );
     match known
         .into_iter()
-        .min_by_key(|key| distance(key, unknown))
-        .filter(|key| distance(key, unknown) <= 3)
+        .min_by_key(|key| edit_distance(key, unknown))
+        .filter(|key| edit_distance(key, unknown) <= 3)
     {
         Some(near) => format!("unknown key `{unknown}`; did you mean `{near}`?"),
         None => format!("unknown key `{unknown}`; `cairn config show` lists the known ones"),
@@ -195,7 +195,7 @@ pub(super) fn hint(message: &str, defaults: &toml::Table) -> String {
 }
 
 /// Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().enumerate() {
@@ -232,12 +232,12 @@ mod tests {
 
     fn load(
         text: &str,
-        variable: Option<(&str, &str)>,
+        env_name: Option<(&str, &str)>,
     ) -> Result<(Config, BTreeMap<String, Origin>), ConfigError> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), text).unwrap();
         Config::load_with(dir.path(), &|name| {
-            variable.filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned())
+            env_name.filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned())
         })
     }
 
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn the_environment_goes_over_the_file() {
-        let variable = Some(("CAIRN_MOUNT_DIRTY_BYTES", "1MiB"));
-        let (config, origins) = load("[mount]\ndirty_bytes = 5\nthreads = 9\n", variable).unwrap();
+        let env_name = Some(("CAIRN_MOUNT_DIRTY_BYTES", "1MiB"));
+        let (config, origins) = load("[mount]\ndirty_bytes = 5\nthreads = 9\n", env_name).unwrap();
         assert_eq!((config.mount.dirty_bytes.0, config.mount.threads), (1 << 20, 9));
         assert_eq!(origins["mount.dirty_bytes"], Origin::Environment);
         assert_eq!(origins["mount.threads"], Origin::File);

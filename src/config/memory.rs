@@ -23,15 +23,15 @@ use super::sections::Config;
 use crate::types::ByteSize;
 
 /// With less than this not every part has what it needs to work.
-const LEAST: u64 = 128 << 20;
+const MIN_BUDGET: u64 = 128 << 20;
 /// Memtables at most: one being filled, three that wait, and one that a snapshot keeps.
 const MEMTABLES: u64 = 5;
 /// What an entry of the set of verified places takes.
-const VERIFIED_ENTRY: u64 = 64;
+const VERIFIED_ENTRY_BYTES: u64 = 64;
 /// What a cached row of an inode takes, its strings included.
-const ROW: u64 = 640;
+const ROW_BYTES: u64 = 640;
 /// And the CID of a directory.
-const DIRECTORY: u64 = 192;
+const DIRECTORY_BYTES: u64 = 192;
 
 /// The bounds of the parts, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,8 +77,8 @@ impl MemoryPlan {
     /// A budget that is too small, or parts that do not fit into it.
     pub fn of(config: &Config) -> Result<Self, String> {
         let budget = config.mount.memory_bytes.0;
-        if budget < LEAST {
-            return Err(format!("mount.memory_bytes is below {}", ByteSize(LEAST)));
+        if budget < MIN_BUDGET {
+            return Err(format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET)));
         }
         let (of_32, default) = (|parts: u64| budget / 32 * parts, Config::default());
         let dirty = part(config.mount.dirty_bytes, default.mount.dirty_bytes.0, of_32(4));
@@ -146,19 +146,19 @@ impl MemoryPlan {
     /// Entries of the set of verified places.
     #[must_use]
     pub fn verified_entries(&self) -> usize {
-        (self.verified / VERIFIED_ENTRY) as usize
+        (self.verified / VERIFIED_ENTRY_BYTES) as usize
     }
 
     /// Rows of inodes that are cached.
     #[must_use]
     pub fn cached_rows(&self) -> usize {
-        (self.rows * 3 / 4 / ROW) as usize
+        (self.rows * 3 / 4 / ROW_BYTES) as usize
     }
 
     /// CIDs of directories that are cached.
     #[must_use]
     pub fn cached_directories(&self) -> usize {
-        (self.rows / 4 / DIRECTORY) as usize
+        (self.rows / 4 / DIRECTORY_BYTES) as usize
     }
 }
 

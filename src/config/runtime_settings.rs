@@ -6,7 +6,7 @@ use crate::backends::Micros;
 use crate::types::ByteSize;
 
 /// Longer times than ten years are a mistake, and in sums they would be none.
-const LONGEST_S: u64 = 10 * 366 * 86_400;
+const MAX_SECONDS: u64 = 10 * 366 * 86_400;
 
 /// `[replication]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl ReplicationConfig {
             if seconds < least {
                 return Err(format!("replication.{name} = 0: write at least 1"));
             }
-            if seconds > LONGEST_S {
+            if seconds > MAX_SECONDS {
                 return Err(format!("replication.{name}: write at most ten years"));
             }
         }

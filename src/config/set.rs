@@ -6,7 +6,7 @@ use std::path::Path;
 use toml_edit::Value;
 
 use super::error::ConfigError;
-use super::load::{Settings, hint, typed, variable};
+use super::load::{Settings, env_name, hint, parse_like_default};
 use super::runtime_settings::Upkeep;
 use super::sections::Config;
 
@@ -65,12 +65,13 @@ impl Config {
                     let text = "the policy is changed by `cairn policy set`, which applies it, too";
                     return Err(invalid(text.into()));
                 }
-                let wanted = typed(text, default).map_err(|e| invalid(format!("{name}: {e}")))?;
+                let wanted = parse_like_default(text, default)
+                    .map_err(|e| invalid(format!("{name}: {e}")))?;
                 if now.get(section).and_then(|keys| keys.get(key)) == Some(&wanted) {
                     // It stays as somebody has written it.
                     continue;
                 }
-                let over = variable(section, key);
+                let over = env_name(section, key);
                 if environment(&over).is_some() {
                     let reason = format!("it goes over {name} of the file: unset it first");
                     return Err(ConfigError::Environment { name: over, reason });

@@ -11,7 +11,7 @@ use super::zeros::Zeros;
 use crate::types::{Cid, cid};
 
 /// Nodes that one question may load: a file of 64 TiB has fewer.
-const MOST_NODES: u64 = 65_536;
+const MAX_NODES: u64 = 65_536;
 
 /// Bytes of a file within `ranges` (in order, apart) that are leaves of zeros.
 /// Only nodes that overlap a range are loaded, and a repeated subtree is counted once.
@@ -64,7 +64,7 @@ impl Holes<'_, '_> {
         let mut total = 0;
         if self.zeros.covers(link) {
             total = wanted;
-        } else if !is_raw && self.loaded < MOST_NODES {
+        } else if !is_raw && self.loaded < MAX_NODES {
             if depth > MAX_FILE_DEPTH {
                 return Err(ContentError::TooDeep(link.cid));
             }
@@ -76,7 +76,7 @@ impl Holes<'_, '_> {
                 at = at.saturating_add(child.size);
             }
         }
-        if let Some(key) = key.filter(|_| (self.known.len() as u64) < MOST_NODES) {
+        if let Some(key) = key.filter(|_| (self.known.len() as u64) < MAX_NODES) {
             self.known.insert(key, total);
         }
         Ok(total)
@@ -101,7 +101,7 @@ pub fn seek(
     let (mut found, mut reached, mut loaded) = (None, offset, 0);
     let mut load = |id: &Cid| {
         loaded += 1;
-        if loaded > MOST_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
+        if loaded > MAX_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
     };
     let rest = offset..root.size;
     let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
@@ -118,7 +118,7 @@ pub fn seek(
     });
     match walked {
         // What was not looked at counts as data.
-        Err(_) if loaded > MOST_NODES => Ok(Some(if hole { root.size } else { reached })),
+        Err(_) if loaded > MAX_NODES => Ok(Some(if hole { root.size } else { reached })),
         Err(error) => Err(error),
         Ok(()) => Ok(found.or(hole.then_some(root.size))),
     }

@@ -81,11 +81,11 @@ fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
 
 fn leaf_fit(profile: &Profile, id: &Cid, len: u64) -> Option<Fit> {
     let chunk = u64::from(profile.chunk_size);
-    let ours = is_ours(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
+    let ours = matches_profile(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
     (ours && len <= chunk).then_some(Fit { depth: 0, leaves: 1, full: len == chunk })
 }
 
-fn is_ours(profile: &Profile, id: &Cid) -> bool {
+fn matches_profile(profile: &Profile, id: &Cid) -> bool {
     id.version() as u64 == u64::from(profile.cid_version) && id.hash().code() == cid::SHA2_256
 }
 
@@ -93,7 +93,10 @@ fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fi
     let (last, before) = children.split_last()?;
     let last = (*last)?;
     let same = |child: &Option<Fit>| child.is_some_and(|c| c.full && c.depth == last.depth);
-    if children.len() > profile.max_links || !is_ours(profile, id) || !before.iter().all(same) {
+    if children.len() > profile.max_links
+        || !matches_profile(profile, id)
+        || !before.iter().all(same)
+    {
         return None;
     }
     let leaves = before.iter().flatten().map(|child| child.leaves).sum::<u64>() + last.leaves;

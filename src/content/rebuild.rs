@@ -76,13 +76,14 @@ pub fn rebuild(
         let root = empty(profile, sink)?;
         return Ok(Rebuilt { root, nodes_hashed: 0, nodes_loaded: 0, blocks: 1 });
     }
-    let old = old.filter(|link| link.size > 0).map(|link| Old {
+    let old = old.filter(|link| link.size > 0).map(|link| OldNode {
         root: *link,
         shape: Shape::of(profile, link.size),
         path: BTreeMap::new(),
         loaded: 0,
     });
-    let mut work = Rebuild { profile, shape, old, changed, zeros, given: 0, load, sink, hashed: 0 };
+    let mut work =
+        Rebuild { profile, shape, old, changed, zeros, emitted_levels: 0, load, sink, hashed: 0 };
     let root = work.node(shape.depth, 0)?;
     if root.size != new_size {
         return Err(not_balanced(&root.cid, "the leaves do not add up to the size"));
@@ -141,7 +142,7 @@ impl Shape {
 }
 
 /// The former tree, of which one node a level is held.
-struct Old {
+struct OldNode {
     root: Link,
     shape: Shape,
     path: BTreeMap<u32, (u64, Vec<Link>)>,
@@ -151,11 +152,11 @@ struct Old {
 struct Rebuild<'r, 'l, 's> {
     pub(super) profile: &'r Profile,
     shape: Shape,
-    old: Option<Old>,
+    old: Option<OldNode>,
     changed: &'r Changed,
     pub(super) zeros: &'r Zeros,
     /// Levels of zeros whose nodes were sent.
-    given: u32,
+    emitted_levels: u32,
     load: &'r mut Load<'l>,
     pub(super) sink: &'r mut Sink<'s>,
     hashed: u64,
@@ -168,7 +169,7 @@ impl Rebuild<'_, '_, '_> {
             && end - start == self.shape.width.saturating_pow(level)
             && let Some(link) = self.zeros.full(level)
         {
-            return self.give_zeros(level).map(|()| link);
+            return self.emit_zeros(level).map(|()| link);
         }
         if !self.changed.touches(start, end)
             && let Some(old) = &mut self.old
@@ -194,11 +195,11 @@ impl Rebuild<'_, '_, '_> {
     }
 
     /// Sends the nodes of a full tree of zeros, once.
-    fn give_zeros(&mut self, level: u32) -> Result<(), ContentError> {
-        while self.given < level {
-            self.given += 1;
+    fn emit_zeros(&mut self, level: u32) -> Result<(), ContentError> {
+        while self.emitted_levels < level {
+            self.emitted_levels += 1;
             if let (Some(link), Some(node)) =
-                (self.zeros.full(self.given), self.zeros.node(self.given))
+                (self.zeros.full(self.emitted_levels), self.zeros.node(self.emitted_levels))
             {
                 (self.sink)(link.cid, node.clone())?;
             }
@@ -208,7 +209,7 @@ impl Rebuild<'_, '_, '_> {
 }
 
 fn old_link(
-    old: &mut Old,
+    old: &mut OldNode,
     level: u32,
     index: u64,
     load: &mut Load<'_>,

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 /// Capacity of each, in bytes: a leaf of the usual profile, with its CID as in a CAR.
 const CAPACITY: usize = (1 << 20) + 64;
 /// Kept for later at most.
-const KEPT: usize = 16;
+const MAX_POOLED: usize = 16;
 
 static FREE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
@@ -27,7 +27,7 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let mut free = FREE.lock();
-        if free.len() < KEPT {
+        if free.len() < MAX_POOLED {
             free.push(std::mem::take(&mut self.memory));
         }
     }
@@ -72,9 +72,9 @@ mod tests {
             assert!(part.iter().all(|byte| *byte == 1) && part.len() == len - len / 3);
             assert!(second.iter().all(|byte| *byte == 2) && second.len() == len);
         }
-        let many: Vec<Bytes> = (0..2 * KEPT).map(|_| make(CAPACITY, 3)).collect();
+        let many: Vec<Bytes> = (0..2 * MAX_POOLED).map(|_| make(CAPACITY, 3)).collect();
         drop(many);
-        assert!(FREE.lock().len() <= KEPT);
+        assert!(FREE.lock().len() <= MAX_POOLED);
         assert_eq!(filled(CAPACITY, |_| Err("why")), Err("why"));
     }
 }

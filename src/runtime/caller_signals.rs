@@ -15,26 +15,27 @@ use super::cancel::Cancel;
 use super::worker::Worker;
 
 /// A wait that is younger is not looked at.
-const YOUNG: Duration = Duration::from_millis(50);
+const MIN_WAIT_AGE: Duration = Duration::from_millis(50);
 /// Between two looks; and at least as long as a look takes.
-const ROUND: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A signal that a program handles ends a wait when it is pending for so long:
 /// an ordinary sync is over by then, and its program sees no EINTR.
-const PATIENCE: Duration = Duration::from_millis(400);
+const HANDLED_SIGNAL_GRACE: Duration = Duration::from_millis(400);
 /// How long a program that exits by itself waits for its open files: the kernel
 /// drops signals that are sent to it then, SIGKILL too.
-const LEAVING: Duration = Duration::from_secs(10);
+const EXIT_GRACE: Duration = Duration::from_secs(10);
 /// Waits at a time. Each is a thread of a program, so there are fewer.
-const MOST: usize = 65_536;
+const MAX_WAITS: usize = 65_536;
 /// How long a thread that was signalled has its next waits looked at at once:
 /// one that is killed closes its files one by one.
-const DYING: Duration = Duration::from_secs(10);
+const DYING_WINDOW: Duration = Duration::from_secs(10);
 
 /// Signals by which somebody asks a program to end: HUP, INT, QUIT, TERM.
-const ASKED: u64 = bit(1) | bit(2) | bit(3) | bit(15);
+const TERMINATION_SIGNALS: u64 = bit(1) | bit(2) | bit(3) | bit(15);
 const KILL: u64 = bit(9);
 /// Without a handler these end nothing: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG, WINCH.
-const HARMLESS: u64 = bit(17) | bit(18) | bit(19) | bit(20) | bit(21) | bit(22) | bit(23) | bit(28);
+const NON_FATAL_SIGNALS: u64 =
+    bit(17) | bit(18) | bit(19) | bit(20) | bit(21) | bit(22) | bit(23) | bit(28);
 /// `PF_EXITING` of the flags in `/proc/TID/stat` (`include/linux/sched.h`).
 const EXITING: u64 = 0x4;
 
@@ -47,12 +48,12 @@ const fn bit(signal: u32) -> u64 {
 enum Verdict {
     /// Go on.
     Wait,
-    /// It handles one of [`ASKED`].
-    Asked,
+    /// It handles one of [`TERMINATION_SIGNALS`].
+    Handling,
     /// It exits by itself.
-    Exits,
+    Exiting,
     /// It ends, or is dead already.
-    Ends,
+    Terminating,
 }
 
 /// The masks in `/proc/TID/status`.
@@ -84,14 +85,14 @@ impl Signals {
     fn verdict(self, exit: Option<Exit>) -> Verdict {
         let open = self.pending & !self.blocked & !self.ignored;
         match exit {
-            Some(Exit::Killed) => return Verdict::Ends,
-            Some(Exit::Normal) => return Verdict::Exits,
+            Some(Exit::Killed) => return Verdict::Terminating,
+            Some(Exit::Normal) => return Verdict::Exiting,
             None => {}
         }
-        if self.pending & KILL != 0 || open & !self.caught & !HARMLESS != 0 {
-            Verdict::Ends
-        } else if open & self.caught & ASKED != 0 {
-            Verdict::Asked
+        if self.pending & KILL != 0 || open & !self.caught & !NON_FATAL_SIGNALS != 0 {
+            Verdict::Terminating
+        } else if open & self.caught & TERMINATION_SIGNALS != 0 {
+            Verdict::Handling
         } else {
             Verdict::Wait
         }
@@ -122,7 +123,7 @@ impl Exit {
     }
 }
 
-fn look(tid: u32) -> Verdict {
+fn probe(tid: u32) -> Verdict {
     // A thread that is gone waits for nothing; who asked for it may still.
     let Ok(status) = fs::read_to_string(format!("/proc/{tid}/status")) else {
         return Verdict::Wait;
@@ -134,8 +135,8 @@ fn look(tid: u32) -> Verdict {
 struct Entry {
     tid: u32,
     since: Instant,
-    /// Since when one of [`ASKED`] is pending.
-    asked: Option<Instant>,
+    /// Since when one of [`TERMINATION_SIGNALS`] is pending.
+    signalled_at: Option<Instant>,
     cancel: Cancel,
 }
 
@@ -208,21 +209,23 @@ impl Callers {
     pub fn watch(&self, tid: u32) -> Option<Watched> {
         let cancel = Cancel::default();
         let mut state = self.shared.state.lock();
-        if state.waits.len() >= MOST {
+        if state.waits.len() >= MAX_WAITS {
             return None;
         }
         let now = Instant::now();
-        let dying = state.dying.get(&tid).is_some_and(|at| at.elapsed() < DYING);
+        let dying = state.dying.get(&tid).is_some_and(|at| at.elapsed() < DYING_WINDOW);
         let id = state.next;
         state.next += 1;
-        state.waits.insert(id, Entry { tid, since: now, asked: None, cancel: cancel.clone() });
+        state
+            .waits
+            .insert(id, Entry { tid, since: now, signalled_at: None, cancel: cancel.clone() });
         // In its sleep between two looks it needs no call: this wait is young. Who
         // waits again and again would pay for each.
         if std::mem::take(&mut state.idle) {
             self.shared.wake.notify_all();
         }
         drop(state);
-        if dying && tid != 0 && matches!(look(tid), Verdict::Ends | Verdict::Exits) {
+        if dying && tid != 0 && matches!(probe(tid), Verdict::Terminating | Verdict::Exiting) {
             cancel.cancel();
         }
         Some(Watched { shared: Arc::clone(&self.shared), id, cancel })
@@ -253,34 +256,39 @@ impl Shared {
                     return;
                 }
                 let old = |(_, entry): &(&u64, &Entry)| {
-                    entry.tid != 0 && entry.since.elapsed() >= YOUNG && !entry.cancel.is_cancelled()
+                    entry.tid != 0
+                        && entry.since.elapsed() >= MIN_WAIT_AGE
+                        && !entry.cancel.is_cancelled()
                 };
                 state.waits.iter().filter(old).map(|(id, entry)| (*id, entry.tid)).collect()
             };
             let start = Instant::now();
             for (id, tid) in due {
-                self.judge(id, tid, look(tid));
+                self.apply_verdict(id, tid, probe(tid));
             }
             let took = start.elapsed();
             let mut state = self.state.lock();
-            state.dying.retain(|_, at| at.elapsed() < DYING);
+            state.dying.retain(|_, at| at.elapsed() < DYING_WINDOW);
             if !state.ended {
-                self.wake.wait_for(&mut state, ROUND.max(took));
+                self.wake.wait_for(&mut state, POLL_INTERVAL.max(took));
             }
         }
     }
 
-    fn judge(&self, id: u64, tid: u32, verdict: Verdict) {
+    fn apply_verdict(&self, id: u64, tid: u32, verdict: Verdict) {
         let mut state = self.state.lock();
         let Some(entry) = state.waits.get_mut(&id) else { return };
         let over = match verdict {
             Verdict::Wait => {
-                entry.asked = None;
+                entry.signalled_at = None;
                 false
             }
-            Verdict::Asked => entry.asked.get_or_insert_with(Instant::now).elapsed() >= PATIENCE,
-            Verdict::Exits => entry.since.elapsed() >= LEAVING,
-            Verdict::Ends => true,
+            Verdict::Handling => {
+                entry.signalled_at.get_or_insert_with(Instant::now).elapsed()
+                    >= HANDLED_SIGNAL_GRACE
+            }
+            Verdict::Exiting => entry.since.elapsed() >= EXIT_GRACE,
+            Verdict::Terminating => true,
         };
         if over {
             entry.cancel.cancel();
@@ -302,22 +310,22 @@ mod tests {
         let (int, usr1, chld, stop, term) = (bit(2), bit(10), bit(17), bit(19), bit(15));
         let cases = [
             (signals(0, 0, 0, 0), Verdict::Wait),
-            (signals(KILL, u64::MAX, 0, 0), Verdict::Ends),
-            (signals(int, 0, 0, 0), Verdict::Ends),
+            (signals(KILL, u64::MAX, 0, 0), Verdict::Terminating),
+            (signals(int, 0, 0, 0), Verdict::Terminating),
             (signals(int, int, 0, 0), Verdict::Wait),
             (signals(int, 0, int, 0), Verdict::Wait),
-            (signals(int, 0, 0, int), Verdict::Asked),
-            (signals(term, 0, 0, term), Verdict::Asked),
+            (signals(int, 0, 0, int), Verdict::Handling),
+            (signals(term, 0, 0, term), Verdict::Handling),
             // A database is sent these all the time.
             (signals(usr1 | chld, 0, 0, usr1 | chld), Verdict::Wait),
-            (signals(usr1, 0, 0, 0), Verdict::Ends),
+            (signals(usr1, 0, 0, 0), Verdict::Terminating),
             (signals(chld | stop, 0, 0, 0), Verdict::Wait),
         ];
         for (given, wanted) in cases {
             assert_eq!(given.verdict(None), wanted, "{given:?}");
         }
-        assert_eq!(signals(0, 0, 0, 0).verdict(Some(Exit::Killed)), Verdict::Ends);
-        assert_eq!(signals(0, 0, 0, 0).verdict(Some(Exit::Normal)), Verdict::Exits);
+        assert_eq!(signals(0, 0, 0, 0).verdict(Some(Exit::Killed)), Verdict::Terminating);
+        assert_eq!(signals(0, 0, 0, 0).verdict(Some(Exit::Normal)), Verdict::Exiting);
     }
 
     #[test]
@@ -327,7 +335,7 @@ mod tests {
         assert_eq!(Signals::parse(status), wanted);
         // This thread runs, and nothing is pending.
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
-        assert_eq!(look(tid), Verdict::Wait);
+        assert_eq!(probe(tid), Verdict::Wait);
         let stat = |flags: u64, code: u64| {
             let rest: Vec<String> = (0..42).map(|n| n.to_string()).collect();
             format!("7 (a) name) D 1 1 1 1 1 {flags} {} {code}\n", rest.join(" "))
@@ -366,7 +374,7 @@ mod tests {
             drop(callers.watch(tid).unwrap());
             std::thread::yield_now();
         }
-        let looks = start.elapsed().as_millis() / ROUND.as_millis();
+        let looks = start.elapsed().as_millis() / POLL_INTERVAL.as_millis();
         let wakes = callers.shared.state.lock().wakes;
         assert!(u128::from(wakes) <= looks + 2, "{wakes} for {looks} looks");
     }

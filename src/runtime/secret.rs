@@ -16,9 +16,9 @@ use super::worker::Worker;
 use crate::types::Secret;
 
 /// The longest secret, in bytes.
-const MOST: u64 = 64 << 10;
+const MAX_SECRET_BYTES: u64 = 64 << 10;
 /// How long a program may take to give one.
-const COMMAND: Duration = Duration::from_secs(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where a secret is; never the secret itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,8 +53,8 @@ impl SecretSource {
             Self::Variable(name) => std::env::var(name).map_err(|_| {
                 format!("the environment variable {name} is not set for the daemon")
             })?,
-            Self::File(path) => of_file(path)?,
-            Self::Command(text) => of_command(text)?,
+            Self::File(path) => read_from_file(path)?,
+            Self::Command(text) => read_from_command(text)?,
         };
         let text = text.trim_end();
         if text.is_empty() {
@@ -98,7 +98,7 @@ impl fmt::Display for SecretSource {
     }
 }
 
-fn of_file(path: &Path) -> Result<String, String> {
+fn read_from_file(path: &Path) -> Result<String, String> {
     let shown = path.display();
     let fail = |error: std::io::Error| format!("{shown}: {error}");
     let file = std::fs::File::open(path).map_err(fail)?;
@@ -114,15 +114,15 @@ fn of_file(path: &Path) -> Result<String, String> {
     if owner != 0 && owner != rustix::process::geteuid().as_raw() {
         return Err(format!("{shown} belongs to user {owner}, who may change it: chown it"));
     }
-    if metadata.len() > MOST {
+    if metadata.len() > MAX_SECRET_BYTES {
         return Err(format!("{shown} is too long for a secret"));
     }
     let mut text = String::new();
-    file.take(MOST).read_to_string(&mut text).map_err(fail)?;
+    file.take(MAX_SECRET_BYTES).read_to_string(&mut text).map_err(fail)?;
     Ok(text)
 }
 
-fn of_command(text: &str) -> Result<String, String> {
+fn read_from_command(text: &str) -> Result<String, String> {
     let fail = |error: std::io::Error| format!("`{text}` cannot be run: {error}");
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -133,22 +133,25 @@ fn of_command(text: &str) -> Result<String, String> {
     let (sender, receiver) = channel();
     let run = move || {
         let mut bytes = Vec::new();
-        let read = output.map_or(Ok(0), |pipe| pipe.take(MOST + 1).read_to_end(&mut bytes));
+        let read =
+            output.map_or(Ok(0), |pipe| pipe.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
         // Who does not listen any more killed it.
         sender.send(read.map(|_| bytes)).unwrap_or_default();
     };
     Worker::new("cairn-secret").run(run).map_err(fail)?;
-    let read = receiver.recv_timeout(COMMAND);
-    if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MOST)
+    let read = receiver.recv_timeout(COMMAND_TIMEOUT);
+    if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES)
         && let Err(error) = kill_process_group(group, Signal::KILL)
     {
         tracing::debug!(%error, "a program that gives a secret has ended by itself");
     }
     let status = child.wait().map_err(fail)?;
     let bytes = read
-        .map_err(|_| format!("`{text}` gave no secret within {COMMAND:?}: does it ask something?"))?
+        .map_err(|_| {
+            format!("`{text}` gave no secret within {COMMAND_TIMEOUT:?}: does it ask something?")
+        })?
         .map_err(fail)?;
-    if bytes.len() as u64 > MOST {
+    if bytes.len() as u64 > MAX_SECRET_BYTES {
         return Err(format!("`{text}` printed too much for a secret"));
     }
     if !status.success() {

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 /// Bytes of a place in the file: one write of the kernel's.
-const PLACE: u64 = 1 << 20;
+const SLOT_BYTES: u64 = 1 << 20;
 /// Places at most.
-const PLACES: u64 = 16_384;
+const MAX_SLOTS: u64 = 16_384;
 /// Where a filesystem has no `O_TMPFILE`.
-const NAME: &str = "waiting";
+const FALLBACK_NAME: &str = "waiting";
 
 #[derive(Default)]
 struct State {
@@ -24,25 +24,25 @@ struct State {
     file: Option<Arc<File>>,
     /// Places that were used and are free, and how many there are in all.
     free: Vec<u64>,
-    places: u64,
+    slots: u64,
 }
 
 /// Keeps bytes for who waits.
 pub struct Spool {
     dir: PathBuf,
-    most: usize,
+    memory_limit: usize,
     state: Mutex<State>,
 }
 
-enum Place {
+enum Storage {
     Memory(Vec<u8>),
-    File { file: Arc<File>, place: u64, len: usize },
+    File { file: Arc<File>, slot: u64, len: usize },
 }
 
 /// Bytes that are kept until this is dropped.
 pub struct Held {
     spool: Arc<Spool>,
-    place: Place,
+    storage: Storage,
 }
 
 fn unnamed(dir: &Path) -> io::Result<File> {
@@ -51,7 +51,7 @@ fn unnamed(dir: &Path) -> io::Result<File> {
     let flag = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
     let opened = options.clone().custom_flags(flag).open(dir);
     opened.or_else(|_| {
-        let path = dir.join(NAME);
+        let path = dir.join(FALLBACK_NAME);
         let file = options.create(true).truncate(true).open(&path)?;
         std::fs::remove_file(path)?;
         Ok(file)
@@ -59,22 +59,22 @@ fn unnamed(dir: &Path) -> io::Result<File> {
 }
 
 impl Spool {
-    /// Keeps up to `most` bytes in memory, and others on the disk of `dir`.
+    /// Keeps up to `memory_limit` bytes in memory, and others on the disk of `dir`.
     #[must_use]
-    pub fn new(dir: &Path, most: usize) -> Arc<Self> {
-        Arc::new(Self { dir: dir.to_owned(), most, state: Mutex::default() })
+    pub fn new(dir: &Path, memory_limit: usize) -> Arc<Self> {
+        Arc::new(Self { dir: dir.to_owned(), memory_limit, state: Mutex::default() })
     }
 
     /// Keeps a copy in memory, when there is room.
     #[must_use]
     pub fn in_memory(self: &Arc<Self>, bytes: &[u8]) -> Option<Held> {
         let mut state = self.state.lock();
-        if state.memory + bytes.len() > self.most {
+        if state.memory + bytes.len() > self.memory_limit {
             return None;
         }
         state.memory += bytes.len();
         drop(state);
-        Some(Held { spool: Arc::clone(self), place: Place::Memory(bytes.to_vec()) })
+        Some(Held { spool: Arc::clone(self), storage: Storage::Memory(bytes.to_vec()) })
     }
 
     /// Keeps a copy on the disk.
@@ -83,7 +83,7 @@ impl Spool {
     /// Of the disk; `StorageFull` when too many wait; `InvalidInput` for more than a
     /// mebibyte.
     pub fn on_disk(self: &Arc<Self>, bytes: &[u8]) -> io::Result<Held> {
-        if bytes.len() as u64 > PLACE {
+        if bytes.len() as u64 > SLOT_BYTES {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let mut state = self.state.lock();
@@ -92,18 +92,18 @@ impl Spool {
         } else {
             Arc::clone(state.file.insert(Arc::new(unnamed(&self.dir)?)))
         };
-        let place = match state.free.pop() {
-            Some(place) => place,
-            None if state.places == PLACES => return Err(io::ErrorKind::StorageFull.into()),
+        let slot = match state.free.pop() {
+            Some(slot) => slot,
+            None if state.slots == MAX_SLOTS => return Err(io::ErrorKind::StorageFull.into()),
             None => {
-                state.places += 1;
-                state.places - 1
+                state.slots += 1;
+                state.slots - 1
             }
         };
         drop(state);
-        let place = Place::File { file: Arc::clone(&file), place, len: bytes.len() };
+        let storage = Storage::File { file: Arc::clone(&file), slot, len: bytes.len() };
         // Dropped with an error it gives its place back.
-        let held = Held { spool: Arc::clone(self), place };
+        let held = Held { spool: Arc::clone(self), storage };
         held.store(bytes)?;
         Ok(held)
     }
@@ -112,15 +112,15 @@ impl Spool {
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.memory as u64, state.places - state.free.len() as u64)
+        (state.memory as u64, state.slots - state.free.len() as u64)
     }
 }
 
 impl Held {
     fn store(&self, bytes: &[u8]) -> io::Result<()> {
-        match &self.place {
-            Place::Memory(_) => Ok(()),
-            Place::File { file, place, .. } => file.write_all_at(bytes, place * PLACE),
+        match &self.storage {
+            Storage::Memory(_) => Ok(()),
+            Storage::File { file, slot, .. } => file.write_all_at(bytes, slot * SLOT_BYTES),
         }
     }
 
@@ -129,11 +129,11 @@ impl Held {
     /// # Errors
     /// Of the disk.
     pub fn bytes(&self) -> io::Result<Cow<'_, [u8]>> {
-        match &self.place {
-            Place::Memory(bytes) => Ok(Cow::Borrowed(bytes)),
-            Place::File { file, place, len } => {
+        match &self.storage {
+            Storage::Memory(bytes) => Ok(Cow::Borrowed(bytes)),
+            Storage::File { file, slot, len } => {
                 let mut bytes = vec![0; *len];
-                file.read_exact_at(&mut bytes, place * PLACE)?;
+                file.read_exact_at(&mut bytes, slot * SLOT_BYTES)?;
                 Ok(Cow::Owned(bytes))
             }
         }
@@ -143,11 +143,11 @@ impl Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let mut state = self.spool.state.lock();
-        match &self.place {
-            Place::Memory(bytes) => state.memory -= bytes.len(),
-            Place::File { place, .. } => {
-                state.free.push(*place);
-                if state.free.len() as u64 == state.places {
+        match &self.storage {
+            Storage::Memory(bytes) => state.memory -= bytes.len(),
+            Storage::File { slot, .. } => {
+                state.free.push(*slot);
+                if state.free.len() as u64 == state.slots {
                     // Its space is the disk's again.
                     *state = State { memory: state.memory, ..State::default() };
                 }
@@ -179,7 +179,7 @@ mod tests {
         assert_eq!(spool.held(), (2 << 20, 8));
         // Places are used again, and memory first.
         held.extend((30..35).map(hold));
-        assert_eq!((spool.held(), spool.state.lock().places), ((3 << 20, 12), 17));
+        assert_eq!((spool.held(), spool.state.lock().slots), ((3 << 20, 12), 17));
         assert!(held[14].bytes().unwrap() == piece(34) && held[5].bytes().unwrap() == piece(15));
         assert!(spool.on_disk(&vec![0; (1 << 20) + 1]).is_err());
         held.clear();

@@ -22,7 +22,7 @@ use crate::runtime::{Room, Writeback};
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OpenHow {
+pub(crate) enum OpenMode {
     /// It must exist.
     Read,
     /// It must exist.
@@ -44,7 +44,7 @@ pub(crate) struct FileStat {
 
 /// Names and directories.
 pub(crate) trait Disk: Send + Sync + Debug + 'static {
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Arc<dyn DiskFile>>;
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// Never replaces: `AlreadyExists` when `to` is there.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -83,14 +83,14 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
 }
 
 /// The machine's own, each file open for as long as it is held: see
-/// [`super::file_pool::machine`].
+/// [`super::file_pool::system_disk`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RealDisk;
 
 impl Disk for RealDisk {
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
-        options.read(true).write(how != OpenHow::Read).create_new(how == OpenHow::CreateNew);
+        options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::CreateNew);
         Ok(Arc::new(RealFile(options.open(path)?, Mutex::default())))
     }
 

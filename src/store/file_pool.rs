@@ -12,7 +12,7 @@
 //! Nobody else may write such a file: while it is closed, its size is remembered.
 //!
 //! Lock order: a file's `syncing`, its `state`, then the pool's `order` or the
-//! file's `told`. No file's lock is waited for while another's is held.
+//! file's `cached_stat`. No file's lock is waited for while another's is held.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,19 +22,20 @@ use std::sync::{Arc, LazyLock, Weak};
 
 use parking_lot::Mutex;
 
-use super::disk::{Disk, DiskFile, FileStat, OpenHow, RealDisk};
+use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk};
 use crate::runtime::{Room, descriptor_share};
 
 /// Descriptors that are held at most, where many are allowed.
-const MOST: usize = 4096;
+const MAX_OPEN_FILES: usize = 4096;
 
 /// The machine's own disk. The limit is the process's, so the pool is, too.
-static MACHINE: LazyLock<Arc<dyn Disk>> =
-    LazyLock::new(|| Arc::new(PooledDisk::new(Arc::new(RealDisk), descriptor_share(4, MOST))));
+static SYSTEM_DISK: LazyLock<Arc<dyn Disk>> = LazyLock::new(|| {
+    Arc::new(PooledDisk::new(Arc::new(RealDisk), descriptor_share(4, MAX_OPEN_FILES)))
+});
 
 /// The machine's own disk, with a bounded number of open files.
-pub(super) fn machine() -> Arc<dyn Disk> {
-    Arc::clone(&MACHINE)
+pub(super) fn system_disk() -> Arc<dyn Disk> {
+    Arc::clone(&SYSTEM_DISK)
 }
 
 #[derive(Debug)]
@@ -50,7 +51,7 @@ struct Slot {
     state: Mutex<State>,
     /// While it is closed, and while it is being: who asks opens nothing, and does
     /// not wait for the sync.
-    told: Mutex<Option<FileStat>>,
+    cached_stat: Mutex<Option<FileStat>>,
     /// Held over a sync: the kernel tells of lost bytes once, so who comes second
     /// waits for what the first is told.
     syncing: Mutex<()>,
@@ -69,11 +70,11 @@ struct State {
 
 impl Pool {
     /// Closes files until there is room for one more.
-    fn make_room(&self) {
+    fn evict_idle(&self) {
         // Each is looked at twice at most: the first look takes its mark.
-        let mut looks = 2 * self.order.lock().len();
-        while self.open.load(Ordering::Acquire) >= self.limit && looks > 0 {
-            looks -= 1;
+        let mut attempts = 2 * self.order.lock().len();
+        while self.open.load(Ordering::Acquire) >= self.limit && attempts > 0 {
+            attempts -= 1;
             let Some(weak) = self.order.lock().pop_front() else { return };
             let Some(slot) = weak.upgrade() else { continue };
             if slot.used.swap(false, Ordering::AcqRel) || !slot.close(self) {
@@ -102,7 +103,7 @@ impl Slot {
             state.file = Some(file);
             return false;
         }
-        *self.told.lock() = file.stat().ok();
+        *self.cached_stat.lock() = file.stat().ok();
         if state.dirty {
             if let Err(error) = file.sync_data() {
                 tracing::error!(%error, path = %state.path.display(), "a file cannot be synced");
@@ -120,23 +121,23 @@ impl Slot {
 /// more. What is only read is not its concern: segments have a bounded cache.
 #[derive(Debug, Clone)]
 pub(super) struct PooledDisk {
-    below: Arc<dyn Disk>,
+    inner: Arc<dyn Disk>,
     pool: Arc<Pool>,
 }
 
 impl PooledDisk {
-    pub fn new(below: Arc<dyn Disk>, limit: usize) -> Self {
+    pub fn new(inner: Arc<dyn Disk>, limit: usize) -> Self {
         let (open, order) = (AtomicUsize::new(0), Mutex::default());
-        Self { below, pool: Arc::new(Pool { limit, open, order }) }
+        Self { inner, pool: Arc::new(Pool { limit, open, order }) }
     }
 
-    fn open_pooled(&self, path: &Path, how: OpenHow) -> io::Result<PooledFile> {
-        self.pool.make_room();
-        let file = Some(self.below.open(path, how)?);
+    fn open_pooled(&self, path: &Path, mode: OpenMode) -> io::Result<PooledFile> {
+        self.pool.evict_idle();
+        let file = Some(self.inner.open(path, mode)?);
         let state = State { path: path.to_owned(), file, dirty: false, failed: false };
         let slot = Arc::new(Slot {
             state: Mutex::new(state),
-            told: Mutex::default(),
+            cached_stat: Mutex::default(),
             syncing: Mutex::default(),
             used: AtomicBool::new(true),
         });
@@ -146,35 +147,37 @@ impl PooledDisk {
 }
 
 impl Disk for PooledDisk {
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Arc<dyn DiskFile>> {
-        match how {
-            OpenHow::Read => self.below.open(path, how),
-            OpenHow::ReadWrite | OpenHow::CreateNew => Ok(Arc::new(self.open_pooled(path, how)?)),
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+        match mode {
+            OpenMode::Read => self.inner.open(path, mode),
+            OpenMode::ReadWrite | OpenMode::CreateNew => {
+                Ok(Arc::new(self.open_pooled(path, mode)?))
+            }
         }
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.below.rename(from, to)
+        self.inner.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.below.remove(path)
+        self.inner.remove(path)
     }
 
     fn make_dir(&self, path: &Path) -> io::Result<()> {
-        self.below.make_dir(path)
+        self.inner.make_dir(path)
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.below.sync_dir(path)
+        self.inner.sync_dir(path)
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.below.list(path)
+        self.inner.list(path)
     }
 
     fn space(&self, path: &Path) -> io::Result<Room> {
-        self.below.space(path)
+        self.inner.space(path)
     }
 }
 
@@ -194,11 +197,11 @@ impl PooledFile {
                 return Ok(Arc::clone(file));
             }
             // Another's lock is taken there: not under this one's.
-            self.disk.pool.make_room();
+            self.disk.pool.evict_idle();
             let mut state = self.slot.state.lock();
             if state.file.is_none() {
-                state.file = Some(self.disk.below.open(&state.path, OpenHow::ReadWrite)?);
-                *self.slot.told.lock() = None;
+                state.file = Some(self.disk.inner.open(&state.path, OpenMode::ReadWrite)?);
+                *self.slot.cached_stat.lock() = None;
                 self.disk.pool.opened(&self.slot);
             }
         }
@@ -229,8 +232,8 @@ impl DiskFile for PooledFile {
     }
 
     fn stat(&self) -> io::Result<FileStat> {
-        let told = *self.slot.told.lock();
-        told.map_or_else(|| self.file()?.stat(), Ok)
+        let cached_stat = *self.slot.cached_stat.lock();
+        cached_stat.map_or_else(|| self.file()?.stat(), Ok)
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -295,7 +298,7 @@ mod tests {
     }
 
     fn create(disk: &PooledDisk, path: &Path) -> PooledFile {
-        disk.open_pooled(path, OpenHow::CreateNew).unwrap()
+        disk.open_pooled(path, OpenMode::CreateNew).unwrap()
     }
 
     fn open_files(disk: &PooledDisk) -> usize {
@@ -390,9 +393,9 @@ mod tests {
         file.write_at(0, b"old").unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
         // A writer has the file; another's sync begins and ends; it writes.
-        file.change(|below| {
+        file.change(|inner| {
             file.sync_data()?;
-            below.write_at(0, b"new")
+            inner.write_at(0, b"new")
         })
         .unwrap();
         drop(evict(&disk, &file));
@@ -400,7 +403,7 @@ mod tests {
         for seed in 0..8 {
             sim.crash(&mut fastrand::Rng::with_seed(seed));
             let mut bytes = [0; 3];
-            sim.open(path, OpenHow::Read).unwrap().read_at(0, &mut bytes).unwrap();
+            sim.open(path, OpenMode::Read).unwrap().read_at(0, &mut bytes).unwrap();
             assert_eq!(&bytes, b"new", "seed {seed}");
         }
     }

@@ -17,7 +17,7 @@ pub(crate) enum SegmentKind {
 }
 
 /// The newest id given in this process, without its kind bit.
-static NEWEST: AtomicU64 = AtomicU64::new(0);
+static LAST_ID: AtomicU64 = AtomicU64::new(0);
 
 /// A new id: microseconds since 1970, raised where needed so that ids only
 /// grow, then the kind bit. Time makes an id new across restarts even when the
@@ -26,13 +26,13 @@ pub(crate) fn new_id(kind: SegmentKind) -> SegmentId {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let micros = u64::try_from(now.as_micros()).unwrap_or(0);
     let raise = |last: u64| micros.max(last + 1);
-    let last = NEWEST.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(raise(last)));
+    let last = LAST_ID.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(raise(last)));
     SegmentId(raise(last.unwrap_or(0)) << 1 | kind as u64)
 }
 
 /// Makes later ids larger than one that exists (the clock may have gone back).
 pub(crate) fn note_id(seen: SegmentId) {
-    NEWEST.fetch_max(seen.0 >> 1, Ordering::Relaxed);
+    LAST_ID.fetch_max(seen.0 >> 1, Ordering::Relaxed);
 }
 
 pub(crate) fn kind(id: SegmentId) -> SegmentKind {

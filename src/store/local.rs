@@ -11,15 +11,15 @@ use super::cache::budget::Budget;
 use super::cache::read_cache::ReadCache;
 use super::disk::{Disk, DiskFile};
 use super::error::StoreError;
-use super::file_pool::machine;
-use super::gc::recent::Recent;
+use super::file_pool::system_disk;
+use super::gc::recent::RecentBlocks;
 use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::Layout;
 use super::options::StoreOptions;
-use super::segments::open_files::Files;
+use super::segments::open_files::OpenSegments;
 use super::segments::pack::PackWriter;
 use super::staging::overlay::{Staging, StagingOptions};
-use super::staging::retired::Asides;
+use super::staging::retired::RetiredFiles;
 use crate::runtime::{buffers, descriptor_share};
 use crate::telemetry;
 use crate::types::{Block, Cid, Ino, SegmentId, cid};
@@ -57,23 +57,23 @@ pub struct LocalStore {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) layout: Layout,
     pub(super) index: Arc<dyn BlockIndex>,
-    pub(super) files: Files,
+    pub(super) files: OpenSegments,
     pub(super) packs: PackWriter,
     pub(super) cache: ReadCache,
     pub(super) poisoned: Arc<AtomicBool>,
-    pub(super) gate: RwLock<Recent>,
+    pub(super) gate: RwLock<RecentBlocks>,
     /// One collection at a time.
     pub(super) collecting: Mutex<()>,
     pub(super) holds: Arc<AtomicUsize>,
-    /// Commits that run, by the generation of [`Recent`] they began in.
+    /// Commits that run, by the generation of [`RecentBlocks`] they began in.
     pub(super) commits: [AtomicUsize; 2],
     /// Segments whose staging may still be sealed, with its file.
     pub(super) sealing: Mutex<Vec<(SegmentId, Weak<dyn DiskFile>)>>,
-    pub(super) asides: Arc<Asides>,
+    pub(super) retired: Arc<RetiredFiles>,
     pub(super) used: Mutex<Option<u64>>,
     pub(super) budget: Option<Budget>,
     /// Bytes that may be written before the disk is asked for its space again.
-    room: AtomicU64,
+    space_credit: AtomicU64,
 }
 
 /// Free bytes of the disk that file data leaves alone. The metadata stops adding
@@ -82,7 +82,7 @@ pub struct LocalStore {
 /// and 8 what a commit adds beside the data.
 pub(super) const RESERVE_BYTES: u64 = 80 << 20;
 /// Room that is taken at a time.
-const ROOM_BYTES: u64 = 8 << 20;
+const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
 impl LocalStore {
     /// Opens or makes the store in `dir` (`segments/`, `packs/`, `staging/`), cuts
@@ -99,7 +99,7 @@ impl LocalStore {
         index: Arc<dyn BlockIndex>,
         options: StoreOptions,
     ) -> Result<Self, StoreError> {
-        Self::open_on(machine(), dir, index, &options)
+        Self::open_on(system_disk(), dir, index, &options)
     }
 
     pub(crate) fn open_on(
@@ -121,7 +121,7 @@ impl LocalStore {
         );
         super::recover::recover(disk.as_ref(), &layout, index.as_ref(), &packs)?;
         Ok(Self {
-            files: Files::new(
+            files: OpenSegments::new(
                 disk.clone(),
                 layout.clone(),
                 descriptor_share(8, options.open_files.max(16)),
@@ -132,15 +132,15 @@ impl LocalStore {
             index,
             packs,
             poisoned,
-            gate: RwLock::new(Recent::new()),
+            gate: RwLock::new(RecentBlocks::new()),
             collecting: Mutex::new(()),
             holds: Arc::default(),
             commits: Default::default(),
             sealing: Mutex::default(),
-            asides: Arc::default(),
+            retired: Arc::default(),
             used: Mutex::default(),
             budget,
-            room: AtomicU64::new(0),
+            space_credit: AtomicU64::new(0),
         })
     }
 
@@ -151,7 +151,7 @@ impl LocalStore {
     /// `Index`, `Io`.
     pub fn contains(&self, cid: &Cid) -> Result<bool, StoreError> {
         let recent = self.gate.read();
-        self.is_here(&recent, cid)
+        self.is_present(&recent, cid)
     }
 
     /// The whole block, verified at first use; `None` when it is not here.
@@ -183,9 +183,9 @@ impl LocalStore {
         let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
         let inside =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
-        if inside && buf.len() == location.len as usize && !ReadCache::takes(buf.len()) {
+        if inside && buf.len() == location.len as usize && !ReadCache::is_cacheable(buf.len()) {
             // Hashed where it is wanted: a stream is copied once less.
-            self.follow(cid, location, |place| self.fill(cid, place, buf))?;
+            self.retry_if_moved(cid, location, |location| self.fill(cid, location, buf))?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
             let data = slot.take().map_or_else(|| self.load(cid, location), Ok)?;
@@ -212,8 +212,8 @@ impl LocalStore {
     /// # Errors
     /// `NoSpace` when the disk has little but its reserve; `Io`.
     pub fn admit(&self, bytes: u64, owed: u64) -> Result<(), StoreError> {
-        let take = |room: u64| room.checked_sub(bytes);
-        if self.room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
+        let take = |space_credit: u64| space_credit.checked_sub(bytes);
+        if self.space_credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             return Ok(());
         }
         let root = self.layout.root();
@@ -221,14 +221,15 @@ impl LocalStore {
         let free = space.available.saturating_sub(RESERVE_BYTES).saturating_sub(owed);
         let left = free.checked_sub(bytes);
         // Others write to the disk, too.
-        self.room.store(left.map_or(0, |left| (left / 4).min(ROOM_BYTES)), Ordering::Relaxed);
+        self.space_credit
+            .store(left.map_or(0, |left| (left / 4).min(SPACE_CREDIT_BYTES)), Ordering::Relaxed);
         left.map(drop).ok_or(StoreError::NoSpace)
     }
 
     /// Bytes in the cache of blocks, and places known to be verified.
     #[must_use]
     pub fn cached(&self) -> (u64, u64) {
-        self.cache.held()
+        self.cache.usage()
     }
 
     /// Up to `limit` blocks after `after`, with their lengths, in the order of
@@ -238,7 +239,7 @@ impl LocalStore {
     /// `Index`.
     pub fn list(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, u64)>, StoreError> {
         let page = self.index.page(after, limit)?;
-        Ok(page.into_iter().map(|(cid, place)| (cid, place.len.into())).collect())
+        Ok(page.into_iter().map(|(cid, location)| (cid, location.len.into())).collect())
     }
 
     /// The folder.
@@ -289,11 +290,11 @@ impl LocalStore {
     /// Whether an indexed block matches its hash: what rotted is not spread to what is
     /// written now.
     fn is_good(&self, cid: &Cid) -> Result<bool, StoreError> {
-        let Some(place) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
-        if self.cache.is_verified(&place) {
+        let Some(location) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
+        if self.cache.is_verified(&location) {
             return Ok(true);
         }
-        match self.load(cid, place) {
+        match self.load(cid, location) {
             Ok(_) => Ok(true),
             Err(
                 error @ (StoreError::Corrupt { .. }
@@ -301,7 +302,7 @@ impl LocalStore {
                 | StoreError::Io { .. }),
             ) => {
                 tracing::warn!(%error, "a local block is bad; it is written anew");
-                self.cache.forget(cid, Some(&place));
+                self.cache.forget(cid, Some(&location));
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -328,13 +329,13 @@ impl LocalStore {
             let reason = format!("bytes offered to repair {} do not match it", block.cid);
             return Err(StoreError::invalid(self.layout.root(), reason));
         }
-        let ticket = self.put_again(block)?;
+        let ticket = self.put_replacement(block)?;
         self.sync(ticket)
     }
 
     /// Puts bytes that the caller has hashed in the place of a bad or missing block;
     /// durable and indexed after `sync`. Until then a crash brings back what was before.
-    pub(super) fn put_again(&self, block: &Block) -> Result<PackTicket, StoreError> {
+    pub(super) fn put_replacement(&self, block: &Block) -> Result<PackTicket, StoreError> {
         let recent = self.gate.read();
         self.cache.forget(&block.cid, self.find(&block.cid)?.as_ref());
         self.put(&recent, &[block], true)
@@ -345,7 +346,7 @@ impl LocalStore {
     pub fn stage(&self, ino: Ino, base_size: u64, options: StagingOptions) -> Staging {
         let disk = self.disk.clone();
         let mut staging = Staging::on(disk, &self.layout.staging(), ino, base_size, options);
-        staging.asides = self.asides.clone();
+        staging.retired = self.retired.clone();
         staging
     }
 
@@ -363,7 +364,7 @@ impl LocalStore {
         let disk = self.disk.clone();
         let dir = self.layout.staging();
         let mut staging = Staging::adopt_on(disk, &dir, ino, sizes, pages, options)?;
-        staging.asides = self.asides.clone();
+        staging.retired = self.retired.clone();
         Ok(staging)
     }
 
@@ -395,23 +396,23 @@ impl LocalStore {
 
     pub(super) fn put(
         &self,
-        recent: &Recent,
+        recent: &RecentBlocks,
         blocks: &[&Block],
         again: bool,
     ) -> Result<PackTicket, StoreError> {
         for block in blocks {
             recent.touch(&block.cid);
         }
-        let (places, ticket) = self.packs.append(blocks, again)?;
-        for (block, place) in blocks.iter().zip(&places) {
-            self.cache.set_verified(place);
+        let (locations, ticket) = self.packs.append(blocks, again)?;
+        for (block, location) in blocks.iter().zip(&locations) {
+            self.cache.set_verified(location);
             self.cache.put(&block.cid, &block.data);
         }
         self.note_used(blocks.iter().map(|block| block.data.len() as u64 + 40).sum());
         Ok(PackTicket(ticket))
     }
 
-    fn is_here(&self, recent: &Recent, cid: &Cid) -> Result<bool, StoreError> {
+    fn is_present(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool, StoreError> {
         if self.packs.pending(cid).is_some() {
             recent.touch(cid);
             return Ok(true);
@@ -420,7 +421,7 @@ impl LocalStore {
     }
 
     /// Pending blocks do not count: their sync is still to be waited for.
-    fn is_indexed(&self, recent: &Recent, cid: &Cid) -> Result<bool, StoreError> {
+    fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool, StoreError> {
         if identity(cid).is_some() {
             return Ok(true);
         }
@@ -453,11 +454,11 @@ impl LocalStore {
 
     /// Reads and, at first use, hashes.
     pub(super) fn load(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
-        self.follow(cid, location, |place| self.load_from(cid, place))
+        self.retry_if_moved(cid, location, |location| self.load_from(cid, location))
     }
 
     /// When a repair moved the block in the meantime, the new place is tried.
-    fn follow<T>(
+    fn retry_if_moved<T>(
         &self,
         cid: &Cid,
         mut location: Location,

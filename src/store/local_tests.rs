@@ -93,10 +93,10 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
         let ticket = store.append(std::slice::from_ref(&block)).unwrap();
         store.sync(ticket).unwrap();
         drop(store);
-        let place = index.get(&block.cid).unwrap().unwrap();
-        let path = dir.path().join("packs").join(format!("{}.car", place.segment));
+        let location = index.get(&block.cid).unwrap().unwrap();
+        let path = dir.path().join("packs").join(format!("{}.car", location.segment));
         let mut bytes = std::fs::read(&path).unwrap();
-        bytes[place.offset as usize + 5] ^= 1;
+        bytes[location.offset as usize + 5] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
         let store = open(dir.path(), &index);
         assert!(matches!(store.get(&block.cid), Err(StoreError::Corrupt { .. })));

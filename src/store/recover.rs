@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::disk::{Disk, OpenHow};
+use super::disk::{Disk, OpenMode};
 use super::error::StoreError;
 use super::index::BlockIndex;
 use super::layout::{self, Layout, SegmentKind};
@@ -49,7 +49,7 @@ pub(super) fn recover(
         }
         let path = layout.file(mark.segment);
         let io = |e| StoreError::io(&path, e);
-        let file = disk.open(&path, OpenHow::ReadWrite).map_err(io)?;
+        let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
         let len = file.stat().map_err(io)?.len;
         if len > mark.len {
             tracing::info!(pack = %mark.segment, from = len, to = mark.len, "unindexed tail is cut");
@@ -66,7 +66,7 @@ pub(super) fn recover(
     for id in found {
         let path = layout.file(id);
         let io = |e| StoreError::io(&path, e);
-        if disk.open(&path, OpenHow::Read).map_err(io)?.stat().map_err(io)?.len <= PREFIX_LEN {
+        if disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len <= PREFIX_LEN {
             disk.remove(&path).map_err(io)?;
         } else {
             tracing::warn!(pack = %id, "no block of this pack is indexed");

@@ -9,7 +9,7 @@ use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 
-use super::disk::{Disk, DiskFile, FileStat, OpenHow};
+use super::disk::{Disk, DiskFile, FileStat, OpenMode};
 use crate::runtime::Room;
 
 /// What a disk writes at once or not at all.
@@ -226,13 +226,13 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
-    fn open(&self, path: &Path, how: OpenHow) -> io::Result<Arc<dyn DiskFile>> {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.0.lock();
         state.check()?;
-        let inode = match (state.names.get(path), how) {
-            (Some(_), OpenHow::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
+        let inode = match (state.names.get(path), mode) {
+            (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(inode), _) => *inode,
-            (None, OpenHow::CreateNew) => {
+            (None, OpenMode::CreateNew) => {
                 let inode = state.inodes.len() as u64;
                 state.inodes.insert(inode, Inode::default());
                 state.names.insert(path.to_owned(), inode);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::disk::OpenHow;
+use super::disk::OpenMode;
 use super::error::StoreError;
 use super::layout;
 use super::local::{LocalStore, StoreUsage, VerifyProblem};
@@ -30,25 +30,25 @@ impl LocalStore {
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
             // In the disk's order, not in that of the hashes.
-            page.sort_by_key(|(_, place)| (place.segment, place.offset));
-            for (cid, place) in page {
+            page.sort_by_key(|(_, location)| (location.segment, location.offset));
+            for (cid, location) in page {
                 let _gate = self.gate.read();
-                let checked = match (deep, self.files.holds(&place)) {
-                    (true, Ok(true)) => self.rehash(&cid, &place),
+                let checked = match (deep, self.files.holds(&location)) {
+                    (true, Ok(true)) => self.rehash(&cid, &location),
                     (false, Ok(true)) => Ok(()),
                     (_, Ok(false)) => {
-                        Err(StoreError::SegmentMissing { cid, segment: place.segment })
+                        Err(StoreError::SegmentMissing { cid, segment: location.segment })
                     }
                     (_, Err(error)) => Err(error),
                 };
                 // A block that was moved or dropped meanwhile is no problem.
                 if let Err(error) = checked
-                    && self.index.get(&cid)? == Some(place)
+                    && self.index.get(&cid)? == Some(location)
                 {
                     report(VerifyProblem { cid, error });
                 }
                 blocks += 1;
-                bytes += u64::from(place.len);
+                bytes += u64::from(location.len);
             }
             progress(blocks, bytes);
         }
@@ -78,7 +78,7 @@ impl LocalStore {
             used
         } else {
             let mut used = 0;
-            self.each_file(&mut |id| {
+            self.for_each_segment(&mut |id| {
                 used += self.allocated(id)?;
                 Ok(())
             })?;
@@ -94,7 +94,7 @@ impl LocalStore {
 
     pub(super) fn allocated(&self, id: SegmentId) -> Result<u64, StoreError> {
         let path = self.layout.file(id);
-        match self.disk.open(&path, OpenHow::Read).and_then(|file| file.stat()) {
+        match self.disk.open(&path, OpenMode::Read).and_then(|file| file.stat()) {
             Ok(stat) => Ok(stat.allocated),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(0),
             Err(e) => Err(StoreError::io(&path, e)),
@@ -102,7 +102,7 @@ impl LocalStore {
     }
 
     /// Visits every segment file, packs first.
-    pub(super) fn each_file(
+    pub(super) fn for_each_segment(
         &self,
         visit: &mut dyn FnMut(SegmentId) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {

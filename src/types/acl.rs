@@ -16,7 +16,7 @@ const GROUP_OWNER: u16 = 0x04;
 const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
-const ANYBODY: u32 = u32::MAX;
+const UNDEFINED_ID: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
@@ -170,13 +170,13 @@ impl Acl {
     #[must_use]
     pub fn of_users(mode: u32, users: &[(u32, u16)], mask: u16) -> Self {
         let mut entries =
-            vec![Entry { tag: USER_OWNER, perm: (mode >> 6 & 7) as u16, id: ANYBODY }];
+            vec![Entry { tag: USER_OWNER, perm: (mode >> 6 & 7) as u16, id: UNDEFINED_ID }];
         entries.extend(users.iter().map(|(id, perm)| Entry { tag: USER, perm: *perm, id: *id }));
-        entries.push(Entry { tag: GROUP_OWNER, perm: (mode >> 3 & 7) as u16, id: ANYBODY });
+        entries.push(Entry { tag: GROUP_OWNER, perm: (mode >> 3 & 7) as u16, id: UNDEFINED_ID });
         if !users.is_empty() {
-            entries.push(Entry { tag: MASK, perm: mask, id: ANYBODY });
+            entries.push(Entry { tag: MASK, perm: mask, id: UNDEFINED_ID });
         }
-        entries.push(Entry { tag: OTHER, perm: (mode & 7) as u16, id: ANYBODY });
+        entries.push(Entry { tag: OTHER, perm: (mode & 7) as u16, id: UNDEFINED_ID });
         Self(entries)
     }
 }

@@ -11,7 +11,7 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 
 use super::build::*;
-use crate::archive::limits::{Census, Edge, Totals};
+use crate::archive::limits::{DagStats, Edge, Totals};
 use crate::archive::parquet_limits::rows_per_batch;
 use crate::archive::{Allowance, Archive, ArchiveError};
 use crate::content::car::{CarReader, encode_header};
@@ -61,9 +61,9 @@ fn stored_links_raise_the_expansion_limit() {
         parent
     };
     let check = |all: Totals, links| {
-        let mut census = Census::default();
-        (census.all, census.links) = (all, links);
-        census.check()
+        let mut dag_stats = DagStats::default();
+        (dag_stats.all, dag_stats.links) = (all, links);
+        dag_stats.check()
     };
     let folder = repeat(Edge::Entry, Totals::leaf(100), 100_000);
     // A hundred snapshots of 100,000 files, and as many entries from a few links.

@@ -10,14 +10,14 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The least of a share: with fewer nothing works.
-const LEAST: usize = 16;
+const MIN_SHARE: usize = 16;
 
 /// A part of the limit, between a least number and `most`.
 #[must_use]
 pub fn descriptor_share(part: usize, most: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     let limit = limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    (limit / part).clamp(LEAST, most)
+    (limit / part).clamp(MIN_SHARE, most)
 }
 
 /// Raises the limit as far as an ordinary process may. Where it may not, the
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn a_share_has_its_bounds() {
-        assert_eq!(descriptor_share(usize::MAX, 100), LEAST);
+        assert_eq!(descriptor_share(usize::MAX, 100), MIN_SHARE);
         assert_eq!(descriptor_share(1, 20), 20);
     }
 }

@@ -9,9 +9,9 @@ use nix::unistd::{Gid, Uid, User as Entry, getgrouplist};
 use parking_lot::Mutex;
 
 /// So long a user is taken for what it was: who leaves a group is soon out of it.
-const KEPT: Duration = Duration::from_mins(1);
+const CACHE_TTL: Duration = Duration::from_mins(1);
 /// Users that are remembered.
-const REMEMBERED: usize = 128;
+const CACHE_ENTRIES: usize = 128;
 
 /// A user of this machine, as files know one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,23 +28,23 @@ impl User {
     /// # Errors
     /// When there is none.
     pub fn find(name: &str) -> Result<Arc<Self>, String> {
-        static KNOWN: Mutex<Option<HashMap<String, (Instant, Arc<User>)>>> = Mutex::new(None);
-        if let Some((since, user)) = KNOWN.lock().get_or_insert_default().get(name)
-            && since.elapsed() < KEPT
+        static CACHE: Mutex<Option<HashMap<String, (Instant, Arc<User>)>>> = Mutex::new(None);
+        if let Some((since, user)) = CACHE.lock().get_or_insert_default().get(name)
+            && since.elapsed() < CACHE_TTL
         {
             return Ok(Arc::clone(user));
         }
-        let user = Arc::new(Self::ask(name)?);
-        let mut known = KNOWN.lock();
+        let user = Arc::new(Self::look_up(name)?);
+        let mut known = CACHE.lock();
         let known = known.get_or_insert_default();
-        if known.len() >= REMEMBERED {
+        if known.len() >= CACHE_ENTRIES {
             known.clear();
         }
         known.insert(name.to_owned(), (Instant::now(), Arc::clone(&user)));
         Ok(user)
     }
 
-    fn ask(name: &str) -> Result<Self, String> {
+    fn look_up(name: &str) -> Result<Self, String> {
         let of_machine = |error: nix::Error| format!("user `{name}`: {error}");
         let by_name = Entry::from_name(name).map_err(of_machine)?;
         let entry = match (by_name, name.parse()) {

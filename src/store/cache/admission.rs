@@ -45,21 +45,21 @@ impl LocalStore {
     /// As [`LocalStore::append`] and [`LocalStore::sync`].
     pub fn keep(&self, block: &Block) -> Result<Kept, StoreError> {
         let Some(budget) = &self.budget else {
-            return self.put_again(block).map(Kept::Repaired);
+            return self.put_replacement(block).map(Kept::Repaired);
         };
         if self.find(&block.cid)?.is_some() {
             // Two readers may have missed it, one after the other.
             if matches!(self.get(&block.cid), Ok(Some(_))) {
                 return Ok(Kept::Cached);
             }
-            return self.put_again(block).map(Kept::Repaired);
+            return self.put_replacement(block).map(Kept::Repaired);
         }
         let len = block.data.len() as u64;
         // Without its nodes nothing of a file can be found, and they are few: they take
         // an eighth more, and wait for nobody.
         let fits = match block.cid.codec() {
             cid::DAG_PB => self.used()?.saturating_add(len) <= budget.bytes() + budget.bytes() / 8,
-            _ => self.find_room(budget, len)?,
+            _ => self.wait_for_space(budget, len)?,
         };
         if !fits || matches!(self.admit(len, 0), Err(StoreError::NoSpace)) {
             telemetry::metrics().store_cache_passed.inc();
@@ -78,7 +78,7 @@ impl LocalStore {
 
     /// Whether so many bytes fit into the budget; waits a little while something
     /// goes.
-    fn find_room(&self, budget: &Budget, len: u64) -> Result<bool, StoreError> {
+    fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<bool, StoreError> {
         let start = Instant::now();
         loop {
             if self.used()?.saturating_add(len) <= budget.bytes() {
@@ -108,9 +108,9 @@ impl LocalStore {
     }
 
     /// Waits until something should go, at most so long.
-    pub fn wait_for_excess(&self, most: Duration) {
+    pub fn wait_for_excess(&self, timeout: Duration) {
         let Some(budget) = &self.budget else { return };
-        budget.wait_for_excess(most);
+        budget.wait_for_excess(timeout);
     }
 
     /// A look for what may go is over: `stuck` when nothing was found. Who waits for
@@ -145,9 +145,9 @@ impl LocalStore {
     /// # Errors
     /// `Index`.
     pub fn last_used(&self, root: &Cid) -> Result<Option<u64>, StoreError> {
-        let Some(place) = self.find(root)? else { return Ok(None) };
+        let Some(location) = self.find(root)? else { return Ok(None) };
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
-        Ok(Some((place.segment.0 >> 1).max(read.unwrap_or(0))))
+        Ok(Some((location.segment.0 >> 1).max(read.unwrap_or(0))))
     }
 
     /// Bytes of all segments, as [`LocalStore::usage`] counts them.
@@ -227,17 +227,17 @@ mod tests {
         let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
         let store = open(dir.path(), &index, 16 << 20);
         store.sync(store.append(&[block(1, 4096)]).unwrap()).unwrap();
-        let place = store.locate(&block(1, 4096).cid).unwrap();
+        let location = store.locate(&block(1, 4096).cid).unwrap();
         assert_eq!(store.keep(&block(1, 4096)).unwrap(), Kept::Cached);
-        assert_eq!(store.locate(&block(1, 4096).cid).unwrap(), place, "not written once more");
+        assert_eq!(store.locate(&block(1, 4096).cid).unwrap(), location, "not written once more");
         assert_eq!(store.keep(&block(2, 4096)).unwrap(), Kept::Cached);
         assert_eq!(store.get(&block(2, 4096).cid).unwrap(), Some(block(2, 4096).data));
         drop(store);
-        let (place, mut damaged) = (place.unwrap(), 0);
+        let (location, mut damaged) = (location.unwrap(), 0);
         for pack in std::fs::read_dir(dir.path().join("packs")).unwrap() {
             let path = pack.unwrap().path();
             let mut bytes = std::fs::read(&path).unwrap();
-            bytes[place.offset as usize + 5] ^= 1;
+            bytes[location.offset as usize + 5] ^= 1;
             std::fs::write(&path, bytes).unwrap();
             damaged += 1;
         }

@@ -16,14 +16,14 @@ use crate::types::{Cid, SegmentId};
 /// that a stream reads once.
 const CACHED_BLOCK_MAX: usize = 64 * 1024;
 /// Large blocks that are kept after their first use: as many as the kernel reads ahead.
-const STREAMED: usize = 8;
+const STREAM_SLOTS: usize = 8;
 /// What an entry takes beside its bytes, roughly.
 const ENTRY_BYTES: u64 = 160;
 
 #[derive(Clone)]
-struct ByBytes;
+struct ByteWeighter;
 
-impl Weighter<Cid, Bytes> for ByBytes {
+impl Weighter<Cid, Bytes> for ByteWeighter {
     fn weight(&self, _: &Cid, data: &Bytes) -> u64 {
         data.len() as u64 + ENTRY_BYTES
     }
@@ -35,7 +35,7 @@ type Slot = Arc<Mutex<Option<Bytes>>>;
 pub(crate) struct ReadCache {
     /// By place, not by CID: a block that moved must be verified again.
     verified: Cache<(SegmentId, u64), ()>,
-    blocks: Cache<Cid, Bytes, ByBytes>,
+    blocks: Cache<Cid, Bytes, ByteWeighter>,
     streamed: Mutex<VecDeque<(Cid, Slot)>>,
 }
 
@@ -44,13 +44,13 @@ impl ReadCache {
         let blocks = (options.cache_bytes / 4096).clamp(16, 1 << 20) as usize;
         Self {
             verified: Cache::new(options.verified_entries.max(16)),
-            blocks: Cache::with_weighter(blocks, options.cache_bytes, ByBytes),
+            blocks: Cache::with_weighter(blocks, options.cache_bytes, ByteWeighter),
             streamed: Mutex::default(),
         }
     }
 
     /// Bytes of blocks, and entries of the set of verified places.
-    pub fn held(&self) -> (u64, u64) {
+    pub fn usage(&self) -> (u64, u64) {
         (self.blocks.weight(), self.verified.len() as u64)
     }
 
@@ -73,22 +73,22 @@ impl ReadCache {
         if let Some((_, slot)) = streamed.iter().find(|(of, _)| of == cid) {
             return Some(Arc::clone(slot));
         }
-        if Self::takes(location.len as usize) || self.is_verified(location) {
+        if Self::is_cacheable(location.len as usize) || self.is_verified(location) {
             return None;
         }
         let slot = Slot::default();
-        streamed.truncate(STREAMED - 1);
+        streamed.truncate(STREAM_SLOTS - 1);
         streamed.push_front((*cid, Arc::clone(&slot)));
         Some(slot)
     }
 
     /// Whether a block of so many bytes is kept.
-    pub const fn takes(len: usize) -> bool {
+    pub const fn is_cacheable(len: usize) -> bool {
         len <= CACHED_BLOCK_MAX
     }
 
     pub fn put(&self, cid: &Cid, data: &Bytes) {
-        if Self::takes(data.len()) {
+        if Self::is_cacheable(data.len()) {
             self.blocks.insert(*cid, data.clone());
         }
     }

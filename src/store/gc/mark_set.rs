@@ -25,7 +25,7 @@ impl MarkSet {
 
     /// Puts a CID in.
     pub fn insert(&self, cid: &Cid) {
-        for (word, bit) in self.places(cid) {
+        for (word, bit) in self.bit_positions(cid) {
             self.words[word].fetch_or(bit, Ordering::Relaxed);
         }
     }
@@ -33,7 +33,8 @@ impl MarkSet {
     /// Whether it may be in; false is certain.
     #[must_use]
     pub fn contains(&self, cid: &Cid) -> bool {
-        self.places(cid).all(|(word, bit)| self.words[word].load(Ordering::Relaxed) & bit != 0)
+        self.bit_positions(cid)
+            .all(|(word, bit)| self.words[word].load(Ordering::Relaxed) & bit != 0)
     }
 
     /// Whether so much is in that most answers are "maybe".
@@ -46,7 +47,7 @@ impl MarkSet {
 
     /// A digest is already random: two of its words give all positions
     /// (Kirsch and Mitzenmacher, "Less hashing, same performance").
-    fn places(&self, cid: &Cid) -> impl Iterator<Item = (usize, u64)> + '_ {
+    fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = (usize, u64)> + '_ {
         let digest = cid.hash().digest();
         let word = |at: usize| {
             let mut bytes = [0; 8];

@@ -10,13 +10,13 @@ const RECENT_BYTES: u64 = 2 << 20;
 
 /// What was written or found lately. A collection begins a new generation; the
 /// one before is kept while a commit that began in it still runs.
-pub(crate) struct Recent {
+pub(crate) struct RecentBlocks {
     current: MarkSet,
     previous: Option<MarkSet>,
     generation: usize,
 }
 
-impl Recent {
+impl RecentBlocks {
     pub fn new() -> Self {
         Self { current: MarkSet::new(u64::MAX, RECENT_BYTES), previous: None, generation: 0 }
     }

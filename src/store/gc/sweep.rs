@@ -76,7 +76,7 @@ pub struct CollectReport {
 
 /// What a pass over the index found in one segment.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Tally {
+pub(crate) struct SegmentUsage {
     pub blocks: u64,
     pub bytes: u64,
     /// Of them, bytes that are dead: they are in a pack that is written.
@@ -86,7 +86,7 @@ pub(crate) struct Tally {
 /// A collection that has begun: mark now, then [`Collection::run`].
 pub struct Collection<'a> {
     store: &'a LocalStore,
-    _only: MutexGuard<'a, ()>,
+    _exclusive: MutexGuard<'a, ()>,
     /// Segments with a larger id are newer than the mark.
     newest: SegmentId,
 }
@@ -113,7 +113,7 @@ impl LocalStore {
     /// Begins a collection; the mark must be made from metadata read after
     /// this. Waits for one that runs; `None` beside a [`Hold`].
     pub fn begin_collection(&self) -> Option<Collection<'_>> {
-        let only = self.collecting.lock();
+        let exclusive = self.collecting.lock();
         let mut recent = self.gate.write();
         if self.holds.load(Ordering::Acquire) > 0 {
             return None;
@@ -124,7 +124,11 @@ impl LocalStore {
             recent.rotate(running);
         }
         drop(recent);
-        Some(Collection { store: self, _only: only, newest: layout::new_id(SegmentKind::Flat) })
+        Some(Collection {
+            store: self,
+            _exclusive: exclusive,
+            newest: layout::new_id(SegmentKind::Flat),
+        })
     }
 
     /// Blocks and bytes in the index that `live` denies.
@@ -137,9 +141,9 @@ impl LocalStore {
             let page = self.index.page(after.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok((blocks, bytes)) };
             after = Some(*last);
-            for (_, place) in page.iter().filter(|(cid, _)| !live(cid)) {
+            for (_, location) in page.iter().filter(|(cid, _)| !live(cid)) {
                 blocks += 1;
-                bytes += u64::from(place.len);
+                bytes += u64::from(location.len);
             }
         }
     }
@@ -168,7 +172,7 @@ impl Collection<'_> {
         let files = self.old_files()?;
         let busy = store.unfinished();
         let mut unused: HashSet<SegmentId> = files.difference(&busy).copied().collect();
-        let mut tallies: HashMap<SegmentId, Tally> = HashMap::new();
+        let mut segment_usage: HashMap<SegmentId, SegmentUsage> = HashMap::new();
         let mut dead: Vec<Location> = Vec::new();
         let mut after = None;
         loop {
@@ -177,18 +181,18 @@ impl Collection<'_> {
             after = Some(*last);
             let (kept, candidates): (Vec<_>, Vec<_>) = page
                 .into_iter()
-                .partition(|(cid, place)| busy.contains(&place.segment) || live(cid));
-            for (_, place) in kept.iter().filter(|(cid, _)| !live(cid)) {
-                tallies.entry(place.segment).or_default().dead += u64::from(place.len);
+                .partition(|(cid, location)| busy.contains(&location.segment) || live(cid));
+            for (_, location) in kept.iter().filter(|(cid, _)| !live(cid)) {
+                segment_usage.entry(location.segment).or_default().dead += u64::from(location.len);
             }
-            let mut kept: Vec<Location> = kept.into_iter().map(|(_, place)| place).collect();
+            let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
             let before = dead.len();
             report.more = !self.drop_entries(&candidates, &mut kept, &mut dead)?;
-            for place in &kept {
-                unused.remove(&place.segment);
-                let tally = tallies.entry(place.segment).or_default();
-                tally.blocks += 1;
-                tally.bytes += u64::from(place.len);
+            for location in &kept {
+                unused.remove(&location.segment);
+                let usage = segment_usage.entry(location.segment).or_default();
+                usage.blocks += 1;
+                usage.bytes += u64::from(location.len);
             }
             report.blocks_removed += (dead.len() - before) as u64;
             report.bytes_removed += dead[before..].iter().map(|p| u64::from(p.len)).sum::<u64>();
@@ -199,7 +203,7 @@ impl Collection<'_> {
             }
             if dead.len() >= DEAD_MAX {
                 persist()?;
-                report.bytes_freed += self.empty(&mut dead, &HashSet::new())?;
+                report.bytes_freed += self.punch_dead(&mut dead, &HashSet::new())?;
             }
         }
         if !unused.is_empty() {
@@ -214,21 +218,21 @@ impl Collection<'_> {
             failpoint::reach("store.collect.unmarked");
             persist()?;
             failpoint::reach("store.collect.persisted");
-            report.bytes_freed += self.empty(&mut dead, &unused)?;
+            report.bytes_freed += self.punch_dead(&mut dead, &unused)?;
             for id in &unused {
                 report.bytes_freed += self.remove_file(*id)?;
                 report.segments_removed += 1;
             }
         }
         if !report.more {
-            for (id, tally) in tallies.iter().filter(|(id, _)| busy.contains(id)) {
-                if tally.dead >= super::compact::WORTH && tally.dead > tally.bytes / 2 {
+            for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
+                if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
                     store.packs.retire(*id);
                     report.more = true;
                 }
             }
             let rest: HashSet<_> = files.difference(&unused).copied().collect();
-            super::compact::compact(store, &rest, &busy, &tallies, live, &mut report)?;
+            super::compact::compact(store, &rest, &busy, &segment_usage, live, &mut report)?;
         }
         store.note_freed(report.bytes_freed);
         Ok(report)
@@ -248,13 +252,13 @@ impl Collection<'_> {
             return Ok(false);
         }
         let mut changes = Vec::new();
-        for (cid, place) in candidates {
-            if recent.contains(cid) || store.index.get(cid)? != Some(*place) {
-                kept.push(*place);
+        for (cid, location) in candidates {
+            if recent.contains(cid) || store.index.get(cid)? != Some(*location) {
+                kept.push(*location);
             } else {
                 changes.push(IndexChange::Remove(*cid));
-                store.cache.forget(cid, Some(place));
-                dead.push(*place);
+                store.cache.forget(cid, Some(location));
+                dead.push(*location);
             }
         }
         if !changes.is_empty() {
@@ -265,13 +269,13 @@ impl Collection<'_> {
     }
 
     /// Punches dead ranges out of files that stay. Neighbours go in one call.
-    fn empty(
+    fn punch_dead(
         &self,
         dead: &mut Vec<Location>,
         removed: &HashSet<SegmentId>,
     ) -> Result<u64, StoreError> {
-        dead.retain(|place| !removed.contains(&place.segment));
-        dead.sort_by_key(|place| (place.segment, place.offset));
+        dead.retain(|location| !removed.contains(&location.segment));
+        dead.sort_by_key(|location| (location.segment, location.offset));
         let mut freed = 0;
         for segment in dead.chunk_by(|a, b| a.segment == b.segment) {
             freed += self.punch(segment)?;
@@ -280,9 +284,9 @@ impl Collection<'_> {
         Ok(freed)
     }
 
-    fn punch(&self, places: &[Location]) -> Result<u64, StoreError> {
-        let id = places[0].segment;
-        if self.store.is_lent(id) {
+    fn punch(&self, locations: &[Location]) -> Result<u64, StoreError> {
+        let id = locations[0].segment;
+        if self.store.is_passed_through(id) {
             return Ok(0);
         }
         let path = self.store.layout.file(id);
@@ -295,8 +299,8 @@ impl Collection<'_> {
             Err(error) => return Err(error),
         };
         let before = file.stat().map_err(io)?;
-        let end_of = |place: &Location| place.offset + u64::from(place.len);
-        for run in places.chunk_by(|a, b| end_of(a) == b.offset) {
+        let end_of = |location: &Location| location.offset + u64::from(location.len);
+        for run in locations.chunk_by(|a, b| end_of(a) == b.offset) {
             let (first, last) = (&run[0], &run[run.len() - 1]);
             punch_pages(file.as_ref(), first.offset, end_of(last), before.len).map_err(io)?;
             failpoint::reach("store.collect.punched");
@@ -319,7 +323,7 @@ impl Collection<'_> {
     /// All segment files older than this collection.
     fn old_files(&self) -> Result<HashSet<SegmentId>, StoreError> {
         let mut ids = HashSet::new();
-        self.store.each_file(&mut |id| {
+        self.store.for_each_segment(&mut |id| {
             if id < self.newest {
                 ids.insert(id);
             }
@@ -330,7 +334,7 @@ impl Collection<'_> {
 }
 
 /// Punches the whole pages of `start..end` out of a file of `len` bytes.
-pub(crate) fn punch_pages(
+pub(super) fn punch_pages(
     file: &dyn DiskFile,
     start: u64,
     end: u64,

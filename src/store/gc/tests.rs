@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use crate::store::segments::passthrough::LENT;
+use crate::store::segments::passthrough::PASSTHROUGH_XATTR;
 use crate::store::*;
 use crate::types::{Block, Cid, Ino};
 
@@ -331,6 +331,7 @@ fn nothing_is_punched_out_of_a_lent_segment_before_the_next_boot() {
         u32::from_le_bytes(word)
     };
     assert_eq!(dead_leaf(), 1001);
-    rustix::fs::fsetxattr(&file, LENT, b"earlier", rustix::fs::XattrFlags::REPLACE).unwrap();
+    rustix::fs::fsetxattr(&file, PASSTHROUGH_XATTR, b"earlier", rustix::fs::XattrFlags::REPLACE)
+        .unwrap();
     assert_eq!(dead_leaf(), 0);
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quick_cache::sync::Cache;
 
-use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
 use crate::store::index::Location;
 use crate::store::layout::Layout;
@@ -19,13 +19,13 @@ struct OpenSegment {
 }
 
 /// A bounded set of open segment files.
-pub(crate) struct Files {
+pub(crate) struct OpenSegments {
     disk: Arc<dyn Disk>,
     layout: Layout,
     open: Cache<SegmentId, Arc<OpenSegment>>,
 }
 
-impl Files {
+impl OpenSegments {
     pub fn new(disk: Arc<dyn Disk>, layout: Layout, limit: usize) -> Self {
         Self { disk, layout, open: Cache::new(limit.max(8)) }
     }
@@ -63,7 +63,7 @@ impl Files {
     /// For changing the file: opened anew, not cached.
     pub fn open_for_writing(&self, id: SegmentId) -> Result<Arc<dyn DiskFile>, StoreError> {
         let path = self.layout.file(id);
-        self.disk.open(&path, OpenHow::ReadWrite).map_err(|e| StoreError::io(&path, e))
+        self.disk.open(&path, OpenMode::ReadWrite).map_err(|e| StoreError::io(&path, e))
     }
 
     pub fn forget(&self, id: SegmentId) {
@@ -75,7 +75,7 @@ impl Files {
             return Ok(Some(segment));
         }
         let path = self.layout.file(id);
-        let file = match self.disk.open(&path, OpenHow::Read) {
+        let file = match self.disk.open(&path, OpenMode::Read) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(StoreError::io(&path, e)),

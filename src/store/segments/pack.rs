@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Condvar, Mutex};
 
 use crate::runtime::failpoint;
-use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
 use crate::store::index::{BlockIndex, IndexChange, Location};
 use crate::store::layout;
@@ -100,7 +100,7 @@ pub(crate) struct PackWriter {
     pack_bytes: u64,
     poisoned: Arc<AtomicBool>,
     state: Mutex<State>,
-    turn: Condvar,
+    group_done: Condvar,
 }
 
 impl PackWriter {
@@ -113,7 +113,7 @@ impl PackWriter {
     ) -> Self {
         let pack_bytes = pack_bytes.max(PREFIX_LEN + 1);
         let state = Mutex::default();
-        Self { disk, layout, index, pack_bytes, poisoned, state, turn: Condvar::new() }
+        Self { disk, layout, index, pack_bytes, poisoned, state, group_done: Condvar::new() }
     }
 
     /// Goes on in a pack that an earlier life began, cut to what is indexed.
@@ -146,7 +146,7 @@ impl PackWriter {
             return;
         }
         drop(state);
-        give_back_reserve(&pack);
+        release_reservation(&pack);
     }
 
     /// Writes blocks to the pack, each whether it is elsewhere or not (but
@@ -169,13 +169,13 @@ impl PackWriter {
         if self.poisoned.load(Ordering::Acquire) {
             return Err(StoreError::Poisoned);
         }
-        let mut places = Vec::with_capacity(blocks.len());
+        let mut locations = Vec::with_capacity(blocks.len());
         let mut rest = blocks;
         while !rest.is_empty() {
-            let count = self.append_run(&mut state, rest, again, &mut places)?;
+            let count = self.append_run(&mut state, rest, again, &mut locations)?;
             rest = &rest[count..];
         }
-        Ok((places, state.appended))
+        Ok((locations, state.appended))
     }
 
     /// Appends as many blocks as one write into one pack takes: at least one.
@@ -184,7 +184,7 @@ impl PackWriter {
         state: &mut State,
         blocks: &[&Block],
         again: bool,
-        places: &mut Vec<Location>,
+        locations: &mut Vec<Location>,
     ) -> Result<usize, StoreError> {
         let mut pack = match state.open.take() {
             Some(pack) if pack.len < self.pack_bytes => pack,
@@ -209,18 +209,18 @@ impl PackWriter {
                 break;
             }
             let known = fresh.get(&block.cid).or_else(|| state.pending.get(&block.cid));
-            let place = match known {
-                Some(place) if !again => *place,
+            let location = match known {
+                Some(location) if !again => *location,
                 _ => {
                     let at = frame(&mut buf, &block.cid.to_bytes(), &block.data) as u64;
                     let len = block.data.len() as u32;
-                    let place = Location { segment: pack.id, offset: pack.len + at, len };
-                    fresh.insert(block.cid, place);
-                    order.push(IndexChange::Put(block.cid, place));
-                    place
+                    let location = Location { segment: pack.id, offset: pack.len + at, len };
+                    fresh.insert(block.cid, location);
+                    order.push(IndexChange::Put(block.cid, location));
+                    location
                 }
             };
-            places.push(place);
+            locations.push(location);
             count += 1;
         }
         let written = self.write(&mut pack, &buf);
@@ -261,7 +261,7 @@ impl PackWriter {
         let id = layout::new_id(SegmentKind::Pack);
         let path = self.layout.file(id);
         let file =
-            self.disk.open(&path, OpenHow::CreateNew).map_err(|e| StoreError::io(&path, e))?;
+            self.disk.open(&path, OpenMode::CreateNew).map_err(|e| StoreError::io(&path, e))?;
         let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, named: false };
         if let Err(error) = self.write(&mut pack, &prefix()) {
             if let Err(error) = self.disk.remove(&pack.path) {
@@ -291,12 +291,12 @@ impl PackWriter {
             if !state.committing {
                 break;
             }
-            self.turn.wait(&mut state);
+            self.group_done.wait(&mut state);
         }
         let group = Group::take(&mut state);
         drop(state);
         let result = self.commit(&group);
-        self.settle(group, &result);
+        self.finish_group(group, &result);
         result
     }
 
@@ -325,15 +325,15 @@ impl PackWriter {
         error
     }
 
-    fn settle(&self, group: Group, result: &Result<(), StoreError>) {
+    fn finish_group(&self, group: Group, result: &Result<(), StoreError>) {
         let mut state = self.state.lock();
         state.committing = false;
         state.sealing.clear();
         if result.is_ok() {
             state.synced = state.synced.max(group.end);
             for change in &group.changes {
-                if let IndexChange::Put(cid, place) = change
-                    && state.pending.get(cid) == Some(place)
+                if let IndexChange::Put(cid, location) = change
+                    && state.pending.get(cid) == Some(location)
                 {
                     state.pending.remove(cid);
                 }
@@ -346,17 +346,17 @@ impl PackWriter {
             let later = std::mem::replace(&mut state.order, group.changes);
             state.order.extend(later);
             state.full.extend(group.full);
-            self.turn.notify_all();
+            self.group_done.notify_all();
             return;
         }
-        self.turn.notify_all();
+        self.group_done.notify_all();
         drop(state);
-        group.full.iter().for_each(give_back_reserve);
+        group.full.iter().for_each(release_reservation);
     }
 }
 
 /// Gives back the reserved space behind the end of a pack.
-fn give_back_reserve(pack: &OpenPack) {
+fn release_reservation(pack: &OpenPack) {
     if let Err(error) = pack.file.set_len(pack.len) {
         tracing::warn!(%error, pack = %pack.id, "reserved space is not given back");
     }

@@ -17,7 +17,7 @@ use crate::store::staging::overlay::SealedLeaf;
 use crate::types::SegmentId;
 
 /// The extended attribute, with its version.
-pub(crate) const LENT: &str = "user.cairn.lent.1";
+pub(crate) const PASSTHROUGH_XATTR: &str = "user.cairn.lent.1";
 
 /// A UUID as a line of text, another after each boot (random(4)).
 fn boot_id() -> io::Result<Vec<u8>> {
@@ -43,8 +43,8 @@ impl LocalStore {
         let Some(Location { segment, .. }) = self.find(&first.cid)? else { return Ok(None) };
         let mut offset = 0;
         for leaf in leaves {
-            let place = Location { segment, offset, len: leaf.len };
-            if leaf.offset != offset || self.find(&leaf.cid)? != Some(place) {
+            let location = Location { segment, offset, len: leaf.len };
+            if leaf.offset != offset || self.find(&leaf.cid)? != Some(location) {
                 return Ok(None);
             }
             offset += u64::from(leaf.len);
@@ -56,15 +56,15 @@ impl LocalStore {
             return Ok(None);
         }
         let accepted = accept(&file).map_err(io)?;
-        let mark = |id: Vec<u8>| Ok(fsetxattr(&file, LENT, &id, XattrFlags::empty())?);
+        let mark = |id: Vec<u8>| Ok(fsetxattr(&file, PASSTHROUGH_XATTR, &id, XattrFlags::empty())?);
         boot_id().and_then(mark).map_err(io)?;
         Ok(Some(accepted))
     }
 
     /// Whether somebody may still read all of it; in doubt, yes.
-    pub(crate) fn is_lent(&self, segment: SegmentId) -> bool {
+    pub(crate) fn is_passed_through(&self, segment: SegmentId) -> bool {
         let mut mark = [0; 64];
-        match getxattr(self.layout.file(segment), LENT, &mut mark) {
+        match getxattr(self.layout.file(segment), PASSTHROUGH_XATTR, &mut mark) {
             Ok(len) => !boot_id().is_ok_and(|id| id != mark[..len]),
             Err(error) => !matches!(error, Errno::NODATA | Errno::NOTSUP | Errno::NOENT),
         }

@@ -76,7 +76,7 @@ impl LocalStore {
             }
         }
         self.sync_files(&mut flat)?;
-        self.name_and_index(&mut flat)?;
+        self.rename_and_index(&mut flat)?;
         for (staging, _) in flat {
             staging.sealed = true;
         }
@@ -88,8 +88,9 @@ impl LocalStore {
     fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool, StoreError> {
         let recent = self.gate.read();
         for leaf in leaves {
-            let place = self.index.get(&leaf.cid)?.filter(|place| self.cache.is_verified(place));
-            let here = place.map_or(Ok(false), |place| self.files.holds(&place))?;
+            let location =
+                self.index.get(&leaf.cid)?.filter(|location| self.cache.is_verified(location));
+            let here = location.map_or(Ok(false), |location| self.files.holds(&location))?;
             if !here {
                 return Ok(false);
             }
@@ -144,9 +145,9 @@ impl LocalStore {
     }
 
     /// From here to the end a failure puts the names back.
-    fn name_and_index(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
+    fn rename_and_index(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
         let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
-        let result = self.name_all(items, &mut renamed).and_then(|()| self.index_all(items));
+        let result = self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items));
         if let Err(error) = result {
             let lost = self.poisoned.load(Ordering::Acquire);
             for (at, old) in renamed {
@@ -167,7 +168,7 @@ impl LocalStore {
         Ok(())
     }
 
-    fn name_all(
+    fn rename_all(
         &self,
         items: &mut [&mut Item<'_>],
         renamed: &mut Vec<(usize, PathBuf)>,
@@ -209,7 +210,7 @@ impl LocalStore {
             let (staging, leaves) = &**item;
             for leaf in leaves {
                 recent.touch(&leaf.cid);
-                changes.push(IndexChange::Put(leaf.cid, place_of(staging, leaf)));
+                changes.push(IndexChange::Put(leaf.cid, location_of(staging, leaf)));
                 bytes += u64::from(leaf.len);
             }
         }
@@ -221,7 +222,7 @@ impl LocalStore {
         for item in items {
             let (staging, leaves) = &**item;
             for leaf in leaves {
-                self.cache.set_verified(&place_of(staging, leaf));
+                self.cache.set_verified(&location_of(staging, leaf));
             }
         }
         telemetry::metrics().store_bytes_written.inc_by(bytes);
@@ -236,7 +237,7 @@ impl LocalStore {
     }
 }
 
-fn place_of(staging: &Staging, leaf: &SealedLeaf) -> Location {
+fn location_of(staging: &Staging, leaf: &SealedLeaf) -> Location {
     Location { segment: staging.id, offset: leaf.offset, len: leaf.len }
 }
 

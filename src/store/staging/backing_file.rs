@@ -10,9 +10,9 @@ use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::{APPEND_LEAVES, ROW_BYTES};
 use crate::runtime::failpoint;
-use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
-use crate::store::file_pool::machine;
+use crate::store::file_pool::system_disk;
 use crate::store::layout;
 use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
@@ -47,7 +47,7 @@ impl Staging {
         pages: &[(u64, Vec<u8>)],
         options: StagingOptions,
     ) -> Result<Self, StoreError> {
-        Self::adopt_on(machine(), dir, ino, sizes, pages, options)
+        Self::adopt_on(system_disk(), dir, ino, sizes, pages, options)
     }
 
     pub(crate) fn adopt_on(
@@ -60,7 +60,7 @@ impl Staging {
     ) -> Result<Self, StoreError> {
         if let Some((_, row)) = pages.iter().find(|(leaf, _)| *leaf == Self::BYTES_LEAF) {
             let mut staging = Self::on(disk, dir, ino, 0, options);
-            let bytes = staging.take_row(row).filter(|bytes| *bytes == size);
+            let bytes = staging.load_inline_row(row).filter(|bytes| *bytes == size);
             let refuse =
                 || StoreError::invalid(dir, "a staged record has other bytes than it says");
             return bytes.map(|_| staging).ok_or_else(refuse);
@@ -79,14 +79,14 @@ impl Staging {
             }
         }
         let path = dir.join(layout::staging_name(ino, id));
-        staging.take_file(id, path)?;
+        staging.adopt_file(id, path)?;
         staging.replay(pages)?;
-        staging.cut_to_record(size)?;
+        staging.truncate_to_record(size)?;
         Ok(staging)
     }
 
     /// Makes the bytes of a row the body; how many they are.
-    fn take_row(&mut self, row: &[u8]) -> Option<u64> {
+    fn load_inline_row(&mut self, row: &[u8]) -> Option<u64> {
         let (size, bytes) = row.split_first_chunk::<8>()?;
         self.original_size = u64::from_le_bytes(*size);
         self.len = bytes.len() as u64;
@@ -102,12 +102,12 @@ impl Staging {
     }
 
     /// Makes the file `path` the body, or a copy when another name shares it.
-    fn take_file(&mut self, id: SegmentId, path: PathBuf) -> Result<(), StoreError> {
+    fn adopt_file(&mut self, id: SegmentId, path: PathBuf) -> Result<(), StoreError> {
         let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
-        let (found, file) = match self.disk.open(&path, OpenHow::ReadWrite) {
+        let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
             Ok(file) => (path, file),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                let file = self.disk.open(&sealed, OpenHow::Read);
+                let file = self.disk.open(&sealed, OpenMode::Read);
                 (sealed.clone(), file.map_err(|_| StoreError::io(&path, e))?)
             }
             Err(e) => return Err(StoreError::io(&path, e)),
@@ -129,14 +129,14 @@ impl Staging {
         let file = create(self.disk.as_ref(), &path)?;
         copy_sparse(from, file.as_ref()).map_err(|e| StoreError::io(&path, e))?;
         self.body = Body::File { path, file };
-        self.unsync();
+        self.mark_unsynced();
         self.named = false;
         Ok(())
     }
 
     /// Before a change: a sealed file (whose commit failed afterwards) belongs
     /// to the store, so the change goes to a copy.
-    pub(crate) fn thaw(&mut self) -> Result<(), StoreError> {
+    pub(super) fn copy_if_sealed(&mut self) -> Result<(), StoreError> {
         if self.sealed
             && let Body::File { file, .. } = &self.body
         {
@@ -149,17 +149,17 @@ impl Staging {
 
     /// Before all is cut away: what a record names stays as it is, so that a
     /// crash finds all of the old bytes, never new ones between them.
-    pub(crate) fn begin_anew(&mut self) -> Result<(), StoreError> {
+    pub(super) fn restart_empty(&mut self) -> Result<(), StoreError> {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
-        self.unsync();
+        self.mark_unsynced();
         self.named = false;
         (self.sealed, self.recorded) = (false, false);
         Ok(())
     }
 
-    fn cut_to_record(&mut self, size: u64) -> Result<(), StoreError> {
+    fn truncate_to_record(&mut self, size: u64) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let found = file.stat().map_err(|e| StoreError::io(path, e))?.len;
         if found > size {
@@ -331,13 +331,13 @@ impl Staging {
         self.release()
     }
 
-    pub(crate) fn release(&self) -> Result<(), StoreError> {
+    pub(super) fn release(&self) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         if self.sealed {
             return Ok(());
         }
         let gone = if self.recorded {
-            self.set_aside(path, file.as_ref())
+            self.retire_file(path, file.as_ref())
         } else {
             self.disk.remove(path)
         };
@@ -347,24 +347,24 @@ impl Staging {
         }
     }
 
-    fn set_aside(&self, path: &Path, file: &dyn DiskFile) -> std::io::Result<()> {
+    fn retire_file(&self, path: &Path, file: &dyn DiskFile) -> std::io::Result<()> {
         let bytes = file.stat()?.allocated;
         let layout = Layout::new(self.dir.parent().unwrap_or(&self.dir));
         self.disk.make_dir(&layout.folder(self.id))?;
         self.disk.rename(path, &layout.file(self.id))?;
         failpoint::reach("store.staging.set_aside");
-        self.asides.add(self.ino, self.id, bytes);
+        self.retired.add(self.ino, self.id, bytes);
         Ok(())
     }
 
     /// Gets a body that can take writes up to `end`: memory while everything
     /// is small, else the file.
-    pub(crate) fn materialize(
+    pub(super) fn materialize(
         &mut self,
         end: u64,
         base: &dyn BaseReader,
     ) -> Result<(), StoreError> {
-        self.thaw()?;
+        self.copy_if_sealed()?;
         let small = end.max(self.len) <= self.options.memory_limit;
         match &self.body {
             Body::Nothing if small => {
@@ -380,7 +380,7 @@ impl Staging {
 
     /// Writes to the file without marking anything. When it fails, the file
     /// is not left longer than the staged file: the tail would show later.
-    pub(crate) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
+    pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
@@ -391,7 +391,9 @@ impl Staging {
             }
             Err(error)
         });
-        written.map_err(|error| StoreError::io(path, error)).inspect_err(|_| self.unsync())?;
+        written
+            .map_err(|error| StoreError::io(path, error))
+            .inspect_err(|_| self.mark_unsynced())?;
         self.record.wrote(offset, data);
         Ok(())
     }

@@ -45,7 +45,7 @@ impl LeafReader {
     }
 }
 
-pub(crate) fn read_exact(
+pub(super) fn read_exact(
     path: &Path,
     file: &dyn DiskFile,
     offset: u64,

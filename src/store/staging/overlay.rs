@@ -9,11 +9,11 @@ use super::base::{BaseReader, NoBase};
 use super::leaf_reader::{LeafReader, read_exact};
 use super::page_map::{Generations, PAGE, PageMap};
 use super::record::Record;
-use super::retired::Asides;
+use super::retired::RetiredFiles;
 use crate::runtime::buffers;
-use crate::store::disk::{Disk, DiskFile, OpenHow};
+use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::StoreError;
-use crate::store::file_pool::machine;
+use crate::store::file_pool::system_disk;
 use crate::store::layout;
 use crate::store::layout::SegmentKind;
 use crate::types::{Cid, Ino, SegmentId};
@@ -92,7 +92,7 @@ pub struct Staging {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     /// Where it is noted that this file was set aside.
-    pub(crate) asides: Arc<Asides>,
+    pub(crate) retired: Arc<RetiredFiles>,
     pub(crate) ino: Ino,
     /// The id this file has as a segment, given when it is begun.
     pub(crate) id: SegmentId,
@@ -133,7 +133,7 @@ impl Staging {
     /// Over a base of `base_size` bytes: nothing is valid here yet.
     #[must_use]
     pub fn over(dir: &Path, ino: Ino, base_size: u64, options: StagingOptions) -> Self {
-        Self::on(machine(), dir, ino, base_size, options)
+        Self::on(system_disk(), dir, ino, base_size, options)
     }
 
     pub(crate) fn on(
@@ -146,7 +146,7 @@ impl Staging {
         Self {
             disk,
             dir: dir.to_owned(),
-            asides: Arc::default(),
+            retired: Arc::default(),
             ino,
             id: layout::new_id(SegmentKind::Flat),
             options,
@@ -330,16 +330,16 @@ impl Staging {
             return Ok(());
         }
         if len == 0 && self.recorded {
-            self.begin_anew()?;
+            self.restart_empty()?;
         }
-        self.thaw()?;
+        self.copy_if_sealed()?;
         // Into a file at once: the disk says here, not at the commit, when it
         // has no files of that length.
         if len > self.len && len > self.options.memory_limit {
             self.spill()?;
         }
         self.generations.touch_from(self.len.min(len) / self.options.leaf_size);
-        self.unsync();
+        self.mark_unsynced();
         match &mut self.body {
             Body::Nothing => {}
             Body::Memory(bytes) => bytes.resize(len as usize, 0),
@@ -381,7 +381,7 @@ impl Staging {
             bytes[range.start as usize..range.end as usize].fill(0);
         } else {
             self.complete_edges(range.clone(), base)?;
-            self.unsync();
+            self.mark_unsynced();
             if let Body::File { path, file } = &self.body {
                 file.punch(range.start, range.end - range.start)
                     .map_err(|e| StoreError::io(path, e))?;
@@ -406,9 +406,9 @@ impl Staging {
         if range.is_empty() {
             return Ok(());
         }
-        self.thaw()?;
+        self.copy_if_sealed()?;
         self.spill()?;
-        self.unsync();
+        self.mark_unsynced();
         if let Body::File { path, file } = &self.body {
             match file.reserve(range.start, end - range.start) {
                 // No reservation on this filesystem: the length is all we can give.
@@ -569,7 +569,7 @@ impl Staging {
                 continue;
             }
             if !own {
-                self.thaw()?;
+                self.copy_if_sealed()?;
                 let bytes =
                     buffers::filled((stop - at) as usize, |buf| self.read_base(at, buf, base))?;
                 self.write_file(at, &bytes)?;
@@ -633,7 +633,7 @@ impl Staging {
         }
     }
 
-    pub(crate) fn read_base(
+    pub(super) fn read_base(
         &self,
         offset: u64,
         buf: &mut [u8],
@@ -712,5 +712,5 @@ impl fmt::Debug for Staging {
 
 /// Opens for reading and writing, as a new file.
 pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
-    disk.open(path, OpenHow::CreateNew).map_err(|e| StoreError::io(path, e))
+    disk.open(path, OpenMode::CreateNew).map_err(|e| StoreError::io(path, e))
 }

@@ -8,10 +8,10 @@ use crate::store::error::StoreError;
 
 /// Up to so many bytes lie in a record at a time: they are written twice, which costs less than
 /// a second flush.
-pub(crate) const ROW_BYTES: usize = 16 << 10;
+pub(super) const ROW_BYTES: usize = 16 << 10;
 /// Leaf indexes of appends that the file may lack after a crash, in their order: 8 bytes offset,
 /// little endian, and the bytes. When all are taken, the file is synced.
-pub(crate) const APPEND_LEAVES: Range<u64> = 1 << 63..(1 << 63) + 64;
+pub(super) const APPEND_LEAVES: Range<u64> = 1 << 63..(1 << 63) + 64;
 
 /// For a record of staged bytes, by leaf index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Record {
 
 impl Staging {
     /// The file changes in a way that only a sync of it makes durable.
-    pub(crate) fn unsync(&mut self) {
+    pub(super) fn mark_unsynced(&mut self) {
         (self.synced, self.record.tail) = (false, None);
     }
 
@@ -104,7 +104,7 @@ impl Staging {
 
     /// Writes the appends of a record into the file that a crash left, unless it was cut before
     /// them since.
-    pub(crate) fn replay(&self, pages: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
+    pub(super) fn replay(&self, pages: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let io = |error| StoreError::io(path, error);
         for (_, page) in pages.iter().filter(|(leaf, _)| APPEND_LEAVES.contains(leaf)) {

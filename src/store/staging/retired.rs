@@ -14,7 +14,7 @@ use crate::types::{Ino, SegmentId};
 /// Most files that are kept in mind.
 const FILES_MAX: usize = 4096;
 /// Looked at beside one persist: it is to stay a small part of it.
-const LOOK_MAX: usize = 64;
+const BATCH_MAX: usize = 64;
 
 /// A staging file that was let go of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,12 +36,12 @@ impl Aside {
 
 /// Those of one store.
 #[derive(Debug, Default)]
-pub(crate) struct Asides {
+pub(crate) struct RetiredFiles {
     files: Mutex<VecDeque<Aside>>,
     bytes: AtomicU64,
 }
 
-impl Asides {
+impl RetiredFiles {
     pub fn add(&self, ino: Ino, id: SegmentId, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.keep(Aside { ino, id, bytes });
@@ -52,10 +52,10 @@ impl Asides {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Removes and returns the oldest entries, at most [`LOOK_MAX`].
+    /// Removes and returns the oldest entries, at most [`BATCH_MAX`].
     pub fn take_batch(&self) -> Vec<Aside> {
         let mut files = self.files.lock();
-        let count = files.len().min(LOOK_MAX);
+        let count = files.len().min(BATCH_MAX);
         files.drain(..count).collect()
     }
 
