@@ -13,8 +13,7 @@ use super::client::Target;
 use super::output::Output;
 use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
-use crate::protocol::failure::failed;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 
 /// Bytes of a listing that need no temporary file.

@@ -4,9 +4,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use serde_json::Value;
 
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, line, plain, size};
 use crate::protocol::failure::Failure;
 use crate::protocol::released::command::Command;
 use crate::types::ByteSize;
@@ -26,7 +27,7 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
             let (target, path) = target(of)?;
             let bytes = size.map(|size| size.0);
             let value = target.send(&Command::QuotaSet { path, bytes, inodes }, output)?;
-            output.quotas(&value, std::slice::from_ref(&value));
+            print_quotas(output, &value, std::slice::from_ref(&value));
         }
         QuotaVerb::Show { target: of } => {
             let (target, path) = target(of)?;
@@ -48,7 +49,7 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
 fn show(target: &Target, command: &Command, output: &Output) -> Result<(), Failure> {
     let value = target.send(command, output)?;
     let quotas = value["quotas"].as_array().map_or(&[][..], Vec::as_slice);
-    output.quotas(&value, quotas);
+    print_quotas(output, &value, quotas);
     if quotas.is_empty() {
         output.note("there is no quota; `cairn quota set PATH --size 10GiB` sets one");
     }
@@ -95,4 +96,29 @@ pub(super) enum QuotaVerb {
         #[command(flatten)]
         target: QuotaPath,
     },
+}
+
+/// A table of quotas.
+fn print_quotas(output: &Output, value: &Value, quotas: &[Value]) {
+    if output.printed_json(value) {
+        return;
+    }
+    if !quotas.is_empty() {
+        line(&format!(
+            "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  {}",
+            "used", "limit", "%", "inodes", "limit", "%", "path"
+        ));
+    }
+    for quota in quotas {
+        line(&format!(
+            "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  {}",
+            size(&quota["used_bytes"]),
+            size(&quota["limit_bytes"]),
+            plain(&quota["bytes_percent"]),
+            plain(&quota["used_inodes"]),
+            plain(&quota["limit_inodes"]),
+            plain(&quota["inodes_percent"]),
+            quota["path"].as_str().unwrap_or_default(),
+        ));
+    }
 }

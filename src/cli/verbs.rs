@@ -1,17 +1,18 @@
-use std::ffi::OsString;
+//! Declares the verbs and dispatches each to its implementation.
+
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
-use super::args::local_store::Local;
 use super::args::mount::Mount;
 use super::args::target::MountOrVolume;
+use super::backend::command::BackendVerb;
+use super::backend::heal::Heal;
 use super::backend::loss::SimulateLoss;
-use super::backend::{BackendVerb, Heal, Migrate};
+use super::backend::migrate::Migrate;
 use super::car::CarVerb;
-use super::client::Target;
-use super::http::{Http, TokenVerb};
+use super::http::TokenVerb;
 use super::output::Output;
 use super::pins::PinVerb;
 use super::policy::PolicyVerb;
@@ -25,12 +26,8 @@ use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
 use super::volume::recover::Recover;
 use super::volume::setup::{ConfigVerb, Init};
-use crate::metadata::Severity;
-use crate::protocol::failure::failed;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::released::command::Command;
 use crate::telemetry::{LogFormat, init_logging};
-use crate::types::ByteSize;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -341,32 +338,16 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Umount { target, timeout, force, volume } => {
             super::mount::command::umount(target, volume, timeout, force, &output)
         }
-        Verb::Status { target, check } => super::status::status(target, check, &output),
-        Verb::Info { path } => {
-            let (target, path) = Target::of_path(&path)?;
-            let value = target.send(&Command::Info { path }, &output)?;
-            output.info(&value);
-            Ok(())
-        }
+        Verb::Status { target, check } => super::status::command::status(target, check, &output),
+        Verb::Info { path } => super::status::info::info(&path, &output),
         Verb::Cid { paths, profile, no_hidden } => {
             super::cid::cid(&paths, profile.as_deref(), no_hidden, &output)
         }
-        Verb::Sync { path, volume } => {
-            let (target, path) = match (path, volume) {
-                (Some(path), _) => Target::of_path(&path)?,
-                (None, volume) => (Target::of_volume(volume)?, Vec::new()),
-            };
-            let value = target.send(&Command::Sync { path }, &output)?;
-            output.fields(&value, &["path", "result"]);
-            match value["waits"].as_str() {
-                Some(text) => Err(Failure::new(ErrorCode::Degraded, text)),
-                None => Ok(()),
-            }
-        }
-        Verb::Backend { verb } => super::backend::backend(verb, &output),
-        Verb::Heal(request) => super::backend::heal(request, &output),
-        Verb::Trim { target, wait } => super::backend::trim(target, wait, &output),
-        Verb::Migrate(request) => super::backend::migrate(request, &output),
+        Verb::Sync { path, volume } => super::sync::sync(path, volume, &output),
+        Verb::Backend { verb } => super::backend::command::backend(verb, &output),
+        Verb::Heal(request) => super::backend::heal::heal(request, &output),
+        Verb::Trim { target, wait } => super::backend::heal::trim(target, wait, &output),
+        Verb::Migrate(request) => super::backend::migrate::migrate(request, &output),
         Verb::Query(request) => super::sql::query(request, &output),
         Verb::SimulateLoss(request) => super::backend::loss::simulate(request, &output),
         Verb::Policy { verb } => super::policy::policy(verb, &output),
@@ -381,21 +362,12 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Publish(request) => super::publish::publish(&request, &output),
         Verb::Car { verb } => super::car::car(&verb, &output),
         Verb::Checkpoint { now, base, target } => {
-            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let value = target.send(&Command::Checkpoint { base, now }, &output)?;
-            output.fields(&value, &["sequence", "cid", "copies"]);
-            Ok(())
+            super::volume::checkpoint::checkpoint(target, now, base, &output)
         }
         Verb::Recover(request) => super::volume::recover::recover(&request, &output),
         Verb::Conflict { verb } => super::volume::conflict::conflict(verb, &output),
         Verb::Fsck { target, repair, deep } => {
-            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-            let value = target.fsck(repair, deep, &output)?;
-            output.fields(
-                &value,
-                &["problems", "repaired", "remaining", "deep", "reclaimable_bytes"],
-            );
-            Ok(())
+            super::volume::fsck::fsck(target, repair, deep, &output)
         }
         Verb::Config { verb, volume } => super::volume::setup::config(verb, volume, &output),
         Verb::Gc(arguments) => super::volume::gc::gc(arguments, &output),
@@ -409,23 +381,11 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
         Verb::Hooks { verb: HooksVerb::Test { volume } } => {
             super::status::events::test_hooks(volume, &output)
         }
-        Verb::Stats { volume } => {
-            let value = Target::of_volume(volume)?.send(&Command::Stats, &output)?;
-            output.text(&value, "text");
-            Ok(())
-        }
+        Verb::Stats { volume } => super::status::stats::stats(volume, &output),
         Verb::Completions { shell } => {
-            clap_complete::generate(
-                shell,
-                &mut Arguments::command(),
-                "cairn",
-                &mut std::io::stdout(),
-            );
+            super::generate::completions(Arguments::command(), shell);
             Ok(())
         }
-        Verb::Man { dir } => {
-            std::fs::create_dir_all(&dir).map_err(failed)?;
-            clap_mangen::generate_to(Arguments::command(), &dir).map_err(failed)
-        }
+        Verb::Man { dir } => super::generate::man_pages(Arguments::command(), &dir),
     }
 }

@@ -15,12 +15,15 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::door::Door;
-use super::gateway::{Gateway, workers};
-use super::peer::PeerAcceptor;
+use super::auth::middleware::Door;
+use super::auth::socket_owner::PeerAcceptor;
+use super::auth::tokens::Tokens;
+use super::gateway;
+use super::gateway::files::workers;
+use super::gateway::state::Gateway;
+use super::routes::router;
 use super::source::CidPolicy;
-use super::tokens::Tokens;
-use super::{Node, gateway, router};
+use super::state::Node;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 
@@ -124,7 +127,8 @@ pub(crate) fn serve_gateway_with(
     goes_on: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
     options.check("read all of it")?;
-    let app = Door::of_gateway(options.read_tokens()?, policy).before(gateway::router(gateway));
+    let app =
+        Door::of_gateway(options.read_tokens()?, policy).before(gateway::routes::router(gateway));
     serve_routes(app, options, ready, goes_on)
 }
 

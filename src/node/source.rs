@@ -53,10 +53,10 @@ pub(crate) trait CidPolicy: Send + Sync + 'static {
 }
 
 /// A storage node's blocks.
-pub(super) struct Stored(pub Arc<dyn Backend>);
+pub(super) struct StoreSource(pub Arc<dyn Backend>);
 
 #[async_trait]
-impl Source for Stored {
+impl Source for StoreSource {
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let data = self.0.get(id, None).await?;
         if cid::verify(id, &data) == cid::Verdict::Match {

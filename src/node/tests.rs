@@ -1,11 +1,20 @@
 use std::net::TcpListener;
+use std::sync::Arc;
 
+use axum::Router;
+use axum::body::Bytes;
+use axum::http::HeaderValue;
 use tokio::task::JoinHandle;
 
-use super::door::Door;
-use super::tokens::Tokens;
+use super::auth::middleware::Door;
+use super::auth::tokens::Tokens;
+use super::routes::router;
+use super::state::Node;
 use super::*;
-use crate::backends::{BackendSpec, MemoryBackend, conformance, open, open_in};
+use crate::backends::peer::wire;
+use crate::backends::{
+    Backend, BackendError, BackendSpec, ErrorKind, MemoryBackend, conformance, open, open_in,
+};
 use crate::types::{Block, Cid, cid};
 
 const READ: &str = "read-0123456789abcdef";

@@ -1,5 +1,5 @@
+use super::authenticator::is_same;
 use super::caller::Caller;
-use super::is_same;
 use crate::types::Timestamp;
 
 /// A secret that lets somebody in for a while.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::is_same;
+use super::authenticator::is_same;
 use crate::protocol::auth::Role;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};

@@ -2,7 +2,6 @@
 //! files that the user cannot read. A new route is closed to such tokens until it is listed here.
 
 use axum::http::Method;
-use serde::{Deserialize, Serialize};
 
 use super::caller::Caller;
 use crate::api::error::{Problem, ProblemCode};

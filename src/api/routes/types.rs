@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use serde_json::Value;
-use utoipa::ToSchema as _;
 
 use crate::api::error::Problem;
 use crate::api::provider::Provider;

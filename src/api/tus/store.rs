@@ -1,6 +1,6 @@
 //! Files that are sent in pieces, over connections that break: what came stays in a folder of
 //! the volume until the file is whole, also over a restart. The protocol is in
-//! `routes/uploads.rs`.
+//! `routes.rs`.
 //!
 //! `uploads/ID/` has `about.json`, `data`, and `synced`: how much of `data` is on the disk for
 //! sure. After a restart only that counts.

@@ -11,8 +11,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::command::{check_places, missing_volume, mounted_volume};
 use super::options::{Options, split};
 use crate::cli::output::say;
-use crate::protocol::failure::failed;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::volume::identity::Identity;
 
 const USAGE: &str =

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::api::time_of;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, line, plain};
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::released::command::Command;
@@ -50,7 +50,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     if follow {
         let ended = target.follow(&Command::Events { query, follow }, &mut |event| {
-            output.event(&event);
+            print_event(output, &event);
             true
         })?;
         if let Some(why) = ended["ended"].as_str() {
@@ -61,7 +61,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     let from_start = query.after.is_some();
     let value = target.send(&Command::Events { query, follow }, output)?;
     let events = value["events"].as_array().map_or(&[][..], Vec::as_slice);
-    events.iter().for_each(|event| output.event(event));
+    events.iter().for_each(|event| print_event(output, event));
     if value["more"] == true {
         let text = if from_start {
             format!("more follow: --after {}", value["next"])
@@ -155,6 +155,34 @@ pub(crate) enum HooksVerb {
         #[arg(long)]
         volume: Option<PathBuf>,
     },
+}
+
+/// One event, a line; as JSON, one object.
+fn print_event(output: &Output, event: &Value) {
+    if output.printed_json(event) {
+        return;
+    }
+    let count = event["count"].as_u64().filter(|count| *count != 1);
+    line(&format!(
+        "{:>7} {:27} {:8} {:17} {:10} {}{} {}",
+        event["number"],
+        plain(&event["time"]),
+        plain(&event["severity"]),
+        plain(&event["kind"]),
+        plain(&event["backend"]),
+        plain(&event["subject"]),
+        count.map(|count| format!(" ({count} of them)")).unwrap_or_default(),
+        clipped(&plain(&event["detail"])),
+    ));
+}
+
+/// Of a long list the beginning; `--json` has all of it.
+fn clipped(text: &str) -> String {
+    const MOST: usize = 160;
+    match text.char_indices().nth(MOST) {
+        Some((end, _)) => format!("{}... (--json shows all)", &text[..end]),
+        None => text.to_owned(),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! The verbs that create, configure, check and recover a volume.
 
+pub(super) mod checkpoint;
 pub(super) mod conflict;
+pub(super) mod fsck;
 pub(super) mod gc;
 pub(super) mod recover;
 pub(super) mod setup;

@@ -8,11 +8,12 @@ use axum::body::{Body, Bytes};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::{Scope, block, check_pending, node};
+use super::dag::{block, check_pending, node};
+use super::request::Scope;
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::car::{encode_header, put_section};
 use crate::content::{Node, inline_block};
-use crate::node::Refusal;
+use crate::node::error::Refusal;
 use crate::node::source::Source;
 use crate::types::{Cid, cid};
 

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
-use std::time::SystemTime;
 
 use axum::Extension;
 use axum::body::Bytes;
@@ -13,16 +12,20 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::IntoResponse;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::page::{self, Line, Page};
+use super::listing;
+use super::listing::{Line, Page};
 use super::range::is_known;
+use super::request::{Form, behind, form, invalid, scope, wants_dups};
+use super::response::{describe, of_length, see};
+use super::state::Served;
+use super::tree::{Found, Opened, Tree};
+use super::trustless::dag;
 use super::unixfs::{body_of, wants_json};
-use super::{
-    Form, Served, behind, dag, describe, form, invalid, of_length, scope, see, wants_dups,
-};
 use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
-use crate::node::{Answer, need};
-use crate::types::{Cid, path_in_url};
+use crate::node::auth::role::need;
+use crate::node::error::Answer;
+use crate::types::path_in_url;
 
 /// Entries of a page of a directory.
 const PAGE: usize = 1000;
@@ -30,79 +33,6 @@ const PAGE: usize = 1000;
 const PIECE: usize = 128 << 10;
 /// Pieces that wait for a slow reader.
 const AHEAD: usize = 8;
-
-/// What a path leads to.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// Its number.
-    pub inode: u64,
-    /// Else a file.
-    pub is_directory: bool,
-    /// Bytes.
-    pub size: u64,
-    /// When its content changed.
-    pub modified: SystemTime,
-}
-
-impl Found {
-    /// Changes with the content (`ETag`).
-    #[must_use]
-    pub fn tag(&self) -> String {
-        let since = self.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        format!("\"{:x}-{:x}-{:x}\"", self.inode, since.as_nanos(), self.size)
-    }
-}
-
-/// An entry of a directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listed {
-    /// Its name.
-    pub name: Vec<u8>,
-    /// What it is; `None` for what cannot be followed.
-    pub found: Option<Found>,
-    /// Where the next page begins.
-    pub cookie: u64,
-}
-
-/// A tree of files as they are now. Everything blocks.
-pub trait Tree: Send + Sync + 'static {
-    /// Follows a path, and links in it that stay within the tree.
-    ///
-    /// # Errors
-    /// `NotFound`, `Denied`.
-    fn find(&self, path: &[u8]) -> Result<Found, BackendError>;
-
-    /// Entries of a directory after a cookie (0: from the start). An empty page is the end.
-    ///
-    /// # Errors
-    /// As [`Tree::find`].
-    fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError>;
-
-    /// Opens a file that was found.
-    ///
-    /// # Errors
-    /// As [`Tree::find`].
-    fn open(&self, found: &Found) -> Result<Arc<dyn Opened>, BackendError>;
-
-    /// The CID of what was found, as it is now.
-    ///
-    /// # Errors
-    /// As [`Tree::find`].
-    fn cid(&self, found: &Found) -> Result<Cid, BackendError>;
-
-    /// A path with its bytes, if it is a file of at most so many, by nothing slower than the
-    /// disk of this machine. `None` when that needs more, or is refused: the others say why.
-    fn quick(&self, path: &[u8], most: usize) -> Option<(Found, Option<Bytes>)>;
-}
-
-/// A file that is open until it is dropped.
-pub trait Opened: Send + Sync + 'static {
-    /// At most so many bytes; fewer at the end.
-    ///
-    /// # Errors
-    /// What keeps it from being read.
-    fn read(&self, offset: u64, most: usize) -> Result<Bytes, BackendError>;
-}
 
 /// What asks for less than the whole file.
 const PARTIAL: [HeaderName; 4] = [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE];
@@ -112,7 +42,7 @@ const PARTIAL: [HeaderName; 4] = [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SI
 static QUICK: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers() / 2));
 
 /// Threads of a runtime that serves files.
-pub(in crate::node) fn workers() -> usize {
+pub(crate) fn workers() -> usize {
     2 * std::thread::available_parallelism().map_or(2, usize::from)
 }
 
@@ -280,7 +210,7 @@ async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool
     let shown = format!("/files/{}", String::from_utf8_lossy(&path));
     let next = next.map(|cookie| format!("after={cookie}"));
     let page = Page { path: &shown, cid: None, lines: lines.collect(), next };
-    let mut response = if is_json { page::json(&page) } else { page::html(&page) };
+    let mut response = if is_json { listing::json(&page) } else { listing::html(&page) };
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(response)
 }

@@ -9,13 +9,15 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::page::{self, Line, Page};
+use super::dag::{block, check_pending, node};
+use super::listing;
+use super::listing::{Line, Page};
 use super::range::is_known;
-use super::{FOR_EVER, block, check_pending, describe, node, of_length, see};
+use super::response::{FOR_EVER, describe, of_length, see};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{DirectoryEntry, Node, unescape_name};
+use crate::node::error::{Answer, Refusal};
 use crate::node::source::Source;
-use crate::node::{Answer, Refusal};
 use crate::types::{Cid, path_in_url};
 
 /// Pieces that wait for a slow reader.
@@ -209,7 +211,7 @@ fn listing(
     }
     let path = format!("/ipfs/{path}");
     let page = Page { path: &path, cid: Some(id.to_string()), lines, next: None };
-    if wants_json(headers) { page::json(&page) } else { page::html(&page) }
+    if wants_json(headers) { listing::json(&page) } else { listing::html(&page) }
 }
 
 /// Programs say so; browsers do not.

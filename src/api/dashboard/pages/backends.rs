@@ -18,7 +18,7 @@ use crate::types::grouped;
 
 /// `GET /backends`.
 pub(crate) async fn backends(view: View) -> Page {
-    let StatusReport { status, safety } = view.get(Command::Status).await?;
+    let StatusReport { status, safety, .. } = view.get(Command::Status).await?;
     let body = html! {
         h1 { "Backends" }
         div #warnings data-live {

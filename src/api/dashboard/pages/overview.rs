@@ -21,7 +21,7 @@ const LATELY: usize = 6;
 
 /// `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
-    let StatusReport { status, safety: recovery } = view.get(Command::Status).await?;
+    let StatusReport { status, safety: recovery, .. } = view.get(Command::Status).await?;
     let query =
         EventQuery { severity: Some(Severity::Notice), limit: LATELY, ..EventQuery::default() };
     // Events name files, so a token that stands for a user does not get them.

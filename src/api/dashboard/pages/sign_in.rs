@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::api::auth::SESSION;
+use crate::api::auth::authenticator::SESSION;
 use crate::api::auth::middleware::session_of;
 use crate::api::dashboard::response::Trouble;
 use crate::api::dashboard::view::layout;

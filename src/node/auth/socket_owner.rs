@@ -34,19 +34,19 @@ const INODE_AT: usize = 84;
 
 /// The other end of a connection.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Peer {
+pub(crate) struct Peer {
     is_owner: bool,
 }
 
 /// Whether the server's own user, or root, makes this request for themselves.
-pub(super) fn is_from_owner(request: &Request) -> bool {
+pub(crate) fn is_from_owner(request: &Request) -> bool {
     request.extensions().get::<Peer>().is_some_and(|peer| peer.is_owner)
         && !PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name))
 }
 
 /// Attaches a [`Peer`] to the requests of each connection, and sets `TCP_NODELAY`.
 #[derive(Clone, Copy)]
-pub(super) struct PeerAcceptor;
+pub(crate) struct PeerAcceptor;
 
 impl<S> Accept<TcpStream, S> for PeerAcceptor {
     type Stream = TcpStream;

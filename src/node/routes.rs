@@ -1,15 +1,25 @@
 //! Requests of a node's own: all but reads of blocks.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
+use axum::response::Response;
+use axum::routing::{get, post, put};
 use axum::{Extension, Json};
 use serde::Deserialize;
 
-use super::{Answer, Refusal, Shared, need, text};
+use super::auth::role::need;
+use super::error::{Answer, Refusal};
+use super::gateway;
+use super::gateway::state::Gateway;
+use super::source::StoreSource;
+use super::state::Shared;
 use crate::backends::peer::wire::{ASKED_MAX, About, FORMAT, Page, Role, Stored, presence_text};
 use crate::backends::{BackendError, ErrorKind, check};
 use crate::content::car::{CarError, CarReader};
@@ -180,4 +190,27 @@ pub(super) async fn compact(
 ) -> Result<Json<bool>, Refusal> {
     need(role, Role::Admin)?;
     Ok(Json(node.backend.compact().await?))
+}
+
+/// What a node is asked for, and who answers.
+pub(super) fn router(node: Shared) -> Router {
+    let source = Arc::new(StoreSource(Arc::clone(&node.backend)));
+    Router::new()
+        .route("/health", get(health))
+        .route("/v1/node", get(about))
+        .route("/v1/blocks", get(list).post(put_blocks))
+        .route("/v1/has", post(has))
+        .route("/v1/delete", post(delete))
+        .route("/v1/names", get(names))
+        .route("/v1/names/{*name}", put(put_name).delete(delete_name))
+        .route("/v1/usage", get(usage))
+        .route("/v1/probe", post(probe))
+        .route("/v1/compact", post(compact))
+        .with_state(node)
+        .merge(super::gateway::routes::router(Gateway { source, tree: None }))
+}
+
+/// Plain text.
+pub(super) fn text(body: String) -> Response {
+    ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
 }

@@ -10,7 +10,7 @@ const SHORTEST: usize = 16;
 
 /// Tokens by their hash: a look-up says nothing of how much of a token was right.
 #[derive(Debug, Default)]
-pub(super) struct Tokens(HashMap<[u8; 32], Role>);
+pub(crate) struct Tokens(HashMap<[u8; 32], Role>);
 
 impl Tokens {
     /// Reads lines `ROLE TOKEN`; `#` begins a comment.

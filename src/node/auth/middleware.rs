@@ -11,16 +11,17 @@ use axum::response::{IntoResponse, Response};
 use parking_lot::RwLock;
 use uuid::Uuid;
 
-use super::gateway::{FOR_EVER, FOR_EVER_PRIVATE};
-use super::peer::is_from_owner;
-use super::source::CidPolicy;
+use super::socket_owner::is_from_owner;
 use super::tokens::Tokens;
-use super::{Refusal, requests};
 use crate::backends::ErrorKind;
 use crate::backends::peer::wire::{Role, STORE};
+use crate::node::error::Refusal;
+use crate::node::gateway::response::{FOR_EVER, FOR_EVER_PRIVATE};
+use crate::node::routes;
+use crate::node::source::CidPolicy;
 
 /// What is asked before anything else.
-pub(super) struct Door {
+pub(crate) struct Door {
     /// `None`: everybody who reaches it may do what `open` says.
     pub tokens: RwLock<Option<Tokens>>,
     open: Role,
@@ -55,7 +56,7 @@ impl Door {
 
     /// Put before all that is answered.
     pub fn before(self: &Arc<Self>, router: Router) -> Router {
-        router.fallback(requests::nothing).layer(from_fn_with_state(Arc::clone(self), guard))
+        router.fallback(routes::nothing).layer(from_fn_with_state(Arc::clone(self), guard))
     }
 }
 

@@ -1,0 +1,264 @@
+//! Creates, verifies and revokes the tokens and sessions of a volume.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use subtle::ConstantTimeEq;
+
+use super::caller::Caller;
+use super::sessions::Passes;
+use super::tokens::{Token, TokenFile};
+use crate::protocol::auth::Role;
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::runtime::Clock;
+use crate::types::cid::sha256;
+use crate::types::{Secret, Timestamp, hex};
+
+/// A browser signs in again after this.
+pub const SESSION: Duration = Duration::from_hours(12);
+
+/// A sign-in that `cairn open` prints is good for this long, once.
+pub const SIGN_IN: Duration = Duration::from_mins(5);
+
+/// Sessions at a time; the oldest ends for one more.
+pub(super) const SESSIONS: usize = 256;
+
+/// Sign-ins that wait.
+const SIGN_INS: usize = 16;
+
+/// Tokens and sessions of a volume.
+pub struct Auth {
+    pub(super) tokens: TokenFile,
+    sign_ins: Mutex<Passes>,
+    pub(super) sessions: Mutex<Passes>,
+    pub(super) clock: Arc<dyn Clock>,
+}
+
+/// What is kept of a secret.
+fn hashed(secret: &str) -> String {
+    hex(&sha256(secret.as_bytes()))
+}
+
+/// Compares hashes in a time that says nothing of where they differ.
+pub(super) fn is_same(one: &str, other: &str) -> bool {
+    one.as_bytes().ct_eq(other.as_bytes()).into()
+}
+
+/// A new secret; `kind` lets people, and programs that look for leaked ones, know it.
+fn secret(kind: &str) -> Result<Secret, Failure> {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Failure::new(ErrorCode::Failed, format!("no random bytes: {error}")))?;
+    Ok(Secret::new(format!("cairn_{kind}_{}", hex(&bytes))))
+}
+
+impl Auth {
+    /// Of a volume's folder. Reads nothing yet.
+    #[must_use]
+    pub fn new(volume: &Path, clock: Arc<dyn Clock>) -> Self {
+        Self {
+            tokens: TokenFile::new(volume),
+            sign_ins: Mutex::new(Passes::new(SIGN_INS)),
+            sessions: Mutex::new(Passes::new(SESSIONS)),
+            clock,
+        }
+    }
+
+    pub(super) fn until(&self, lasts: Duration) -> Timestamp {
+        let lasts = i64::try_from(lasts.as_secs()).unwrap_or(i64::MAX);
+        let now = self.clock.now();
+        Timestamp { seconds: now.seconds.saturating_add(lasts), ..now }
+    }
+
+    /// Makes a token, which is seen this once.
+    ///
+    /// # Errors
+    /// `Usage` for a name that is taken or none, and for too many; of the file.
+    pub fn create(
+        &self,
+        name: &str,
+        role: Role,
+        lasts: Option<Duration>,
+        user: Option<String>,
+    ) -> Result<(Token, Secret), Failure> {
+        let secret = secret("token")?;
+        let token = Token {
+            name: name.to_owned(),
+            role,
+            sha256: hashed(secret.expose()),
+            created: self.clock.now(),
+            expires: lasts.map(|lasts| self.until(lasts)),
+            user,
+        };
+        self.tokens.add(token.clone())?;
+        Ok((token, secret))
+    }
+
+    /// All tokens, by name.
+    ///
+    /// # Errors
+    /// Of the file.
+    pub fn tokens(&self) -> Result<Vec<Token>, Failure> {
+        self.tokens.all()
+    }
+
+    /// Ends a token, and the sessions that began with it.
+    ///
+    /// # Errors
+    /// `NotFound`; of the file.
+    pub fn revoke(&self, name: &str) -> Result<(), Failure> {
+        self.tokens.remove(name)
+    }
+
+    fn of_hash(&self, sha256: &str) -> Result<Option<Caller>, Failure> {
+        let now = self.clock.now();
+        let found = self.tokens.find(sha256)?.filter(|token| token.holds(now));
+        Ok(found.map(|token| {
+            let name = format!("token {}", token.name);
+            Caller { name, role: token.role, user: token.user }
+        }))
+    }
+
+    /// Whose token this is.
+    ///
+    /// # Errors
+    /// Of the file.
+    pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
+        self.of_hash(&hashed(token))
+    }
+
+    /// A sign-in for the owner of the volume, good once and for [`SIGN_IN`].
+    ///
+    /// # Errors
+    /// Without random bytes.
+    pub fn offer(&self) -> Result<Secret, Failure> {
+        let secret = secret("once")?;
+        let name = "the owner (cairn open)".to_owned();
+        let owner = Caller { name, role: Role::Admin, user: None };
+        let (now, until) = (self.clock.now(), self.until(SIGN_IN));
+        self.sign_ins.lock().add(hashed(secret.expose()), owner, None, (now, until));
+        Ok(secret)
+    }
+
+    pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret, Failure> {
+        let secret = secret("session")?;
+        let (now, until) = (self.clock.now(), self.until(SESSION));
+        self.sessions.lock().add(hashed(secret.expose()), caller, token, (now, until));
+        Ok(secret)
+    }
+
+    /// Begins a session with what `cairn open` printed, or with a token.
+    ///
+    /// # Errors
+    /// Of the file of tokens.
+    pub fn sign_in(&self, given: &str) -> Result<Option<Secret>, Failure> {
+        let sha256 = hashed(given);
+        let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
+        if let Some(caller) = offered {
+            return self.begin(caller, None).map(Some);
+        }
+        match self.of_hash(&sha256)? {
+            Some(caller) => self.begin(caller, Some(sha256)).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Whose session this is.
+    ///
+    /// # Errors
+    /// Of the file of tokens.
+    pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
+        let found = self.sessions.lock().find(&hashed(session), self.clock.now());
+        match found {
+            Some((_, Some(token))) => self.of_hash(&token),
+            Some((caller, None)) => Ok(Some(caller)),
+            None => Ok(None),
+        }
+    }
+
+    /// Ends a session.
+    pub fn sign_out(&self, session: &str) {
+        // One that has ended already is as good.
+        drop(self.sessions.lock().take(&hashed(session), self.clock.now()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::ManualClock;
+
+    fn auth() -> (tempfile::TempDir, Arc<ManualClock>, Auth) {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1000, nanoseconds: 0 }));
+        let auth = Auth::new(dir.path(), Arc::clone(&clock) as Arc<dyn Clock>);
+        (dir, clock, auth)
+    }
+
+    fn role(caller: Option<Caller>) -> Option<Role> {
+        caller.map(|caller| caller.role)
+    }
+
+    #[test]
+    fn a_token_is_good_until_it_ends_or_is_revoked_and_lies_nowhere() {
+        let (dir, clock, auth) = auth();
+        let (_, viewer) = auth.create("grafana", Role::Viewer, None, None).unwrap();
+        let day = Some(Duration::from_hours(24));
+        let (_, admin) = auth.create("ann", Role::Admin, day, None).unwrap();
+        assert_eq!(role(auth.of_token(viewer.expose()).unwrap()), Some(Role::Viewer));
+        assert_eq!(auth.of_token(admin.expose()).unwrap().unwrap().name, "token ann");
+        assert_eq!(auth.of_token(&viewer.expose()[1..]).unwrap(), None);
+        assert_eq!(auth.of_token("").unwrap(), None);
+        let text = std::fs::read_to_string(dir.path().join("tokens.json")).unwrap();
+        assert!(!text.contains(viewer.expose()) && text.contains("grafana"), "{text}");
+        // As the next daemon reads them.
+        let next = Auth::new(dir.path(), Arc::clone(&clock) as Arc<dyn Clock>);
+        assert_eq!(role(next.of_token(admin.expose()).unwrap()), Some(Role::Admin));
+        clock.advance(Duration::from_hours(24));
+        assert_eq!(auth.of_token(admin.expose()).unwrap(), None);
+        auth.revoke("grafana").unwrap();
+        assert_eq!(auth.of_token(viewer.expose()).unwrap(), None);
+        assert_eq!(auth.revoke("grafana").unwrap_err().code, ErrorCode::NotFound);
+    }
+
+    #[test]
+    fn a_sign_in_is_good_once_and_a_session_ends_with_its_token() {
+        let (_dir, clock, auth) = auth();
+        let once = auth.offer().unwrap();
+        let session = auth.sign_in(once.expose()).unwrap().unwrap();
+        assert!(auth.sign_in(once.expose()).unwrap().is_none(), "it was used");
+        assert_eq!(role(auth.of_session(session.expose()).unwrap()), Some(Role::Admin));
+        assert_eq!(auth.of_token(session.expose()).unwrap(), None, "a session is no token");
+        auth.sign_out(session.expose());
+        assert_eq!(auth.of_session(session.expose()).unwrap(), None);
+        let late = auth.offer().unwrap();
+        clock.advance(SIGN_IN);
+        assert!(auth.sign_in(late.expose()).unwrap().is_none(), "it was too late");
+        let (_, token) = auth.create("ann", Role::Operator, None, None).unwrap();
+        let session = auth.sign_in(token.expose()).unwrap().unwrap();
+        assert_eq!(role(auth.of_session(session.expose()).unwrap()), Some(Role::Operator));
+        auth.revoke("ann").unwrap();
+        assert_eq!(auth.of_session(session.expose()).unwrap(), None);
+        let session = auth.sign_in(auth.offer().unwrap().expose()).unwrap().unwrap();
+        clock.advance(SESSION);
+        assert_eq!(auth.of_session(session.expose()).unwrap(), None);
+    }
+
+    #[test]
+    fn of_too_many_sessions_the_oldest_ends() {
+        let (_dir, clock, auth) = auth();
+        let begin = || {
+            clock.advance(Duration::from_secs(1));
+            auth.sign_in(auth.offer().unwrap().expose()).unwrap().unwrap()
+        };
+        let first = begin();
+        let second = begin();
+        for _ in 1..SESSIONS {
+            begin();
+        }
+        assert_eq!(auth.of_session(first.expose()).unwrap(), None);
+        assert!(auth.of_session(second.expose()).unwrap().is_some());
+    }
+}

@@ -1,0 +1,24 @@
+//! Combines the API routes, the dashboard and the auth middleware.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::middleware::from_fn_with_state;
+
+use super::provider::Provider;
+
+/// The longest body of a request that is no file.
+const BODY: usize = 1 << 20;
+
+/// All that is answered over HTTP.
+pub fn router(provider: Arc<Provider>) -> Router {
+    let guard = from_fn_with_state(Arc::clone(&provider), super::auth::middleware::guard);
+    super::routes::router()
+        .merge(super::dashboard::router())
+        .fallback(super::dashboard::nothing)
+        .method_not_allowed_fallback(super::routes::no_such_method)
+        .layer(DefaultBodyLimit::max(BODY))
+        .layer(guard)
+        .with_state(provider)
+}

@@ -1,0 +1,322 @@
+//! `cairn backend`.
+
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde_json::Value;
+
+use super::migrate::{Manner, moved};
+use super::table::print_backends;
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::car::write;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::cli::volume::setup;
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::released::command::Command;
+
+const SHOWN: [&str; 12] = [
+    "id",
+    "kind",
+    "url",
+    "state",
+    "read_only",
+    "domain",
+    "copies",
+    "used_bytes",
+    "capacity_bytes",
+    "cost_per_month",
+    "spent_this_month",
+    "last_error",
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackendVerb {
+    /// Add a backend; what is missing there is copied.
+    #[command(
+        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nKeys are never in a URL: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, profile=, or auth=file:PATH (of mode 0600, with the two). The bucket must exist. All settings: src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
+    )]
+    Add {
+        /// Its URL.
+        url: String,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// List backends.
+    #[command(visible_alias = "ls")]
+    List {
+        #[command(flatten)]
+        target: MountOrVolume,
+    },
+    /// Show one backend.
+    Show {
+        /// Its id.
+        id: String,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Move all copies away from a backend, to others that the policies allow.
+    #[command(
+        after_help = "Examples:\n  cairn backend drain disk-b --wait --volume ~/volume\n  cairn backend drain disk-b --stop     (it is used again)"
+    )]
+    Drain {
+        /// Its id.
+        id: String,
+        /// Use it again.
+        #[arg(long, conflicts_with = "wait")]
+        stop: bool,
+        /// Return when nothing is left there, or nothing more can be moved (exit code 4).
+        #[arg(long)]
+        wait: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Remove a backend; refused while it holds last verified copies.
+    Remove {
+        /// Its id.
+        id: String,
+        /// Give up what only it holds.
+        #[arg(long)]
+        force: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Adopt what lies at a backend already: contents that are whole there become copies,
+    /// which are read back, and nothing is sent.
+    #[command(
+        after_help = "Examples:\n  cairn backend import disk-b --dry-run --volume ~/volume\n  cairn backend import disk-b --from /mnt/old/blocks     (files that are named by their CID)\n\nOnly contents of this volume are looked for: `cairn import` makes files of an archive. A folder or a bucket of others' files is read where it lies when it is a backend of its own, with `as_is=1` in its URL."
+    )]
+    Import {
+        /// Its id.
+        id: String,
+        /// A folder of files that are named by their CID (flat, or as a backend has them),
+        /// of CAR archives (`*.car`), or a repository of Kubo: what is there is checked and copied to the
+        /// backend, without the network.
+        #[arg(long, value_name = "FOLDER")]
+        from: Option<PathBuf>,
+        /// Only say what would be adopted.
+        #[arg(long)]
+        dry_run: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Write what a backend has into a CAR archive: each content by its CID.
+    #[command(
+        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car --volume ~/volume\n\n`cairn export` writes files by their paths."
+    )]
+    Export {
+        /// Its id.
+        id: String,
+        /// The archive; `-` is standard output.
+        #[arg(short, long)]
+        output: PathBuf,
+        /// 1 or 2 (with an index).
+        #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
+        car_version: u8,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Put a new backend in the place of another, which leaves when others have all.
+    #[command(
+        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait --volume ~/volume\n  cairn backend replace disk-b --wait     (goes on with it)\n  cairn backend replace disk-b --stop     (disk-b is used again)"
+    )]
+    Replace {
+        /// The id of the one that leaves.
+        old: String,
+        /// The URL of the new one.
+        url: Option<String>,
+        /// Return when the old one is gone (exit code 4: it does not get on).
+        #[arg(long)]
+        wait: bool,
+        /// End it; the new backend stays, too.
+        #[arg(long, conflicts_with = "wait")]
+        stop: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Move copies from fuller backends to emptier ones of the same tier.
+    #[command(
+        after_help = "Examples:\n  cairn backend rebalance --dry-run --volume ~/volume\n  cairn backend rebalance --wait\n\nPlaces are even when none has 5 percent of its room more than its share."
+    )]
+    Rebalance {
+        #[command(flatten)]
+        manner: Manner,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Change the settings of a backend: its tier, prices, limits, how it is reached.
+    #[command(
+        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (as if it was never set)\n\nThey are those of its URL (src/docs/backends.md), and hold at once. Another folder, bucket or host is another place: `cairn backend replace` moves the copies there."
+    )]
+    Set {
+        /// Its id.
+        id: String,
+        /// Settings with their values; an empty value takes one away.
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = pair)]
+        settings: Vec<(String, String)>,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Let nothing be written or deleted at a backend; it is read, and its copies count.
+    #[command(
+        after_help = "Examples:\n  cairn backend read-only disk-b --volume ~/volume\n  cairn backend read-only disk-b --off"
+    )]
+    ReadOnly {
+        /// Its id.
+        id: String,
+        /// It takes writes again.
+        #[arg(long)]
+        off: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// A backend is well again: ask it now, forget its failures, prove its copies.
+    #[command(after_help = "Example:\n  cairn backend recover disk-b --wait --volume ~/volume")]
+    Recover {
+        /// Its id.
+        id: String,
+        /// Return when each copy there was read back.
+        #[arg(long)]
+        wait: bool,
+        /// The volume's folder, or where it is mounted.
+        #[arg(long)]
+        volume: Option<PathBuf>,
+    },
+    /// Write, read, list and delete there, with times.
+    Test {
+        /// Its URL.
+        url: String,
+        /// Make it a place where it is none yet, as `cairn backend add` would.
+        #[arg(long)]
+        make: bool,
+    },
+}
+
+pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure> {
+    match verb {
+        BackendVerb::Add { url, volume } => {
+            let url = absolute(url)?;
+            let value = Target::of_volume(volume)?.send(&Command::BackendAdd { url }, output)?;
+            output.fields(&value, &["id", "url", "contents_considered"]);
+            note_twin(&value, output);
+            if let Some(warning) = value["warning"].as_str() {
+                output.note(&format!("warning: {warning}"));
+            }
+        }
+        BackendVerb::List { target } => {
+            let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+            let value = target.send(&Command::BackendList, output)?;
+            print_backends(output, &value);
+        }
+        BackendVerb::Show { id, volume } => {
+            let value = Target::of_volume(volume)?.send(&Command::BackendList, output)?;
+            let one =
+                value.as_array().into_iter().flatten().find(|backend| backend["id"] == id.clone());
+            let one = one.ok_or_else(|| {
+                Failure::new(
+                    ErrorCode::NotFound,
+                    format!("there is no backend `{id}`; `cairn backend list` shows them"),
+                )
+            })?;
+            output.fields(one, &SHOWN);
+        }
+        BackendVerb::Remove { id, force, volume } => {
+            let value =
+                Target::of_volume(volume)?.send(&Command::BackendRemove { id, force }, output)?;
+            output.fields(&value, &["id", "last_copies_given_up"]);
+            for path in value["given_up_paths"].as_array().into_iter().flatten() {
+                output.note(&format!("given up: {}", path.as_str().unwrap_or_default()));
+            }
+        }
+        BackendVerb::Drain { id, stop, wait, volume } => {
+            let command = Command::BackendDrain { id, stop, wait };
+            let value = Target::of_volume(volume)?.send(&command, output)?;
+            output.fields(&value, &["id", "draining", "copies_left"]);
+        }
+        BackendVerb::Import { id, from, dry_run, volume } => {
+            let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
+            let folder = folder.map(|path| path.into_os_string().into_vec());
+            let command = Command::BackendImport { id, folder, dry_run };
+            let value = Target::of_volume(volume)?.send(&command, output)?;
+            let shown =
+                ["id", "looked", "known", "adopted", "adopted_bytes", "incomplete", "archives"];
+            output.fields(&value, &shown);
+            for damage in value["archives_damaged"].as_array().into_iter().flatten() {
+                output.note(&format!(
+                    "not all of an archive was read: {}",
+                    damage.as_str().unwrap_or_default()
+                ));
+            }
+        }
+        BackendVerb::Export { id, output: file, car_version: version, volume } => {
+            let target = Target::of_volume(volume)?;
+            let command = |fd| Command::BackendExport { id: id.clone(), fd, version };
+            write(&target, &file, &["id", "cid", "contents", "blocks", "bytes"], command, output)?;
+        }
+        BackendVerb::Replace { old, url, wait, stop, volume } => {
+            let url = url.map(absolute).transpose()?;
+            let (target, adds) = (Target::of_volume(volume)?, url.is_some());
+            moved(&target.send(&Command::BackendReplace { old, url, wait, stop }, output)?, output);
+            if adds {
+                let status = target.send(&Command::Status, output)?;
+                let warnings = status["safety"]["warnings"].as_array().into_iter().flatten();
+                for warning in warnings.filter_map(Value::as_str) {
+                    output.note(&format!("warning: {warning}"));
+                }
+            }
+        }
+        BackendVerb::Rebalance { manner: Manner { wait, dry_run, stop }, volume } => {
+            let command = Command::BackendRebalance { wait, dry_run, stop };
+            moved(&Target::of_volume(volume)?.send(&command, output)?, output);
+        }
+        BackendVerb::Set { id, settings, volume } => {
+            let command = Command::BackendSet { id, values: settings.into_iter().collect() };
+            let value = Target::of_volume(volume)?.send(&command, output)?;
+            output.fields(&value, &["id", "url", "contents_considered"]);
+        }
+        BackendVerb::ReadOnly { id, off, volume } => {
+            let command = Command::BackendReadOnly { id, off };
+            let value = Target::of_volume(volume)?.send(&command, output)?;
+            output.fields(&value, &["id", "read_only", "state"]);
+        }
+        BackendVerb::Recover { id, wait, volume } => {
+            let command = Command::BackendRecover { id, wait };
+            let value = Target::of_volume(volume)?.send(&command, output)?;
+            output.fields(&value, &["id", "state", "proven", "waiting", "bad"]);
+        }
+        BackendVerb::Test { url, make } => setup::backend_test(&url, make, output)?,
+    }
+    Ok(())
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let pair = pair.ok_or("write KEY=VALUE, such as tier=archive")?;
+    Ok((pair.0.to_owned(), pair.1.to_owned()))
+}
+
+/// A relative path is the caller's, not the daemon's.
+fn absolute(url: String) -> Result<String, Failure> {
+    let spec = crate::backends::BackendSpec::parse(&url, &[])
+        .map_err(|e| Failure::new(ErrorCode::Usage, e.to_string()))?;
+    Ok(if url.contains("id=") || url.contains(':') { url } else { spec.url })
+}
+
+fn note_twin(value: &Value, output: &Output) {
+    if let Some(twin) = value["same_place_as"].as_str() {
+        output.note(&format!(
+            "it is on the same device as `{twin}`: copies on both count as one. Use another disk, or say with ?domain=NAME that they fail apart"
+        ));
+    }
+}

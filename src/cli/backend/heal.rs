@@ -1,0 +1,67 @@
+//! `cairn heal` and `cairn trim`.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+
+pub(crate) fn heal(request: Heal, output: &Output) -> Result<(), Failure> {
+    let (target, path) = match (request.path, request.volume) {
+        (Some(path), None) => {
+            let (target, path) = Target::of_path(&path)?;
+            (target, Some(path))
+        }
+        (Some(path), volume) => {
+            (Target::of_volume(volume)?, Some(path.as_os_str().as_bytes().to_vec()))
+        }
+        (None, volume) => (Target::of_volume_or_path(request.mountpoint, volume)?, None),
+    };
+    let command = Command::Heal { backend: request.backend, path, wait: request.wait };
+    made_well(&target.send(&command, output)?, output);
+    Ok(())
+}
+
+pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<(), Failure> {
+    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+    made_well(&target.send(&Command::Trim { wait }, output)?, output);
+    Ok(())
+}
+
+fn made_well(value: &Value, output: &Output) {
+    output.fields(value, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
+    for cannot in value["cannot"].as_array().into_iter().flatten() {
+        output.note(&format!(
+            "{} contents stay as they are: {}",
+            cannot["contents"],
+            cannot["reason"].as_str().unwrap_or_default()
+        ));
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExit code 4 when contents stay below their min; the message says why."
+)]
+pub(crate) struct Heal {
+    /// A mountpoint, or any path in it.
+    pub mountpoint: Option<PathBuf>,
+    /// Only what has, or had, a copy at this backend.
+    #[arg(long, value_name = "ID", conflicts_with = "path")]
+    pub backend: Option<String>,
+    /// Only what is below this path of a mount (with --volume, from its root).
+    #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
+    pub path: Option<PathBuf>,
+    /// Return when all is healed, or nothing more can be.
+    #[arg(long)]
+    pub wait: bool,
+    /// The volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+}

@@ -1,0 +1,77 @@
+//! `cairn migrate`, and the options and report that all replica moves share.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::Value;
+
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+
+pub(super) fn moved(value: &Value, output: &Output) {
+    output.fields(value, &["what", "moved", "moved_bytes", "left", "left_bytes"]);
+    for id in value["room_not_known"].as_array().into_iter().flatten() {
+        output.note(&format!(
+            "{} does not say how much room it has, and takes no part",
+            id.as_str().unwrap_or_default()
+        ));
+    }
+    for (kind, word) in [("stays", "stay"), ("waits", "wait")] {
+        for (why, count) in value[kind].as_object().into_iter().flatten() {
+            output.note(&format!("{count} contents {word}: {why}"));
+        }
+    }
+}
+
+pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> {
+    let (target, path) = match (request.path, request.volume) {
+        (Some(path), None) => {
+            let (target, path) = Target::of_path(&path)?;
+            (target, Some(path))
+        }
+        (Some(path), volume) => {
+            (Target::of_volume(volume)?, Some(path.as_os_str().as_bytes().to_vec()))
+        }
+        (None, volume) => (Target::of_volume(volume)?, None),
+    };
+    let Manner { wait, dry_run, stop } = request.manner;
+    let (from, to) = (request.from, request.to);
+    let command = Command::Migrate { from, to, path, wait, dry_run, stop };
+    moved(&target.send(&command, output)?, output);
+    Ok(())
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach content gets its new copy first, which is read back; then the old one is given up.\nWhat its policy keeps where it is stays."
+)]
+pub(crate) struct Migrate {
+    /// The backend that copies leave.
+    pub from: String,
+    /// The one that they go to.
+    pub to: String,
+    /// Only of files below this path of a mount (with --volume, from its root).
+    #[arg(long)]
+    pub path: Option<PathBuf>,
+    #[command(flatten)]
+    pub manner: Manner,
+    /// The volume's folder.
+    #[arg(long)]
+    pub volume: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Manner {
+    /// Return when nothing is left to move (exit code 4: it does not get on).
+    #[arg(long)]
+    pub wait: bool,
+    /// Only say how many copies and bytes would move.
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
+    /// End it; what has moved stays where it is.
+    #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
+    pub stop: bool,
+}

@@ -1,0 +1,39 @@
+//! The entry point of `cairn` and `mount.cairn`.
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::Parser;
+
+use super::exit::finish;
+use super::verbs::{Arguments, run};
+
+/// Runs `cairn` or `mount.cairn`.
+#[must_use]
+pub fn main() -> ExitCode {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
+    let words = match called.and_then(|name| name.to_str()) {
+        Some("mount.cairn" | "mount.fuse.cairn") => {
+            match super::mount::helper::translate(&words[1..]) {
+                Ok(Some(words)) => words,
+                Ok(None) => return ExitCode::SUCCESS,
+                Err(failure) => return finish(&failure),
+            }
+        }
+        _ => words,
+    };
+    let arguments = match Arguments::try_parse_from(words) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            let code = u8::try_from(error.exit_code()).unwrap_or(2);
+            // Who has closed that end wants to hear nothing.
+            error.print().unwrap_or_default();
+            return ExitCode::from(code);
+        }
+    };
+    match run(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => finish(&failure),
+    }
+}

@@ -1,0 +1,19 @@
+//! `cairn checkpoint`: waits for a metadata checkpoint, or writes one.
+
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::Target;
+use crate::cli::output::Output;
+use crate::protocol::failure::Failure;
+use crate::protocol::released::command::Command;
+
+pub(crate) fn checkpoint(
+    target: MountOrVolume,
+    now: bool,
+    base: bool,
+    output: &Output,
+) -> Result<(), Failure> {
+    let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
+    let value = target.send(&Command::Checkpoint { base, now }, output)?;
+    output.fields(&value, &["sequence", "cid", "copies"]);
+    Ok(())
+}

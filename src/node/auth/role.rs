@@ -1,0 +1,14 @@
+//! Checks that the role of a caller is sufficient for a route.
+
+use crate::backends::peer::wire::Role;
+use crate::backends::{BackendError, ErrorKind};
+use crate::node::error::Refusal;
+
+/// Refuses who may not.
+pub(crate) fn need(role: Role, wanted: Role) -> Result<(), Refusal> {
+    if role >= wanted {
+        return Ok(());
+    }
+    let message = format!("the token is for {}, and this needs {}", role.as_str(), wanted.as_str());
+    Err(BackendError::new(ErrorKind::Denied, message).into())
+}

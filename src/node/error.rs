@@ -1,0 +1,56 @@
+//! The error response of a storage node or gateway.
+
+use axum::Json;
+use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use crate::backends::peer::wire;
+use crate::backends::peer::wire::Said;
+use crate::backends::{BackendError, ErrorKind};
+
+/// Who is told to come back later comes back after so many seconds.
+const LATER_S: u64 = 5;
+
+/// Of a request.
+pub(super) type Answer = Result<Response, Refusal>;
+
+/// An answer that says no.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) status: StatusCode,
+    pub(super) error: BackendError,
+}
+
+impl From<BackendError> for Refusal {
+    fn from(error: BackendError) -> Self {
+        let status = StatusCode::from_u16(wire::status_of(error.kind));
+        Self { status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), error }
+    }
+}
+
+impl Refusal {
+    pub(super) fn new(status: StatusCode, kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { status, error: BackendError::new(kind, message) }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let Self { status, error } = self;
+        if status.is_server_error() {
+            tracing::warn!(%error, kind = error.kind.as_str(), "a request failed");
+        }
+        let said = Said { kind: error.kind.as_str().to_owned(), message: error.message };
+        let mut response = (status, Json(said)).into_response();
+        let headers = response.headers_mut();
+        if status == StatusCode::UNAUTHORIZED {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if matches!(error.kind, ErrorKind::Throttled) {
+            let wait = error.retry_after_ms.map_or(LATER_S, |ms| ms.div_ceil(1000));
+            headers.insert(RETRY_AFTER, HeaderValue::from(wait));
+        }
+        response
+    }
+}

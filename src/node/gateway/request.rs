@@ -1,0 +1,121 @@
+//! Parses gateway requests: the path, the response format and the DAG scope.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use axum::http::header::ACCEPT;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use percent_encoding::percent_decode_str;
+
+use crate::backends::peer::wire::{CAR, RAW};
+use crate::backends::{BackendError, ErrorKind};
+use crate::node::error::Refusal;
+
+/// How a DAG is asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The root alone.
+    Block,
+    /// A file, or a directory without what is in it.
+    Entity,
+    /// All below.
+    All,
+}
+
+/// `entity-bytes=`: which bytes of a file are wanted, as blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct EntityBytes {
+    /// The first; below zero it is counted from the end.
+    pub(super) from: i64,
+    /// The last; none is the end.
+    pub(super) to: Option<i64>,
+}
+
+impl EntityBytes {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (from, to) = text.split_once(':')?;
+        let to = if to == "*" { None } else { Some(to.parse().ok()?) };
+        Some(Self { from: from.parse().ok()?, to })
+    }
+
+    /// Of a file of `len` bytes; empty where it asks for none. `None`: all that it asks for
+    /// is beyond the file.
+    pub(super) fn of(self, len: u64) -> Option<Range<u64>> {
+        let end = i128::from(len);
+        let at = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
+        let (from, last) = (at(self.from), self.to.map_or(end - 1, at));
+        if from >= end.max(1) || (last < 0 && len > 0) {
+            return None;
+        }
+        let inside = |n: i128| u64::try_from(n.clamp(0, end)).unwrap_or(len);
+        let (from, to) = (inside(from), inside(last + 1));
+        Some(from..to.max(from))
+    }
+}
+
+/// What is wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    Raw,
+    Car,
+    /// As it is.
+    Plain,
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> Refusal {
+    BackendError::new(ErrorKind::Invalid, message).into()
+}
+
+/// By `?format=`, else by `Accept`.
+pub(super) fn form(
+    query: &HashMap<String, String>,
+    headers: &HeaderMap,
+    is_plain_too: bool,
+) -> Result<Form, Refusal> {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    match query.get("format").map(String::as_str) {
+        Some("raw") => return Ok(Form::Raw),
+        Some("car") => return Ok(Form::Car),
+        None if accept.contains(RAW) => return Ok(Form::Raw),
+        None if accept.contains(CAR) => return Ok(Form::Car),
+        None if is_plain_too => return Ok(Form::Plain),
+        Some(_) | None => {}
+    }
+    let message = format!(
+        "ask for ?format=raw or ?format=car ({RAW}, {CAR}): this gateway has no other form"
+    );
+    Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
+}
+
+/// How much of a DAG; `entity-bytes=` implies `dag-scope=entity`.
+pub(super) fn scope(
+    query: &HashMap<String, String>,
+) -> Result<(Scope, Option<EntityBytes>), Refusal> {
+    if let Some(text) = query.get("entity-bytes") {
+        let part = EntityBytes::parse(text)
+            .ok_or_else(|| invalid("entity-bytes is FROM:TO, numbers or, for TO, *"))?;
+        return Ok((Scope::Entity, Some(part)));
+    }
+    let scope = match query.get("dag-scope").map(String::as_str) {
+        None | Some("all") => Scope::All,
+        Some("entity") => Scope::Entity,
+        Some("block") => Scope::Block,
+        Some(_) => return Err(invalid("dag-scope is block, entity or all")),
+    };
+    Ok((scope, None))
+}
+
+/// Whether a block comes as often as it is met (`dups=y`); blocks come depth first in any case.
+pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -> bool {
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let kind = accept.split(',').find(|kind| kind.trim_start().starts_with(CAR));
+    let said =
+        kind.into_iter().flat_map(|kind| kind.split(';')).any(|word| word.trim() == "dups=y");
+    query.get("car-dups").map_or(said, |said| said == "y")
+}
+
+/// What stands behind the first folder of a path, as bytes.
+pub(super) fn behind(uri: &Uri, folder: &str) -> Vec<u8> {
+    let path = uri.path().strip_prefix(folder).unwrap_or_default();
+    percent_decode_str(path).collect()
+}

@@ -1,0 +1,127 @@
+//! Builds gateway responses: content and cache headers, ranges and redirects.
+
+use std::ops::Range;
+use std::time::SystemTime;
+
+use axum::body::Body;
+use axum::http::header::{
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_RANGE,
+    CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, LAST_MODIFIED, LOCATION, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use super::range::{is_of_this, range_of};
+use super::request::invalid;
+use crate::backends::ErrorKind;
+use crate::node::error::Refusal;
+
+/// What never changes is kept for a year or so by whoever asked.
+pub(crate) const FOR_EVER: HeaderValue =
+    HeaderValue::from_static("public, max-age=29030400, immutable");
+
+/// The same for responses that shared caches must not keep.
+pub(crate) const FOR_EVER_PRIVATE: HeaderValue =
+    HeaderValue::from_static("private, max-age=29030400, immutable");
+
+/// A page that others wrote runs nothing here, and sees nothing of what else is served.
+const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
+
+/// Another address of the same.
+pub(super) fn see(path: &str) -> Response {
+    let to = HeaderValue::from_str(path).unwrap_or(HeaderValue::from_static("/"));
+    (StatusCode::MOVED_PERMANENTLY, [(LOCATION, to)]).into_response()
+}
+
+/// What every answer of blocks has in its head.
+pub(super) fn say(
+    response: &mut Response,
+    file: &str,
+    (kind, tag): (&'static str, &str),
+) -> Result<(), Refusal> {
+    let value = |text: &str| {
+        HeaderValue::from_str(text).map_err(|error| invalid(format!("a header: {error}")))
+    };
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(ETAG, value(tag)?);
+    headers.insert(CACHE_CONTROL, FOR_EVER);
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(CONTENT_DISPOSITION, value(&format!("attachment; filename=\"{file}\""))?);
+    Ok(())
+}
+
+/// The part that is asked for; `Err`: there is nothing of it.
+pub(super) fn wanted(
+    headers: &HeaderMap,
+    len: u64,
+    tag: &str,
+) -> Result<Option<Range<u64>>, Response> {
+    if !is_of_this(headers, tag) {
+        return Ok(None);
+    }
+    range_of(headers, len).map_err(|()| {
+        let message = format!("there are {len} bytes");
+        let status = StatusCode::RANGE_NOT_SATISFIABLE;
+        let mut response = Refusal::new(status, ErrorKind::Invalid, message).into_response();
+        if let Ok(value) = HeaderValue::from_str(&format!("bytes */{len}")) {
+            response.headers_mut().insert(CONTENT_RANGE, value);
+        }
+        response
+    })
+}
+
+/// An answer of so many bytes, or of the part that is asked for.
+pub(super) fn of_length(
+    headers: &HeaderMap,
+    (len, tag): (u64, &str),
+    body: impl FnOnce(Range<u64>) -> Body,
+) -> Response {
+    let (range, status) = match wanted(headers, len, tag) {
+        Ok(None) => (0..len, StatusCode::OK),
+        Ok(Some(range)) => (range, StatusCode::PARTIAL_CONTENT),
+        Err(refused) => return refused,
+    };
+    let of = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
+    let many = range.end - range.start;
+    let mut response = (status, body(range)).into_response();
+    let said = response.headers_mut();
+    said.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    said.insert(CONTENT_LENGTH, HeaderValue::from(many));
+    if status == StatusCode::PARTIAL_CONTENT
+        && let Ok(of) = HeaderValue::from_str(&of)
+    {
+        said.insert(CONTENT_RANGE, of);
+    }
+    response
+}
+
+/// What a file is for a browser, by the end of its name.
+fn kind_of(name: &[u8]) -> HeaderValue {
+    let name = String::from_utf8_lossy(name);
+    let kind = mime_guess::from_path(&*name).first_or_octet_stream();
+    let text =
+        if kind.type_() == "text" { format!("{kind}; charset=utf-8") } else { kind.to_string() };
+    HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static("application/octet-stream"))
+}
+
+/// What an answer of a file has in its head.
+pub(super) fn describe(
+    response: &mut Response,
+    name: &[u8],
+    tag: &str,
+    modified: Option<SystemTime>,
+) {
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, kind_of(name));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
+    if let Ok(tag) = HeaderValue::from_str(tag) {
+        headers.insert(ETAG, tag);
+    }
+    if let Some(time) = modified
+        && let Ok(date) = HeaderValue::from_str(&httpdate::fmt_http_date(time))
+    {
+        headers.insert(LAST_MODIFIED, date);
+    }
+}

@@ -1,0 +1,101 @@
+//! Responses of the trustless gateway specification: a raw block, or a DAG as a CAR.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{ACCEPT_RANGES, ETAG};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::response::IntoResponse;
+
+use super::dag::{block, resolve};
+use super::range::{is_known, is_of_this};
+use super::request::{EntityBytes, Form, Scope, invalid};
+use super::response::{of_length, say, wanted};
+use crate::backends::peer::wire::RAW;
+use crate::content::{Node, inline_block, parse_node};
+use crate::node::error::{Answer, Refusal};
+use crate::node::source::Source;
+use crate::types::Cid;
+
+/// Blocks of what a path leads to.
+pub(super) async fn dag(
+    source: &Arc<dyn Source>,
+    root: Cid,
+    names: &[&str],
+    (form, (mut scope, part), dups): (Form, (Scope, Option<EntityBytes>), bool),
+    headers: &HeaderMap,
+) -> Answer {
+    if form == Form::Raw {
+        let id = if names.is_empty() {
+            root
+        } else {
+            resolve(&**source, root, names).await?.last().map_or(root, |(id, _)| *id)
+        };
+        let tag = format!("\"{id}.raw\"");
+        if is_known(headers, &tag, None) {
+            return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+        }
+        let mut response = raw(&**source, &id, headers, &tag).await?;
+        say(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
+        return Ok(response);
+    }
+    // Other blocks in another order are the same DAG.
+    let of_part = part.map_or_else(String::new, |part| {
+        format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
+    });
+    let tag = format!(
+        "W/\"{root}.{}.car.{scope:?}{of_part}{}\"",
+        names.len(),
+        if dups { ".dups" } else { "" }
+    );
+    if names.is_empty() && is_known(headers, &tag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    }
+    let chain = resolve(&**source, root, names).await?;
+    let id = chain.last().map_or(root, |(id, _)| *id);
+    let bytes = match (part, chain.last()) {
+        (Some(part), Some((id, data))) => bytes_of(part, id, data)?,
+        _ => None,
+    };
+    if bytes.as_ref().is_some_and(Range::is_empty) {
+        scope = Scope::Block;
+    }
+    let mut response = super::car::car(source, root, chain, (scope, bytes, dups))?;
+    let kind = if dups {
+        "application/vnd.ipld.car; version=1; order=dfs; dups=y"
+    } else {
+        "application/vnd.ipld.car; version=1; order=dfs; dups=n"
+    };
+    say(&mut response, &format!("{id}.car"), (kind, &tag))?;
+    response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
+    Ok(response)
+}
+
+/// Which bytes of a file are wanted; `None` for what is none, and comes whole.
+fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u64>>, Refusal> {
+    let len = match parse_node(id, data) {
+        Ok(Node::Raw(data)) => data.len() as u64,
+        Ok(Node::File { size, .. }) => size,
+        _ => return Ok(None),
+    };
+    let beyond = || invalid(format!("the file has {len} bytes: entity-bytes is beyond them"));
+    part.of(len).map(Some).ok_or_else(beyond)
+}
+
+/// A block, or a part of one.
+async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> Answer {
+    let wants_part = headers.contains_key(axum::http::header::RANGE) && is_of_this(headers, tag);
+    if !wants_part || inline_block(id).is_some() {
+        let mut response = block(source, id).await?.into_response();
+        response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        return Ok(response);
+    }
+    let len = source.len(id).await?;
+    let part = match wanted(headers, len, tag) {
+        Ok(Some(range)) => source.part(id, range).await?,
+        Ok(None) => block(source, id).await?,
+        Err(refused) => return Ok(refused),
+    };
+    Ok(of_length(headers, (len, tag), |_| Body::from(part)))
+}

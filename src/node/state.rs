@@ -1,0 +1,64 @@
+//! The state of a storage node: its store and the limits on request bodies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::StatusCode;
+use tokio::sync::Semaphore;
+use uuid::Uuid;
+
+use super::error::Refusal;
+use crate::backends::peer::wire::BODY_MAX;
+use crate::backends::{Backend, BackendError, ErrorKind};
+
+/// Bodies that are taken in at a time: each is in memory.
+const BODIES: usize = 8;
+
+/// A body comes within this time.
+const BODY_DEADLINE: Duration = Duration::from_mins(2);
+
+/// What a node serves.
+pub(super) struct Node {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) store: Uuid,
+    bodies: Semaphore,
+}
+
+pub(super) type Shared = Arc<Node>;
+
+impl Node {
+    /// Over a store.
+    ///
+    /// # Errors
+    /// `Unsupported` for one without an id: who asks could not tell it from another.
+    pub(super) fn new(backend: Arc<dyn Backend>) -> Result<Shared, BackendError> {
+        let Some(store) = backend.id() else {
+            let message = format!(
+                "{} cannot be served: name a directory, archives (car:///path, parquet:///path) or a bucket",
+                backend.location()
+            );
+            return Err(BackendError::new(ErrorKind::Unsupported, message));
+        };
+        Ok(Arc::new(Self { backend, store, bodies: Semaphore::new(BODIES) }))
+    }
+
+    /// A whole body.
+    pub(super) async fn body(&self, body: Body) -> Result<Bytes, Refusal> {
+        let _turn = self.bodies.acquire().await.map_err(|closed| {
+            Refusal::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))
+        })?;
+        match tokio::time::timeout(BODY_DEADLINE, to_bytes(body, BODY_MAX)).await {
+            Ok(Ok(bytes)) => Ok(bytes),
+            Ok(Err(error)) => {
+                let message =
+                    format!("the body is cut off, or longer than {BODY_MAX} bytes: {error}");
+                Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorKind::Invalid, message))
+            }
+            Err(_) => {
+                let message = "the body does not come to its end";
+                Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, ErrorKind::Timeout, message))
+            }
+        }
+    }
+}
