@@ -5,7 +5,7 @@
 //! node by requests of its own (`routes`): `src/docs/node.md`, `src/docs/gateway.md`. What a
 //! node stores it compares with its CID. It replicates nothing: what is stored here stays here.
 
-mod auth;
+pub(crate) mod auth;
 mod error;
 mod gateway;
 mod routes;

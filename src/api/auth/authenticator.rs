@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use subtle::ConstantTimeEq;
 
 use super::caller::Caller;
 use super::sessions::Passes;
 use super::tokens::{Token, TokenFile};
+use crate::node::auth::credentials::token_digest;
 use crate::protocol::auth::Role;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Clock;
-use crate::types::cid::sha256;
 use crate::types::{Secret, Timestamp, hex};
 
 /// A browser signs in again after this.
@@ -34,16 +33,6 @@ pub struct Auth {
     sign_ins: Mutex<Passes>,
     pub(super) sessions: Mutex<Passes>,
     pub(super) clock: Arc<dyn Clock>,
-}
-
-/// What is kept of a secret.
-fn hashed(secret: &str) -> String {
-    hex(&sha256(secret.as_bytes()))
-}
-
-/// Compares hashes in a time that says nothing of where they differ.
-pub(super) fn is_same(one: &str, other: &str) -> bool {
-    one.as_bytes().ct_eq(other.as_bytes()).into()
 }
 
 /// A new secret; `kind` lets people, and programs that look for leaked ones, know it.
@@ -87,7 +76,7 @@ impl Auth {
         let token = Token {
             name: name.to_owned(),
             role,
-            sha256: hashed(secret.expose()),
+            sha256: token_digest(secret.expose()),
             created: self.clock.now(),
             expires: lasts.map(|lasts| self.until(lasts)),
             user,
@@ -126,7 +115,7 @@ impl Auth {
     /// # Errors
     /// Of the file.
     pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
-        self.of_hash(&hashed(token))
+        self.of_hash(&token_digest(token))
     }
 
     /// A sign-in for the owner of the volume, good once and for [`SIGN_IN`].
@@ -138,14 +127,14 @@ impl Auth {
         let name = "the owner (cairn open)".to_owned();
         let owner = Caller { name, role: Role::Admin, user: None };
         let (now, until) = (self.clock.now(), self.until(SIGN_IN));
-        self.sign_ins.lock().add(hashed(secret.expose()), owner, None, (now, until));
+        self.sign_ins.lock().add(token_digest(secret.expose()), owner, None, (now, until));
         Ok(secret)
     }
 
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret, Failure> {
         let secret = secret("session")?;
         let (now, until) = (self.clock.now(), self.until(SESSION));
-        self.sessions.lock().add(hashed(secret.expose()), caller, token, (now, until));
+        self.sessions.lock().add(token_digest(secret.expose()), caller, token, (now, until));
         Ok(secret)
     }
 
@@ -154,7 +143,7 @@ impl Auth {
     /// # Errors
     /// Of the file of tokens.
     pub fn sign_in(&self, given: &str) -> Result<Option<Secret>, Failure> {
-        let sha256 = hashed(given);
+        let sha256 = token_digest(given);
         let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
         if let Some(caller) = offered {
             return self.begin(caller, None).map(Some);
@@ -170,7 +159,7 @@ impl Auth {
     /// # Errors
     /// Of the file of tokens.
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
-        let found = self.sessions.lock().find(&hashed(session), self.clock.now());
+        let found = self.sessions.lock().find(&token_digest(session), self.clock.now());
         match found {
             Some((_, Some(token))) => self.of_hash(&token),
             Some((caller, None)) => Ok(Some(caller)),
@@ -181,7 +170,7 @@ impl Auth {
     /// Ends a session.
     pub fn sign_out(&self, session: &str) {
         // One that has ended already is as good.
-        drop(self.sessions.lock().take(&hashed(session), self.clock.now()));
+        drop(self.sessions.lock().take(&token_digest(session), self.clock.now()));
     }
 }
 

@@ -19,6 +19,7 @@ use super::user_tokens::check_route;
 use crate::api::drain_body::lingering;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
+use crate::node::auth::credentials::bearer_token;
 use crate::protocol::auth::Role;
 
 /// A request is answered, at least begun to, within this time.
@@ -85,11 +86,9 @@ pub(crate) fn session_of<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h
 
 /// Who asks, and whether it is a browser.
 fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bool)>, Problem> {
-    if let Some(value) = headers.get(AUTHORIZATION) {
-        let token = value.to_str().ok().and_then(|value| value.split_once(' '));
-        let token = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let Some((_, token)) = token else { return Ok(None) };
-        return Ok(provider.auth.of_token(token.trim())?.map(|caller| (caller, false)));
+    if headers.contains_key(AUTHORIZATION) {
+        let Some(token) = bearer_token(headers) else { return Ok(None) };
+        return Ok(provider.auth.of_token(token)?.map(|caller| (caller, false)));
     }
     let Some(session) = session_of(headers, &provider.site.cookie) else { return Ok(None) };
     Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))

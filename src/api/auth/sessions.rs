@@ -1,5 +1,5 @@
-use super::authenticator::is_same;
 use super::caller::Caller;
+use crate::node::auth::credentials::digests_match;
 use crate::types::Timestamp;
 
 /// A secret that lets somebody in for a while.
@@ -38,7 +38,7 @@ impl Passes {
     }
 
     fn position(&self, sha256: &str, now: Timestamp) -> Option<usize> {
-        self.all.iter().position(|pass| is_same(&pass.sha256, sha256) && pass.until > now)
+        self.all.iter().position(|pass| digests_match(&pass.sha256, sha256) && pass.until > now)
     }
 
     /// Who it lets in, and by which token.

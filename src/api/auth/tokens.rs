@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::authenticator::is_same;
+use crate::node::auth::credentials::digests_match;
 use crate::protocol::auth::Role;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};
@@ -135,7 +135,9 @@ impl TokenFile {
     }
 
     pub fn find(&self, sha256: &str) -> Result<Option<Token>, Failure> {
-        self.with(|tokens| Ok(tokens.iter().find(|token| is_same(&token.sha256, sha256)).cloned()))
+        self.with(|tokens| {
+            Ok(tokens.iter().find(|token| digests_match(&token.sha256, sha256)).cloned())
+        })
     }
 
     pub fn add(&self, token: Token) -> Result<(), Failure> {

@@ -1,16 +1,17 @@
-//! Who is let in.
+//! The auth middleware of a storage node and a gateway.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, CACHE_CONTROL};
+use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use parking_lot::RwLock;
 use uuid::Uuid;
 
+use super::credentials::bearer_token;
 use super::socket_owner::is_from_owner;
 use super::tokens::Tokens;
 use crate::backends::ErrorKind;
@@ -49,9 +50,7 @@ impl Door {
     fn role_of(&self, headers: &HeaderMap) -> Option<Role> {
         let tokens = self.tokens.read();
         let Some(tokens) = tokens.as_ref() else { return Some(self.open) };
-        let value = headers.get(AUTHORIZATION)?.to_str().ok()?;
-        let (scheme, token) = value.split_once(' ')?;
-        tokens.role_of(token.trim()).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+        tokens.role_of(bearer_token(headers)?)
     }
 
     /// Put before all that is answered.

@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 
+use super::credentials::token_digest;
 use crate::backends::peer::wire::Role;
-use crate::types::cid;
 
 /// A shorter one could be guessed.
 const SHORTEST: usize = 16;
 
 /// Tokens by their hash: a look-up says nothing of how much of a token was right.
 #[derive(Debug, Default)]
-pub(crate) struct Tokens(HashMap<[u8; 32], Role>);
+pub(crate) struct Tokens(HashMap<String, Role>);
 
 impl Tokens {
     /// Reads lines `ROLE TOKEN`; `#` begins a comment.
@@ -34,7 +34,7 @@ impl Tokens {
                     "line {number}: a token has {SHORTEST} characters at least; `openssl rand -hex 32` makes one"
                 ));
             }
-            if tokens.insert(cid::sha256(token.as_bytes()), role).is_some() {
+            if tokens.insert(token_digest(token), role).is_some() {
                 return Err(format!("line {number}: the token stands twice"));
             }
         }
@@ -46,7 +46,7 @@ impl Tokens {
 
     /// What a token allows.
     pub fn role_of(&self, token: &str) -> Option<Role> {
-        self.0.get(&cid::sha256(token.as_bytes())).copied()
+        self.0.get(&token_digest(token)).copied()
     }
 }
 
