@@ -15,6 +15,7 @@ use crate::archive::{Archive, ArchiveError};
 use crate::content::car::CarReader;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
+use crate::runtime::Worker;
 
 /// Bytes of a listing that need no temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
@@ -88,10 +89,11 @@ fn to_stdout(
         return Err(Failure::new(ErrorCode::Usage, text));
     }
     let (mut from, to) = std::io::pipe().map_err(failed)?;
-    let copy = std::thread::spawn(move || {
+    let copy = Worker::new("cairn-stdout").spawn(move || {
         let mut out = std::io::stdout().lock();
         std::io::copy(&mut from, &mut out).and_then(|_| out.flush())
     });
+    let copy = copy.map_err(failed)?;
     let sent = target.send(&command(to.as_raw_fd()), output);
     drop(to);
     let copied = copy.join().map_err(|_| failed("the thread that writes standard output ended"))?;
@@ -104,7 +106,8 @@ pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Fa
     let value = if file == Path::new("-") {
         let (from, mut to) = std::io::pipe().map_err(failed)?;
         // Not joined: it ends with its input, or with this process.
-        std::thread::spawn(move || std::io::copy(&mut std::io::stdin().lock(), &mut to));
+        let copy = move || std::io::copy(&mut std::io::stdin().lock(), &mut to);
+        Worker::new("cairn-stdin").spawn(copy).map_err(failed)?;
         target.send(&Command::Import { path: inner, fd: from.as_raw_fd() }, output)?
     } else {
         let input = File::open(file).map_err(|e| failure(file, e))?;

@@ -16,6 +16,7 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::protocol::socket::{connect, connect_extension, connect_stream};
+use crate::runtime::Worker;
 use crate::volume::identity::{Lock, default_volume};
 use crate::volume::open::{Volume, VolumeMode};
 use crate::volume::rebuild::repair_metadata;
@@ -301,7 +302,7 @@ fn told_to_end() -> Result<Arc<AtomicBool>, Failure> {
         });
         tell.store(true, Ordering::Release);
     };
-    std::thread::Builder::new().name("cairn-signals".into()).spawn(wait).map_err(failed)?;
+    Worker::new("cairn-signals").run(wait).map_err(failed)?;
     Ok(told)
 }
 

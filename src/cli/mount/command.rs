@@ -22,6 +22,7 @@ use crate::fuse::MountOptions;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 use crate::runtime::Shutdown;
+use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::{Identity, Lock};
@@ -360,7 +361,7 @@ fn spawn(
         .process_group(0);
     let mut child = command.spawn().map_err(cannot("start the daemon", &binary))?;
     let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
+    let read_status = move || {
         let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
         for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
             match line.strip_prefix(NOTICE) {
@@ -369,7 +370,10 @@ fn spawn(
             }
         }
         Ok(())
-    });
+    };
+    Worker::new("cairn-ready")
+        .spawn(read_status)
+        .map_err(cannot("wait for the daemon", &binary))?;
     let mut ended = None;
     loop {
         if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {
