@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use super::types::Shared;
 use crate::api::auth::Role;
 use crate::api::change::Asker;
-use crate::api::error::Problem;
+use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::Given;
 use crate::api::jobs::Job;
 use crate::protocol::pins::What;
@@ -94,6 +94,14 @@ pub(super) enum Operation {
 }
 
 impl Operation {
+    /// Rejects fields that cannot be combined. A heal has one scope, as in `cairn heal`.
+    fn validate(&self) -> Result<(), Problem> {
+        if matches!(self, Self::Heal { backend: Some(_), path: Some(_), .. }) {
+            return Err(Problem::new(ProblemCode::Usage, "backend and path exclude each other"));
+        }
+        Ok(())
+    }
+
     /// Who may, how it is called, and what it is to the daemon.
     fn command(self) -> (Role, &'static str, Command) {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
@@ -145,6 +153,38 @@ pub(super) async fn operate(
     asker: Asker,
     Given(operation): Given<Operation>,
 ) -> Result<Response, Problem> {
+    operation.validate()?;
     let (role, what, command) = operation.command();
     asker.change(&provider, role, (what, command)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn parse(body: Value) -> Operation {
+        serde_json::from_value(body).unwrap()
+    }
+
+    #[test]
+    fn heal_rejects_backend_with_path() {
+        let heal = parse(json!({ "operation": "heal", "backend": "b", "path": "docs" }));
+        assert_eq!(heal.validate().unwrap_err().code, ProblemCode::Usage);
+    }
+
+    #[test]
+    fn heal_forwards_its_scope() {
+        for (backend, path) in [(None, None), (Some("b"), None), (None, Some("docs"))] {
+            let heal = parse(json!({ "operation": "heal", "backend": backend, "path": path }));
+            heal.validate().unwrap();
+            let Command::Heal { backend: sent_backend, path: sent_path, .. } = heal.command().2
+            else {
+                panic!("expected a heal command");
+            };
+            assert_eq!(sent_backend.as_deref(), backend);
+            assert_eq!(sent_path.as_deref(), path.map(str::as_bytes));
+        }
+    }
 }
