@@ -15,8 +15,8 @@ use super::provider::Provider;
 use crate::protocol::released::command::Command;
 
 /// Bytes of a piece, and pieces that wait for a slow reader.
-const PIECE: usize = 128 << 10;
-const AHEAD: usize = 4;
+const CHUNK_BYTES: usize = 128 << 10;
+const BUFFERED_CHUNKS: usize = 4;
 
 fn failed(error: &dyn std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Failed, error.to_string())
@@ -40,10 +40,10 @@ pub(crate) async fn archive(
         drop(to);
         written
     });
-    let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(AHEAD);
+    let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
     tokio::task::spawn_blocking(move || {
         loop {
-            let mut piece = vec![0; PIECE];
+            let mut piece = vec![0; CHUNK_BYTES];
             let piece = match from.read(&mut piece) {
                 Ok(0) => return,
                 Ok(len) => {
@@ -67,7 +67,7 @@ pub(crate) async fn archive(
         if let Some(piece) = receiver.recv().await {
             return Some((piece, (receiver, writing)));
         }
-        let (writing, _turn) = writing?;
+        let (writing, _permit) = writing?;
         let error = match writing.await {
             Ok(Ok(_)) => return None,
             Ok(Err(failure)) => failure.to_string(),

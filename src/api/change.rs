@@ -15,29 +15,31 @@ use super::jobs::Changed;
 use super::provider::Provider;
 use crate::protocol::released::command::Command;
 
-const KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Who asks for a change, and by which key it is known when it is asked for again.
-pub(super) struct Asker {
+pub(super) struct ChangeRequest {
     caller: Caller,
     key: Option<String>,
 }
 
-impl<S: Send + Sync> FromRequestParts<S> for Asker {
+impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         let caller = parts.extensions.get::<Caller>().cloned();
         let nobody = || Problem::new(ProblemCode::Unauthenticated, "it is not known who asks");
-        let key =
-            parts.headers.get(KEY).map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
+        let key = parts
+            .headers
+            .get(IDEMPOTENCY_KEY)
+            .map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
         Ok(Self { caller: caller.ok_or_else(nobody)?, key })
     }
 }
 
-impl Asker {
+impl ChangeRequest {
     /// Makes a change that `role` may make: 200 with what came of it, or 202 with its job.
-    pub async fn change(
+    pub async fn submit(
         self,
         provider: &Arc<Provider>,
         role: Role,

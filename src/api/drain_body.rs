@@ -13,26 +13,26 @@ use futures_util::StreamExt as _;
 use http_body::{Body as _, Frame, SizeHint};
 
 /// So much is read, and for so long.
-const MOST: usize = 32 << 20;
-const LONGEST: Duration = Duration::from_secs(5);
+const MAX_DRAIN_BYTES: usize = 32 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A body of which the rest is read when it is dropped.
-struct Lingering {
+struct DrainOnDrop {
     body: Option<Body>,
     /// The client sends when it is told to (`Expect: 100-continue`), which reading does.
-    waits: bool,
+    expects_continue: bool,
 }
 
 /// The same request, whose sender can read a refusal.
-pub(crate) fn lingering(request: Request) -> Request {
+pub(crate) fn drain_on_drop(request: Request) -> Request {
     if request.body().is_end_stream() {
         return request;
     }
-    let waits = request.headers().contains_key(EXPECT);
-    request.map(|body| Body::new(Lingering { body: Some(body), waits }))
+    let expects_continue = request.headers().contains_key(EXPECT);
+    request.map(|body| Body::new(DrainOnDrop { body: Some(body), expects_continue }))
 }
 
-impl http_body::Body for Lingering {
+impl http_body::Body for DrainOnDrop {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -40,7 +40,7 @@ impl http_body::Body for Lingering {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.waits = false;
+        self.expects_continue = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let next = ready!(Pin::new(body).poll_frame(context));
         if !matches!(next, Some(Ok(_))) {
@@ -58,9 +58,9 @@ impl http_body::Body for Lingering {
     }
 }
 
-impl Drop for Lingering {
+impl Drop for DrainOnDrop {
     fn drop(&mut self) {
-        let left = self.body.take().filter(|body| !self.waits && !body.is_end_stream());
+        let left = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
         // Without a runtime the connection has ended, too.
         let (Some(body), Ok(runtime)) = (left, tokio::runtime::Handle::try_current()) else {
             return;
@@ -69,13 +69,13 @@ impl Drop for Lingering {
             let (mut rest, mut read) = (body.into_data_stream(), 0);
             let forget = async {
                 while let Some(Ok(piece)) = rest.next().await
-                    && read < MOST
+                    && read < MAX_DRAIN_BYTES
                 {
                     read += piece.len();
                 }
             };
             // Whoever sends for longer sees the connection end.
-            tokio::time::timeout(LONGEST, forget).await.unwrap_or_default();
+            tokio::time::timeout(DRAIN_TIMEOUT, forget).await.unwrap_or_default();
         });
     }
 }

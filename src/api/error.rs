@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use crate::protocol::failure::{ErrorCode, Failure};
 
 /// Who is told to come back later comes back after so many seconds.
-const LATER_S: u64 = 5;
+const RETRY_AFTER_S: u64 = 5;
 
 /// Declares each code once: variant, name, status, hint.
 macro_rules! codes {
@@ -161,7 +161,7 @@ impl IntoResponse for Problem {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if later {
-            headers.insert(RETRY_AFTER, HeaderValue::from(LATER_S));
+            headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
         }
         response
     }

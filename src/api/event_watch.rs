@@ -10,39 +10,39 @@ use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 
 /// The number of the newest event, while somebody wants to know it.
-pub(crate) struct News {
+pub(crate) struct EventWatch {
     newest: watch::Sender<u64>,
     /// Whether the thread runs.
-    runs: Mutex<bool>,
+    running: Mutex<bool>,
 }
 
-impl Default for News {
+impl Default for EventWatch {
     fn default() -> Self {
-        Self { newest: watch::Sender::new(0), runs: Mutex::new(false) }
+        Self { newest: watch::Sender::new(0), running: Mutex::new(false) }
     }
 }
 
-impl News {
+impl EventWatch {
     /// Changes with each event from now on.
     pub fn follow(self: &Arc<Self>, handler: &Arc<dyn Handler>) -> watch::Receiver<u64> {
         let receiver = self.newest.subscribe();
-        let mut runs = self.runs.lock();
-        if !*runs {
-            *runs = true;
-            let (news, handler) = (Arc::clone(self), Arc::clone(handler));
-            tokio::task::spawn_blocking(move || news.work(handler.as_ref()));
+        let mut running = self.running.lock();
+        if !*running {
+            *running = true;
+            let (event_watch, handler) = (Arc::clone(self), Arc::clone(handler));
+            tokio::task::spawn_blocking(move || event_watch.forward_events(handler.as_ref()));
         }
         receiver
     }
 
     /// Whether anybody listens. The end is said under the lock: who comes after it begins anew.
-    fn goes_on(&self) -> bool {
-        let mut runs = self.runs.lock();
-        *runs = self.newest.receiver_count() > 0;
-        *runs
+    fn has_subscribers(&self) -> bool {
+        let mut running = self.running.lock();
+        *running = self.newest.receiver_count() > 0;
+        *running
     }
 
-    fn work(&self, handler: &dyn Handler) {
+    fn forward_events(&self, handler: &dyn Handler) {
         let query = EventQuery { limit: 1, ..EventQuery::default() };
         let command = Command::Events { query, follow: true };
         let mut wanted = true;
@@ -50,7 +50,7 @@ impl News {
             if let Some(number) = event.as_ref().and_then(|event| event["number"].as_u64()) {
                 self.newest.send_replace(number);
             }
-            wanted = self.goes_on();
+            wanted = self.has_subscribers();
             wanted
         });
         if !wanted {
@@ -59,7 +59,7 @@ impl News {
         if let Some(Err(failure)) = ended {
             tracing::debug!(%failure, "events are looked for every few seconds");
         }
-        *self.runs.lock() = false;
+        *self.running.lock() = false;
         // They look by themselves, and find that the volume is gone.
         self.newest.send_modify(|_| ());
     }
@@ -107,15 +107,15 @@ mod tests {
     async fn one_follower_serves_all_and_ends_with_the_last() {
         let busy = Arc::new(Busy::default());
         let handler = Arc::clone(&busy) as Arc<dyn Handler>;
-        let news = Arc::new(News::default());
+        let event_watch = Arc::new(EventWatch::default());
         for round in 1..=2 {
-            let mut all: Vec<_> = (0..50).map(|_| news.follow(&handler)).collect();
+            let mut all: Vec<_> = (0..50).map(|_| event_watch.follow(&handler)).collect();
             for one in &mut all {
                 one.changed().await.unwrap();
             }
             assert_eq!(busy.0.load(Ordering::SeqCst), round);
             drop(all);
-            while *news.runs.lock() {
+            while *event_watch.running.lock() {
                 tokio::task::yield_now().await;
             }
         }

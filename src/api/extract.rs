@@ -13,9 +13,9 @@ use super::error::{Problem, ProblemCode};
 use crate::types::Timestamp;
 
 /// The query, as a type that denies unknown fields.
-pub(crate) struct Asked<T>(pub T);
+pub(crate) struct QueryParams<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Asked<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -27,9 +27,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Asked<T> {
 }
 
 /// What the path of the request names.
-pub(crate) struct Named(pub String);
+pub(crate) struct PathParam(pub String);
 
-impl<S: Send + Sync> FromRequestParts<S> for Named {
+impl<S: Send + Sync> FromRequestParts<S> for PathParam {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -41,9 +41,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Named {
 }
 
 /// The body, as a type that denies unknown fields.
-pub(crate) struct Given<T>(pub T);
+pub(crate) struct JsonBody<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Given<T> {
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
@@ -57,9 +57,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Given<T> {
 }
 
 /// `path=` of the query, from the volume's root: its bytes, which may be no UTF-8.
-pub(crate) struct PathAsked(pub Option<Vec<u8>>);
+pub(crate) struct VolumePath(pub Option<Vec<u8>>);
 
-impl<S: Send + Sync> FromRequestParts<S> for PathAsked {
+impl<S: Send + Sync> FromRequestParts<S> for VolumePath {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {

@@ -23,13 +23,13 @@ use crate::types::cid::sha256;
 use crate::types::{Timestamp, hex};
 
 /// Jobs that are remembered; the oldest that has ended makes room.
-const REMEMBERED: usize = 256;
+const MAX_RETAINED: usize = 256;
 /// Jobs that run at a time.
-const RUNNING: usize = 8;
+const MAX_RUNNING: usize = 8;
 /// What takes longer is answered by its job.
-const SOON: Duration = Duration::from_secs(5);
+const SYNC_WAIT: Duration = Duration::from_secs(5);
 /// The longest idempotency key, in bytes.
-const KEY: usize = 255;
+const MAX_KEY_BYTES: usize = 255;
 
 /// How far a job is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -77,20 +77,20 @@ pub struct JobProgress {
     pub total: Option<u64>,
 }
 
-type Ended = Option<Result<Value, Failure>>;
+type JobResult = Option<Result<Value, Failure>>;
 
-struct Entry {
+struct JobEntry {
     shown: Job,
     /// Who asked, with which key, for what.
     key: Option<(String, String)>,
-    asked: String,
-    ended: watch::Receiver<Ended>,
+    request_hash: String,
+    ended: watch::Receiver<JobResult>,
 }
 
 /// All of a daemon's life.
 #[derive(Default)]
 pub(super) struct Jobs {
-    all: Arc<Mutex<VecDeque<Entry>>>,
+    all: Arc<Mutex<VecDeque<JobEntry>>>,
 }
 
 /// What a change is answered by.
@@ -107,7 +107,7 @@ fn now() -> String {
     humantime::format_rfc3339_seconds(now.to_system()).to_string()
 }
 
-fn change(all: &Mutex<VecDeque<Entry>>, id: &str, change: impl FnOnce(&mut Job)) {
+fn change(all: &Mutex<VecDeque<JobEntry>>, id: &str, change: impl FnOnce(&mut Job)) {
     if let Some(entry) = all.lock().iter_mut().find(|entry| entry.shown.id == id) {
         change(&mut entry.shown);
     }
@@ -157,18 +157,18 @@ impl Jobs {
         caller: &Caller,
         (what, command): (&str, Command),
         key: Option<&str>,
-    ) -> Result<(String, watch::Receiver<Ended>), Problem> {
+    ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
         let text = serde_json::to_vec(&command)
             .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
-        let asked = hex(&sha256(&text));
-        if key.is_some_and(|key| key.is_empty() || key.len() > KEY) {
-            let text = format!("Idempotency-Key has 1 to {KEY} characters");
+        let request_hash = hex(&sha256(&text));
+        if key.is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
+            let text = format!("Idempotency-Key has 1 to {MAX_KEY_BYTES} characters");
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         let key = key.map(|key| (caller.name.clone(), key.to_owned()));
         let mut all = self.all.lock();
         if let Some(known) = all.iter().find(|entry| key.is_some() && entry.key == key) {
-            if known.asked == asked {
+            if known.request_hash == request_hash {
                 return Ok((known.shown.id.clone(), known.ended.clone()));
             }
             let text = "the Idempotency-Key was used for something else";
@@ -177,11 +177,11 @@ impl Jobs {
             );
         }
         let running = all.iter().filter(|entry| entry.shown.state == JobState::Running).count();
-        if running >= RUNNING {
-            let text = format!("{RUNNING} changes are being made already");
+        if running >= MAX_RUNNING {
+            let text = format!("{MAX_RUNNING} changes are being made already");
             return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
         }
-        if all.len() >= REMEMBERED
+        if all.len() >= MAX_RETAINED
             && let Some(oldest) = all.iter().position(|e| e.shown.state != JobState::Running)
         {
             all.remove(oldest);
@@ -199,7 +199,7 @@ impl Jobs {
             answer: None,
             problem: None,
         };
-        all.push_back(Entry { shown, key, asked, ended: ended.clone() });
+        all.push_back(JobEntry { shown, key, request_hash, ended: ended.clone() });
         drop(all);
         let (handler, jobs, job) = (Arc::clone(handler), Arc::clone(&self.all), id.clone());
         tokio::task::spawn_blocking(move || {
@@ -228,7 +228,7 @@ impl Jobs {
     }
 
     /// Makes a change that a page asks for: its job, which has ended when it took no long.
-    pub async fn carry_out(
+    pub async fn run_job(
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
@@ -236,7 +236,7 @@ impl Jobs {
     ) -> Result<Job, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, None)?;
         // Either way the job says how far it is.
-        drop(tokio::time::timeout(SOON, ended.wait_for(Option::is_some)).await);
+        drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
         self.get(&id)
     }
 
@@ -252,7 +252,7 @@ impl Jobs {
         key: Option<&str>,
     ) -> Result<Changed, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, key)?;
-        let soon = tokio::time::timeout(SOON, ended.wait_for(Option::is_some)).await;
+        let soon = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
         match soon.map(|ended| ended.map(|ended| ended.clone())) {
             Ok(Ok(Some(result))) => Ok(Changed::Done(result?)),
             Ok(_) => {
@@ -274,7 +274,7 @@ mod tests {
     /// Counts; `Fetch` goes on until it is let go.
     #[derive(Default)]
     struct Counts {
-        asked: AtomicUsize,
+        request_hash: AtomicUsize,
         go_on: crate::runtime::Shutdown,
     }
 
@@ -285,7 +285,7 @@ mod tests {
             _: i32,
             progress: &mut dyn FnMut(ProgressReport),
         ) -> Result<Value, Failure> {
-            let number = self.asked.fetch_add(1, Ordering::SeqCst);
+            let number = self.request_hash.fetch_add(1, Ordering::SeqCst);
             if command == Command::Fetch {
                 progress(ProgressReport { what: "blocks".into(), done: 3, total: None });
                 assert!(self.go_on.wait(Duration::from_mins(1)));
@@ -331,7 +331,7 @@ mod tests {
         }
         assert_eq!(jobs.get(&id).unwrap().progress.unwrap().done, 3);
         assert_eq!(jobs.forget(&id).unwrap_err().code, ProblemCode::Busy);
-        for _ in 1..RUNNING {
+        for _ in 1..MAX_RUNNING {
             jobs.begin(&handler, &caller("ann"), ("fetch", Command::Fetch), None).unwrap();
         }
         let one_more = jobs.begin(&handler, &caller("ann"), ("fetch", Command::Fetch), None);

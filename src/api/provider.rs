@@ -10,31 +10,31 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::auth::rate_limit::Rates;
+use super::auth::rate_limit::RateLimiter;
 use super::auth::user_tokens::check_change;
 use super::auth::{Access, Auth, Caller};
 use super::error::{Problem, ProblemCode};
-use super::event_watch::News;
+use super::event_watch::EventWatch;
 use super::jobs::{Changed, Job, Jobs};
-use super::response_cache::SharedAnswer;
-use super::tus::store::Uploads;
+use super::response_cache::ResponseCache;
+use super::tus::store::UploadStore;
 use crate::protocol::auth::AsUser;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 
 /// Commands that run at a time; more wait.
-const COMMANDS: usize = 16;
+const MAX_COMMANDS: usize = 16;
 /// Requests at a time; more are refused.
-const REQUESTS: usize = 256;
+const MAX_REQUESTS: usize = 256;
 /// Clients that follow events at a time.
-pub(super) const FOLLOWERS: usize = 128;
+pub(super) const MAX_FOLLOWERS: usize = 128;
 /// Files and archives on their way at a time: each has a thread or two.
-const TRANSFERS: usize = 8;
+const MAX_TRANSFERS: usize = 8;
 /// A command that takes longer goes on without who asked.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// Users for whom files are read without preparation.
-const USERS: usize = 64;
+const MAX_CACHED_USERS: usize = 64;
 
 /// How browsers reach this daemon.
 #[derive(Debug, Clone, Default)]
@@ -66,7 +66,7 @@ impl Files {
     #[must_use]
     pub fn new(make: impl Fn(Access) -> Router + Send + Sync + 'static) -> Self {
         let (all, others) = (make(Access::All), make(Access::Others));
-        Self { make: Box::new(make), all, others, users: Cache::new(USERS) }
+        Self { make: Box::new(make), all, others, users: Cache::new(MAX_CACHED_USERS) }
     }
 
     pub(super) fn of(&self, access: Access) -> Router {
@@ -94,13 +94,13 @@ pub struct Provider {
     pub(super) files: Files,
     /// Clients that follow events.
     pub(super) followers: Arc<Semaphore>,
-    news: Arc<News>,
+    event_watch: Arc<EventWatch>,
     transfers: Arc<Semaphore>,
     /// Files of which a part is here.
-    pub(super) partial: Uploads,
-    pub(super) rates: Rates,
+    pub(super) partial: UploadStore,
+    pub(super) rate_limiter: RateLimiter,
     /// What `cairn status` says, as text.
-    pub(super) status: SharedAnswer,
+    pub(super) status: ResponseCache,
 }
 
 pub(super) fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
@@ -120,8 +120,9 @@ impl Provider {
         files: Files,
         partial: PathBuf,
     ) -> Self {
-        let (requests, commands) = (Semaphore::new(REQUESTS), Arc::new(Semaphore::new(COMMANDS)));
-        let rates = Rates::new(site.rate);
+        let (requests, commands) =
+            (Semaphore::new(MAX_REQUESTS), Arc::new(Semaphore::new(MAX_COMMANDS)));
+        let rate_limiter = RateLimiter::new(site.rate);
         Self {
             handler,
             auth,
@@ -130,12 +131,12 @@ impl Provider {
             commands,
             jobs: Jobs::default(),
             files,
-            followers: Arc::new(Semaphore::new(FOLLOWERS)),
-            news: Arc::default(),
-            transfers: Arc::new(Semaphore::new(TRANSFERS)),
-            partial: Uploads::new(partial),
-            rates,
-            status: SharedAnswer::default(),
+            followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)),
+            event_watch: Arc::default(),
+            transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            partial: UploadStore::new(partial),
+            rate_limiter,
+            status: ResponseCache::default(),
         }
     }
 
@@ -166,14 +167,14 @@ impl Provider {
         request: impl FnOnce(&dyn Handler) -> Result<Value, Failure> + Send + 'static,
     ) -> Result<Value, Problem> {
         let handler = Arc::clone(&self.handler);
-        let turns = Arc::clone(&self.commands);
+        let permits = Arc::clone(&self.commands);
         let work = async move {
-            let turn = turns.acquire_owned().await;
-            let carried_out = tokio::task::spawn_blocking(move || {
-                let _turn = turn;
+            let permit = permits.acquire_owned().await;
+            let task = tokio::task::spawn_blocking(move || {
+                let _permit = permit;
                 request(handler.as_ref())
             });
-            carried_out.await
+            task.await
         };
         match tokio::time::timeout(DEADLINE, work).await {
             Ok(Ok(answer)) => answer.map_err(Problem::from),
@@ -195,8 +196,8 @@ impl Provider {
 
     /// Leave to have a thread for a file or an archive.
     pub(super) fn transfers(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let turn = Arc::clone(&self.transfers).try_acquire_owned();
-        turn.map_err(|_| Problem::new(ProblemCode::TooMany, "too many files are sent at a time"))
+        let permit = Arc::clone(&self.transfers).try_acquire_owned();
+        permit.map_err(|_| Problem::new(ProblemCode::TooMany, "too many files are sent at a time"))
     }
 
     /// Who carries out what no command does.
@@ -206,7 +207,7 @@ impl Provider {
 
     /// Changes with each event.
     pub(super) fn follow(&self) -> watch::Receiver<u64> {
-        self.news.follow(&self.handler)
+        self.event_watch.follow(&self.handler)
     }
 
     /// Makes a change, or begins to: as [`Jobs::change`].
@@ -220,14 +221,14 @@ impl Provider {
         self.jobs.change(&self.handler, caller, what, key).await
     }
 
-    /// Makes a change that a page asks for: as [`Jobs::carry_out`].
-    pub(super) async fn carry_out(
+    /// Makes a change that a page asks for: as [`Jobs::run_job`].
+    pub(super) async fn run_job(
         &self,
         caller: &Caller,
         what: (&str, Command),
     ) -> Result<Job, Problem> {
         check_change(caller, &what.1)?;
-        self.jobs.carry_out(&self.handler, caller, what).await
+        self.jobs.run_job(&self.handler, caller, what).await
     }
 
     /// Records who changed something, and how that ended.

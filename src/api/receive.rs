@@ -18,9 +18,9 @@ use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::Name;
 
 /// Pieces of a body that wait to be written.
-const AHEAD: usize = 4;
+const BUFFERED_CHUNKS: usize = 4;
 /// A sender that sends nothing for so long has gone.
-const SILENCE: Duration = Duration::from_mins(1);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Of a body whose end never came.
 fn cut() -> Failure {
@@ -47,11 +47,11 @@ pub(super) async fn receive<T: Send + 'static, E>(
     mut pieces: impl Stream<Item = Result<Bytes, E>> + Unpin,
     write: impl FnOnce(&mut mpsc::Receiver<Option<Bytes>>) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Problem> {
-    let _turn = provider.transfers()?;
-    let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(AHEAD);
+    let _permit = provider.transfers()?;
+    let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(BUFFERED_CHUNKS);
     let written = tokio::task::spawn_blocking(move || write(&mut receiver));
     loop {
-        let piece = match tokio::time::timeout(SILENCE, pieces.next()).await {
+        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
             Ok(Some(Ok(piece))) => Some(piece),
             Ok(None) => None,
             Ok(Some(Err(_))) | Err(_) => break,
@@ -102,7 +102,7 @@ pub(super) async fn form(
         problem
     };
     loop {
-        let part = match tokio::time::timeout(SILENCE, parts.next_field()).await {
+        let part = match tokio::time::timeout(IDLE_TIMEOUT, parts.next_field()).await {
             Ok(Ok(Some(part))) => part,
             Ok(Ok(None)) => break,
             Ok(Err(error)) => {

@@ -12,9 +12,9 @@ use crate::protocol::handler::Seen;
 
 /// An answer is given again for so long while nobody changed anything: what changes by itself,
 /// as a backend that goes away, is not seen earlier by those who look for it either.
-const HOLDS: Duration = Duration::from_millis(100);
+const TTL: Duration = Duration::from_millis(100);
 
-struct Made {
+struct CachedResponse {
     /// The how many-th.
     number: u64,
     /// What clients had done before its making began.
@@ -26,14 +26,14 @@ struct Made {
 /// An answer that is being made, or was. Nobody gets one that lacks what a client had done before
 /// they asked.
 #[derive(Default)]
-pub(crate) struct SharedAnswer {
+pub(crate) struct ResponseCache {
     /// How many were begun.
     begun: AtomicU64,
     /// None at the beginning.
-    last: Mutex<Option<Made>>,
+    last: Mutex<Option<CachedResponse>>,
 }
 
-impl SharedAnswer {
+impl ResponseCache {
     /// The answer that `make` gives, or gave to others: who asked meanwhile, or just before and
     /// `seen` has not changed since.
     ///
@@ -47,19 +47,19 @@ impl SharedAnswer {
     ) -> Result<Bytes, Problem> {
         let (before, asked) = (self.begun.load(Ordering::Acquire), seen());
         let mut last = self.last.lock().await;
-        if let Some(made) = &*last {
-            let holds = asked.is_some()
-                && made.seen == asked
-                && made.answer.is_ok()
-                && made.at.elapsed() < HOLDS;
-            if made.number > before || holds {
-                return made.answer.clone();
+        if let Some(cached) = &*last {
+            let is_fresh = asked.is_some()
+                && cached.seen == asked
+                && cached.answer.is_ok()
+                && cached.at.elapsed() < TTL;
+            if cached.number > before || is_fresh {
+                return cached.answer.clone();
             }
         }
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
         let (seen, at) = (seen(), Instant::now());
         let answer = make().await;
-        *last = Some(Made { number, seen, at, answer: answer.clone() });
+        *last = Some(CachedResponse { number, seen, at, answer: answer.clone() });
         answer
     }
 }
@@ -74,10 +74,10 @@ mod tests {
 
     #[tokio::test]
     async fn those_who_ask_meanwhile_share_the_next_answer_and_none_is_old() {
-        let (shared, made, go) = (SharedAnswer::default(), AtomicU64::new(0), Notify::new());
+        let (shared, cached, go) = (ResponseCache::default(), AtomicU64::new(0), Notify::new());
         let ask = || {
             shared.get(&|| None, async || {
-                let number = made.fetch_add(1, Ordering::Relaxed);
+                let number = cached.fetch_add(1, Ordering::Relaxed);
                 go.notified().await;
                 Ok(Bytes::from(number.to_string()))
             })
@@ -105,11 +105,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_holds_for_a_moment_unless_somebody_changes_something() {
-        let (shared, made, done) = (SharedAnswer::default(), AtomicU64::new(0), AtomicU64::new(0));
+        let (shared, cached, done) =
+            (ResponseCache::default(), AtomicU64::new(0), AtomicU64::new(0));
         let seen = || Some([0, done.load(Ordering::Relaxed), 0]);
         let ask = async || {
             let make = async || {
-                let number = made.fetch_add(1, Ordering::Relaxed);
+                let number = cached.fetch_add(1, Ordering::Relaxed);
                 if number == 3 {
                     // While it is made: it may lack that.
                     done.fetch_add(1, Ordering::Relaxed);
@@ -121,9 +122,9 @@ mod tests {
         assert_eq!((ask().await, ask().await), ("0".into(), "0".into()));
         done.fetch_add(1, Ordering::Relaxed);
         assert_eq!((ask().await, ask().await), ("1".into(), "1".into()));
-        tokio::time::advance(HOLDS).await;
+        tokio::time::advance(TTL).await;
         assert_eq!((ask().await, ask().await), ("2".into(), "2".into()));
-        tokio::time::advance(HOLDS).await;
+        tokio::time::advance(TTL).await;
         assert_eq!((ask().await, ask().await), ("3".into(), "4".into()));
     }
 }

@@ -9,7 +9,7 @@ use axum::middleware::from_fn_with_state;
 use super::provider::Provider;
 
 /// The longest body of a request that is no file.
-const BODY: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// All that is answered over HTTP.
 pub fn router(provider: Arc<Provider>) -> Router {
@@ -18,7 +18,7 @@ pub fn router(provider: Arc<Provider>) -> Router {
         .merge(super::dashboard::router())
         .fallback(super::dashboard::nothing)
         .method_not_allowed_fallback(super::routes::no_such_method)
-        .layer(DefaultBodyLimit::max(BODY))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(guard)
         .with_state(provider)
 }

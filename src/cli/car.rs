@@ -26,7 +26,7 @@ fn failure(path: &Path, error: std::io::Error) -> Failure {
     Failure::new(code, format!("{}: {error}", path.display()))
 }
 
-fn of_archive(path: &Path, error: &ArchiveError) -> Failure {
+fn archive_failure(path: &Path, error: &ArchiveError) -> Failure {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
     Failure::new(code, format!("{}: {error}", path.display()))
 }
@@ -127,14 +127,14 @@ fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
 /// Lists the sections. The listing is collected in a temporary file: it can be larger than the
 /// memory, and a damaged archive prints none of it.
 fn list(file: &Path, output: &Output) -> Result<(), Failure> {
-    let mut reader = CarReader::new(open(file)?).map_err(|e| of_archive(file, &e.into()))?;
+    let mut reader = CarReader::new(open(file)?).map_err(|e| archive_failure(file, &e.into()))?;
     let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
     let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(failed);
     let (is_json, mut separator) = (output.is_json(), "");
     if is_json {
         add(format_args!("["))?;
     }
-    while let Some(section) = reader.next_section().map_err(|e| of_archive(file, &e.into()))? {
+    while let Some(section) = reader.next_section().map_err(|e| archive_failure(file, &e.into()))? {
         let (cid, offset, bytes) = (section.cid.to_string(), section.offset, section.data.len());
         if is_json {
             let row = json!({ "cid": cid, "offset": offset, "bytes": bytes });
@@ -170,7 +170,7 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
                 });
             })
             .and_then(|archive| archive.check_limits().map(|()| archive))
-            .map_err(|e| of_archive(file, &e))?;
+            .map_err(|e| archive_failure(file, &e))?;
             bar.clear();
             let value = json!({
                 "version": archive.header().version, "blocks": archive.blocks(),

@@ -30,10 +30,10 @@ pub(super) fn cid(
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for path in paths {
         // What the mount says is under the volume's profile and has every name.
-        let known = if asked.is_none() && !no_hidden { of_mount(path)? } else { None };
+        let known = if asked.is_none() && !no_hidden { cid_in_mount(path)? } else { None };
         let cid = match known {
             Some(cid) => cid,
-            None => of_disk(path, &asked.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
+            None => cid_on_disk(path, &asked.unwrap_or(Profile::UNIXFS_V1_2025), no_hidden)?
                 .ok_or_else(|| {
                     let text = format!(
                         "{} is a device, pipe or socket: UnixFS has no form for it",
@@ -54,7 +54,7 @@ pub(super) fn cid(
 /// What a mount says of a path in it; `None` outside of every mount. By the
 /// attribute, which anybody may ask who may read the file; of links, of which
 /// the kernel asks no `user.` attribute, by the daemon.
-fn of_mount(path: &Path) -> Result<Option<String>, Failure> {
+fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
     let Some((target, inner)) = Target::try_of_path(path)? else { return Ok(None) };
     let mut value = [0; 256];
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
@@ -111,7 +111,7 @@ fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame, Failure> {
 }
 
 /// The CID of a path on the disk; `None` for special nodes.
-fn of_disk(path: &Path, profile: &Profile, no_hidden: bool) -> Result<Option<Link>, Failure> {
+fn cid_on_disk(path: &Path, profile: &Profile, no_hidden: bool) -> Result<Option<Link>, Failure> {
     let directory = |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !directory(path) {
         return leaf_of(path, profile);

@@ -162,10 +162,10 @@ impl Target {
         if let Some(answer) = self.try_follow(command, item) {
             return answer;
         }
-        let told = told_to_end()?;
+        let terminated = termination_flag()?;
         let commands = offline(self.open(intent(command))?);
-        let answer = commands.stream(command, &mut |said| {
-            said.is_none_or(&mut *item) && !told.load(Ordering::Acquire)
+        let answer = commands.stream(command, &mut |event| {
+            event.is_none_or(&mut *item) && !terminated.load(Ordering::Acquire)
         });
         commands.close()?;
         answer.unwrap_or(Ok(Value::Null))
@@ -281,10 +281,10 @@ fn intent(command: &Command) -> Intent {
 }
 
 /// Becomes true with SIGINT or SIGTERM, which end nothing by themselves any more.
-fn told_to_end() -> Result<Arc<AtomicBool>, Failure> {
+fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
     use tokio::signal::unix::{SignalKind, signal};
     let failed = |error: std::io::Error| Failure::new(ErrorCode::Failed, error.to_string());
-    let told = Arc::<AtomicBool>::default();
+    let terminated = Arc::<AtomicBool>::default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
     let (mut interrupt, mut terminate) = {
@@ -292,7 +292,7 @@ fn told_to_end() -> Result<Arc<AtomicBool>, Failure> {
         let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         (interrupt, signal(SignalKind::terminate()).map_err(failed)?)
     };
-    let tell = Arc::clone(&told);
+    let flag = Arc::clone(&terminated);
     let wait = move || {
         runtime.block_on(async {
             tokio::select! {
@@ -300,10 +300,10 @@ fn told_to_end() -> Result<Arc<AtomicBool>, Failure> {
                 _ = terminate.recv() => {}
             }
         });
-        tell.store(true, Ordering::Release);
+        flag.store(true, Ordering::Release);
     };
     Worker::new("cairn-signals").run(wait).map_err(failed)?;
-    Ok(told)
+    Ok(terminated)
 }
 
 #[cfg(test)]

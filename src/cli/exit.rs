@@ -16,6 +16,6 @@ pub(super) fn exit_code(code: ErrorCode) -> u8 {
 }
 
 pub(super) fn finish(failure: &Failure) -> ExitCode {
-    super::output::say(format_args!("cairn: {failure}"));
+    super::output::print_stderr(format_args!("cairn: {failure}"));
     ExitCode::from(exit_code(failure.code))
 }

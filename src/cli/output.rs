@@ -25,8 +25,8 @@ impl Progress {
     pub fn show(&mut self, report: &ProgressReport) {
         if report.what.starts_with("waiting: ") && report.what != self.waits_for {
             self.waits_for.clone_from(&report.what);
-            let tell = || say(format_args!("cairn: {}", report.what));
-            self.bar.as_ref().map_or_else(tell, |bar| bar.suspend(tell));
+            let print = || print_stderr(format_args!("cairn: {}", report.what));
+            self.bar.as_ref().map_or_else(print, |bar| bar.suspend(print));
         }
         let Some(bar) = &self.bar else { return };
         match report.total {
@@ -46,7 +46,7 @@ impl Progress {
 }
 
 /// Tells people something beside the output. Who has closed that end wants to hear nothing.
-pub(super) fn say(text: impl Display) {
+pub(super) fn print_stderr(text: impl Display) {
     std::io::stderr().lock().write_fmt(format_args!("{text}\n")).unwrap_or_default();
 }
 
@@ -56,7 +56,7 @@ pub(super) fn line(text: &str) {
     match writeln!(out, "{text}") {
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => std::process::exit(0),
-        Err(error) => say(format_args!("cairn: cannot print: {error}")),
+        Err(error) => print_stderr(format_args!("cairn: cannot print: {error}")),
     }
 }
 
@@ -114,7 +114,7 @@ impl Output {
     /// Advice for people, on standard error.
     pub fn note(&self, text: &str) {
         if !self.json {
-            say(format_args!("cairn: {text}"));
+            print_stderr(format_args!("cairn: {text}"));
         }
     }
 

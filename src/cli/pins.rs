@@ -16,13 +16,13 @@ use crate::protocol::released::pins::PinCommand;
 use crate::types::{ByteSize, Cid, Timestamp, printable};
 
 /// Rows that one list looks at, at most: then it says where it goes on.
-const LOOKED_AT: u64 = 1_000_000;
+const MAX_SCANNED_ROWS: u64 = 1_000_000;
 /// Bytes of paths that one request holds.
-const REQUEST: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 
 /// Files, directories and CIDs.
 #[derive(Debug, clap::Args)]
-pub(super) struct Named {
+pub(super) struct PinSelection {
     /// Paths in a mount, or CIDs.
     #[arg(value_name = "PATH|CID")]
     pub of: Vec<OsString>,
@@ -33,7 +33,7 @@ pub(super) struct Named {
 
 /// Files, directories and CIDs, at least one.
 #[derive(Debug, clap::Args)]
-pub(super) struct NamedSome {
+pub(super) struct RequiredPinSelection {
     /// Paths in a mount, or CIDs.
     #[arg(value_name = "PATH|CID", required = true)]
     pub of: Vec<OsString>,
@@ -88,7 +88,7 @@ pub(super) enum PinVerb {
     )]
     Status {
         #[command(flatten)]
-        named: Named,
+        named: PinSelection,
     },
     /// Read copies back and hash them, now; bad ones are repaired.
     #[command(
@@ -96,7 +96,7 @@ pub(super) enum PinVerb {
     )]
     Verify {
         #[command(flatten)]
-        named: NamedSome,
+        named: RequiredPinSelection,
         /// Only the copies there.
         #[arg(long, value_name = "ID")]
         backend: Option<String>,
@@ -124,7 +124,7 @@ pub(super) enum PinVerb {
     )]
     Replicate {
         #[command(flatten)]
-        named: NamedSome,
+        named: RequiredPinSelection,
         /// Make a copy there, whether one is missing or not; the policy's max is kept.
         #[arg(long, value_name = "ID")]
         to: Option<String>,
@@ -138,7 +138,7 @@ pub(super) enum PinVerb {
     )]
     Unpin {
         #[command(flatten)]
-        named: NamedSome,
+        named: RequiredPinSelection,
         /// A CID stands for every file that has it; without this, a CID that files have is
         /// refused, and some of them are named.
         #[arg(long)]
@@ -174,7 +174,7 @@ fn what(text: &OsString, volume: bool, begins: bool) -> Result<(Option<Target>, 
 }
 
 /// Where all of these lie, and what they are.
-pub(super) fn whats(
+pub(super) fn resolve_selectors(
     of: &[OsString],
     volume: Option<PathBuf>,
 ) -> Result<(Target, Vec<What>), Failure> {
@@ -207,7 +207,7 @@ pub(super) fn requests(all: Vec<What>) -> Vec<Vec<What>> {
             What::Cid(text) => text.len(),
         };
         part.push(what);
-        if bytes >= REQUEST {
+        if bytes >= MAX_REQUEST_BYTES {
             parts.push(std::mem::take(&mut part));
             bytes = 0;
         }
@@ -264,7 +264,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             };
             let value = pages(list, &mut |list| send(&target, list))?;
             output.lines(&value, &listed(&value));
-            let looked_at = value["examined"].as_u64().filter(|rows| *rows >= LOOKED_AT);
+            let looked_at = value["examined"].as_u64().filter(|rows| *rows >= MAX_SCANNED_ROWS);
             if let (Some(rows), Some(next)) = (looked_at, value["next"].as_str()) {
                 output.note(&format!(
                     "{rows} pins were looked at, and there are more: --after {next}"
@@ -275,7 +275,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             Ok(())
         }
         PinVerb::Status { named } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             if all.is_empty() {
                 let value = send(&target, PinCommand::Status { of: all })?;
                 output.lines(&value, &totals(&value));
@@ -292,7 +292,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             Ok(())
         }
         PinVerb::Verify { named, backend, audit, older_than, wait } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             let mut sum = Value::Null;
             for of in requests(all) {
                 let older_s = older_than.map(|time| time.as_secs());
@@ -323,11 +323,11 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
                 _ => (Target::of_volume_or_path(at.mountpoint, at.volume)?, Vec::new()),
             };
             let value = send(&target, PinCommand::Map { path })?;
-            output.lines(&value, &mapped(&value));
+            output.lines(&value, &map_lines(&value));
             Ok(())
         }
         PinVerb::Replicate { named, to, wait } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             let mut sum = Value::Null;
             for of in requests(all) {
                 let command = PinCommand::Replicate { of, to: to.clone(), wait };
@@ -338,7 +338,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             Ok(())
         }
         PinVerb::Unpin { named, files, dry_run } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             let mut rows = Vec::new();
             for of in requests(all) {
                 let value = send(&target, PinCommand::Unpin { of, files, dry_run })?;
@@ -355,7 +355,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
 }
 
 /// A line for each row, under the names of the columns.
-fn mapped(value: &Value) -> Vec<String> {
+fn map_lines(value: &Value) -> Vec<String> {
     let texts = |value: &Value| -> Vec<String> {
         let all = value.as_array().into_iter().flatten();
         all.map(|one| one.as_str().map_or_else(|| one.to_string(), str::to_owned)).collect()
@@ -408,7 +408,7 @@ fn pages(
         let next = value["next"].as_str().map(str::to_owned);
         let PinCommand::List { limit, after, .. } = &mut command else { return Ok(value) };
         *limit = limit.saturating_sub(count);
-        if *limit == 0 || next.is_none() || examined >= LOOKED_AT {
+        if *limit == 0 || next.is_none() || examined >= MAX_SCANNED_ROWS {
             return Ok(json!({ "pins": pins, "examined": examined, "next": next }));
         }
         *after = next;

@@ -52,7 +52,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
         PolicyVerb::Explain { path } => {
             let (target, path) = Target::of_path(&path)?;
             let value = target.send(&Command::PolicyExplain { path }, output)?;
-            output.lines(&value, &explained(&value));
+            output.lines(&value, &explanation_lines(&value));
             Ok(())
         }
     }
@@ -111,7 +111,7 @@ fn set(
     };
     let value = target.send(&Command::PolicySet { path, text, dry_run }, output)?;
     if dry_run {
-        output.lines(&value, &previewed(&value));
+        output.lines(&value, &preview_lines(&value));
         output.note("this was a dry run: nothing was changed");
         return Ok(());
     }
@@ -121,7 +121,7 @@ fn set(
 }
 
 /// `cairn policy set --dry-run` for people.
-fn previewed(value: &Value) -> Vec<String> {
+fn preview_lines(value: &Value) -> Vec<String> {
     let states = ["below_min", "below_target", "at_target", "over_max"];
     let counts = states
         .map(|state| format!("{state} {} (now {})", value["after"][state], value["before"][state]));
@@ -152,7 +152,7 @@ fn text_of(value: &Value) -> String {
 }
 
 /// `cairn policy explain` for people.
-fn explained(value: &Value) -> Vec<String> {
+fn explanation_lines(value: &Value) -> Vec<String> {
     let array = |key: &str| value[key].as_array().cloned().unwrap_or_default();
     let mut lines = vec![format!("path      {}", text_of(&value["path"]))];
     for rule in array("rules") {

@@ -17,9 +17,9 @@ use crate::types::Cid;
 use crate::volume::identity::Identity;
 
 /// A tree of terabytes is on its way for days; whoever does not want to wait ends it.
-const UPLOAD: Duration = Duration::from_hours(24 * 30);
+const UPLOAD_TIMEOUT: Duration = Duration::from_hours(24 * 30);
 /// A request that moves nothing. IPNS looks for peers for a minute.
-const REQUEST: Duration = Duration::from_mins(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// What is published, and where.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ pub(super) struct Publish {
     stop: bool,
 }
 
-fn of_kubo(error: &BackendError) -> Failure {
+fn kubo_failure(error: &BackendError) -> Failure {
     Failure::new(ErrorCode::Failed, error.to_string())
 }
 
@@ -52,11 +52,11 @@ fn wait<T>(
     most: Duration,
     call: impl Future<Output = Result<T, BackendError>>,
 ) -> Result<T, Failure> {
-    bridge.wait(most, call).map_err(failed)?.map_err(|error| of_kubo(&error))
+    bridge.wait(most, call).map_err(failed)?.map_err(|error| kubo_failure(&error))
 }
 
 /// The Kubo that `--to` names.
-fn place(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, Failure> {
+fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, Failure> {
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     if to.contains("://") {
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
@@ -72,27 +72,27 @@ fn place(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, Fail
 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure> {
     let (target, inner) = Target::of_path(&request.path)?;
-    let spec = place(&target, &request.to, output)?;
+    let spec = find_kubo(&target, &request.to, output)?;
     // The same path of the same volume takes its own place.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
-    let kubo = publisher(&spec, &name).map_err(|error| of_kubo(&error))?;
+    let kubo = publisher(&spec, &name).map_err(|error| kubo_failure(&error))?;
     let bridge = Bridge::start(1).map_err(failed)?;
     if request.stop {
         if let Some(path) = &request.mfs {
-            wait(&bridge, REQUEST, kubo.show_at(path, None))?;
+            wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
         }
-        let ended = wait(&bridge, REQUEST, kubo.end_others(None))?;
+        let ended = wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
         output.fields(&json!({ "ended": ended }), &["ended"]);
         return Ok(());
     }
     let root = upload((&target, inner), &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
-        wait(&bridge, REQUEST, kubo.show_at(path, Some(&root)))?;
+        wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
     let key = request.ipns.as_ref();
-    let ipns = key.map(|key| wait(&bridge, REQUEST, kubo.name(key, &root))).transpose()?;
+    let ipns = key.map(|key| wait(&bridge, REQUEST_TIMEOUT, kubo.name(key, &root))).transpose()?;
     // What was there before is let go when every name leads to the new one.
-    wait(&bridge, REQUEST, kubo.end_others(Some(&root)))?;
+    wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
     let value = json!({
         "path": request.path.display().to_string(), "cid": root.to_string(),
@@ -114,8 +114,9 @@ fn upload(
     let (from, to) = std::io::pipe().map_err(failed)?;
     let (whole, is_whole) = tokio::sync::oneshot::channel();
     std::thread::scope(|scope| {
-        let taking =
-            scope.spawn(move || wait(bridge, UPLOAD, kubo.take_in(OwnedFd::from(from), is_whole)));
+        let taking = scope.spawn(move || {
+            wait(bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_whole))
+        });
         let command =
             Command::Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
         let written = target.send(&command, output);

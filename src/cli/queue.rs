@@ -6,13 +6,13 @@ use serde_json::Value;
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use super::pins::{Named, NamedSome, add, copies, requests, whats};
+use super::pins::{PinSelection, RequiredPinSelection, add, copies, requests, resolve_selectors};
 use crate::protocol::failure::Failure;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
 use crate::types::printable;
 
-const NOTHING: &str = "nothing is paused";
+const NOTHING_PAUSED: &str = "nothing is paused";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueVerb {
@@ -55,7 +55,7 @@ pub(super) enum QueueVerb {
     )]
     Retry {
         #[command(flatten)]
-        named: Named,
+        named: PinSelection,
     },
     /// Leave what these lack alone for a day, or until `cairn queue retry`.
     #[command(
@@ -63,7 +63,7 @@ pub(super) enum QueueVerb {
     )]
     Cancel {
         #[command(flatten)]
-        named: NamedSome,
+        named: RequiredPinSelection,
     },
 }
 
@@ -87,9 +87,9 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
             };
             let mut lines: Vec<String> = items.iter().map(line).collect();
             value["items"] = items.into();
-            let held = held(&value);
-            if held != NOTHING {
-                lines.insert(0, held);
+            let describe_pauses = describe_pauses(&value);
+            if describe_pauses != NOTHING_PAUSED {
+                lines.insert(0, describe_pauses);
             }
             output.lines(&value, &lines);
             if let Some(next) = value["next"].as_str() {
@@ -99,16 +99,16 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
         }
         QueueVerb::Pause { target, backend } => {
             let value = send(&of(target)?, QueueCommand::Pause { backend })?;
-            output.lines(&value, &[held(&value)]);
+            output.lines(&value, &[describe_pauses(&value)]);
             Ok(())
         }
         QueueVerb::Resume { target, backend } => {
             let value = send(&of(target)?, QueueCommand::Resume { backend })?;
-            output.lines(&value, &[held(&value)]);
+            output.lines(&value, &[describe_pauses(&value)]);
             Ok(())
         }
         QueueVerb::Retry { named } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             let mut sum = Value::Null;
             for of in requests(all) {
                 add(&mut sum, send(&target, QueueCommand::Retry { of })?);
@@ -117,7 +117,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
             Ok(())
         }
         QueueVerb::Cancel { named } => {
-            let (target, all) = whats(&named.of, named.volume)?;
+            let (target, all) = resolve_selectors(&named.of, named.volume)?;
             let mut sum = Value::Null;
             for of in requests(all) {
                 add(&mut sum, send(&target, QueueCommand::Cancel { of })?);
@@ -129,13 +129,13 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
 }
 
 /// What is paused, in words.
-fn held(value: &Value) -> String {
+fn describe_pauses(value: &Value) -> String {
     let paused = &value["paused"];
     let ids = paused["backends"].as_array().into_iter().flatten();
     let ids: Vec<&str> = ids.filter_map(Value::as_str).collect();
     match (paused["all"] == true, ids.as_slice()) {
         (true, _) => "the whole queue is paused".to_owned(),
-        (false, []) => NOTHING.to_owned(),
+        (false, []) => NOTHING_PAUSED.to_owned(),
         (false, ids) => format!("paused: {}", ids.join(", ")),
     }
 }

@@ -41,12 +41,12 @@ pub(super) struct ServeArguments {
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
     listen: SocketAddr,
     #[command(flatten)]
-    door: Door,
+    access: AccessOptions,
 }
 
 /// Who is let in, and how.
 #[derive(Debug, Args)]
-struct Door {
+struct AccessOptions {
     /// A file of lines `ROLE TOKEN`. Without it a gateway serves everybody, and a store only you
     /// and root.
     #[arg(long, value_name = "FILE")]
@@ -74,7 +74,7 @@ pub(super) struct GatewayArguments {
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT + 1)))]
     listen: SocketAddr,
     #[command(flatten)]
-    door: Door,
+    access: AccessOptions,
     /// Serve private files too, to everybody who is let in.
     #[arg(long)]
     all: bool,
@@ -105,7 +105,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
     let store = open_in(&spec, true, None).map_err(failed)?;
     let store = wrap::standard(store, DEADLINE, &spec.settings());
-    let Door { tokens, cert, key, insecure } = arguments.door;
+    let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     let tls = cert.zip(key);
     let scheme = if tls.is_some() { "cairn+https" } else { "cairn" };
     let options = Serve { listen: arguments.listen, tls, tokens, insecure };
@@ -128,9 +128,9 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
 
 /// Serves a volume's API and dashboard until it is interrupted: by its daemon, or as one.
 fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<(), Failure> {
-    super::mount::allocator::settle();
+    super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let say = |said: &Value| {
+    let print_stderr = |said: &Value| {
         output.fields(said, &["url"]);
         output.note(
             "`cairn open` gives an address that signs a browser in, `cairn token` lets programs in",
@@ -138,18 +138,18 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
     };
     let mut serves = false;
     let followed = target.try_follow(&Command::Http { listen }, &mut |said| {
-        say(&said);
+        print_stderr(&said);
         serves = true;
         true
     });
     match followed {
-        Some(ended) => say_end(ended, serves, &target, output),
-        None => run_serve(target.volume(), listen, |url| say(&json!({ "url": url }))),
+        Some(ended) => report_shutdown(ended, serves, &target, output),
+        None => run_serve(target.volume(), listen, |url| print_stderr(&json!({ "url": url }))),
     }
 }
 
 /// Why a daemon serves no more.
-fn say_end(
+fn report_shutdown(
     ended: Result<Value, Failure>,
     serves: bool,
     target: &Target,
@@ -168,7 +168,7 @@ fn say_end(
 
 /// Serves a volume's contents until it is interrupted.
 pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<(), Failure> {
-    let Door { tokens, cert, key, insecure } = arguments.door;
+    let AccessOptions { tokens, cert, key, insecure } = arguments.access;
     if arguments.all && tokens.is_none() {
         output.note(
             "warning: with --all, anyone who reaches the gateway can read every file, whatever its permissions; --tokens FILE limits that",
@@ -195,5 +195,5 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
         serves = true;
         true
     });
-    say_end(ended, serves, &target, output)
+    report_shutdown(ended, serves, &target, output)
 }

@@ -10,32 +10,32 @@ use crate::backends::peer::wire::Said;
 use crate::backends::{BackendError, ErrorKind};
 
 /// Who is told to come back later comes back after so many seconds.
-const LATER_S: u64 = 5;
+const RETRY_AFTER_S: u64 = 5;
 
 /// Of a request.
-pub(super) type Answer = Result<Response, Refusal>;
+pub(super) type HttpResult = Result<Response, HttpError>;
 
 /// An answer that says no.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct HttpError {
     pub(super) status: StatusCode,
     pub(super) error: BackendError,
 }
 
-impl From<BackendError> for Refusal {
+impl From<BackendError> for HttpError {
     fn from(error: BackendError) -> Self {
         let status = StatusCode::from_u16(wire::status_of(error.kind));
         Self { status: status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR), error }
     }
 }
 
-impl Refusal {
+impl HttpError {
     pub(super) fn new(status: StatusCode, kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { status, error: BackendError::new(kind, message) }
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let Self { status, error } = self;
         if status.is_server_error() {
@@ -48,7 +48,7 @@ impl IntoResponse for Refusal {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if matches!(error.kind, ErrorKind::Throttled) {
-            let wait = error.retry_after_ms.map_or(LATER_S, |ms| ms.div_ceil(1000));
+            let wait = error.retry_after_ms.map_or(RETRY_AFTER_S, |ms| ms.div_ceil(1000));
             headers.insert(RETRY_AFTER, HeaderValue::from(wait));
         }
         response

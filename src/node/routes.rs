@@ -14,39 +14,39 @@ use axum::routing::{get, post, put};
 use axum::{Extension, Json};
 use serde::Deserialize;
 
-use super::auth::role::need;
-use super::error::{Answer, Refusal};
+use super::auth::role::require_role;
+use super::error::{HttpError, HttpResult};
 use super::gateway;
 use super::gateway::state::Gateway;
 use super::source::StoreSource;
-use super::state::Shared;
+use super::state::SharedNode;
 use crate::backends::peer::wire::{ASKED_MAX, About, FORMAT, Page, Role, Stored, presence_text};
 use crate::backends::{BackendError, ErrorKind, check};
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
 /// Blocks on a page unless it is said how many.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 
-fn invalid(message: String) -> Refusal {
+fn invalid(message: String) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
 /// `GET /health`: whether the store answers, for who watches it. Without a token.
-pub(super) async fn health(State(node): State<Shared>) -> Answer {
+pub(super) async fn health(State(node): State<SharedNode>) -> HttpResult {
     node.backend.probe().await?;
     Ok(text("ok\n".to_owned()))
 }
 
 /// What is at no path.
-pub(super) async fn nothing() -> Refusal {
+pub(super) async fn not_found() -> HttpError {
     let message = "there is nothing here: see docs/node.md for what can be asked";
-    Refusal::new(StatusCode::NOT_FOUND, ErrorKind::Unsupported, message)
+    HttpError::new(StatusCode::NOT_FOUND, ErrorKind::Unsupported, message)
 }
 
 /// `GET /v1/node`.
 pub(super) async fn about(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
 ) -> Json<About> {
     let capabilities = node.backend.capabilities();
@@ -54,8 +54,8 @@ pub(super) async fn about(
 }
 
 /// The blocks of a CAR, each compared with its CID.
-fn blocks_of(car: &[u8]) -> Result<Vec<Block>, Refusal> {
-    let bad = |error: CarError| -> Refusal {
+fn blocks_of(car: &[u8]) -> Result<Vec<Block>, HttpError> {
+    let bad = |error: CarError| -> HttpError {
         BackendError::new(ErrorKind::Corrupt, format!("the CAR that was sent: {error}")).into()
     };
     let mut reader = CarReader::new(car).map_err(bad)?;
@@ -68,11 +68,11 @@ fn blocks_of(car: &[u8]) -> Result<Vec<Block>, Refusal> {
 
 /// `POST /v1/blocks`: a CAR; all of it is durable when this answers.
 pub(super) async fn put_blocks(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
     body: Body,
-) -> Answer {
-    need(role, Role::Write)?;
+) -> HttpResult {
+    require_role(role, Role::Write)?;
     let car = node.body(body).await?;
     let read = tokio::task::spawn_blocking(move || blocks_of(&car)).await;
     let blocks = read.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))??;
@@ -81,7 +81,7 @@ pub(super) async fn put_blocks(
 }
 
 /// CIDs, one a line.
-fn cids_of(body: &Bytes) -> Result<Vec<Cid>, Refusal> {
+fn cids_of(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
     let text = std::str::from_utf8(body).map_err(|error| invalid(error.to_string()))?;
     let mut cids = Vec::new();
     for line in text.lines() {
@@ -95,7 +95,7 @@ fn cids_of(body: &Bytes) -> Result<Vec<Cid>, Refusal> {
 }
 
 /// `POST /v1/has`: a line each.
-pub(super) async fn has(State(node): State<Shared>, body: Body) -> Answer {
+pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResult {
     let cids = cids_of(&node.body(body).await?)?;
     let found = node.backend.presence(&cids).await?;
     let lines = found.into_iter().map(|presence| presence_text(presence) + "\n");
@@ -104,11 +104,11 @@ pub(super) async fn has(State(node): State<Shared>, body: Body) -> Answer {
 
 /// `POST /v1/delete`.
 pub(super) async fn delete(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
     body: Body,
-) -> Answer {
-    need(role, Role::Admin)?;
+) -> HttpResult {
+    require_role(role, Role::Admin)?;
     let cids = cids_of(&node.body(body).await?)?;
     let distinct: HashSet<&Cid> = cids.iter().collect();
     node.backend.delete_many(&distinct.into_iter().copied().collect::<Vec<_>>()).await?;
@@ -117,14 +117,17 @@ pub(super) async fn delete(
 
 /// Of a listing.
 #[derive(Deserialize)]
-pub(super) struct Listed {
+pub(super) struct ListParams {
     from: Option<String>,
     limit: Option<usize>,
 }
 
 /// `GET /v1/blocks`.
-pub(super) async fn list(State(node): State<Shared>, Query(wanted): Query<Listed>) -> Answer {
-    let limit = wanted.limit.unwrap_or(PAGE).clamp(1, ASKED_MAX);
+pub(super) async fn list(
+    State(node): State<SharedNode>,
+    Query(wanted): Query<ListParams>,
+) -> HttpResult {
+    let limit = wanted.limit.unwrap_or(PAGE_SIZE).clamp(1, ASKED_MAX);
     let page = node.backend.list(wanted.from.as_deref(), limit).await?;
     let blocks = page.blocks.into_iter().map(|(cid, len)| (cid.to_string(), len)).collect();
     Ok(Json(Page { blocks, next: page.next }).into_response())
@@ -132,13 +135,16 @@ pub(super) async fn list(State(node): State<Shared>, Query(wanted): Query<Listed
 
 /// Of names.
 #[derive(Deserialize)]
-pub(super) struct Named {
+pub(super) struct NamesParams {
     #[serde(default)]
     prefix: String,
 }
 
 /// `GET /v1/names`.
-pub(super) async fn names(State(node): State<Shared>, Query(wanted): Query<Named>) -> Answer {
+pub(super) async fn names(
+    State(node): State<SharedNode>,
+    Query(wanted): Query<NamesParams>,
+) -> HttpResult {
     let names = node.backend.names(&wanted.prefix).await?;
     let names: Vec<_> = names.into_iter().map(|(name, cid)| (name, cid.to_string())).collect();
     Ok(Json(names).into_response())
@@ -146,12 +152,12 @@ pub(super) async fn names(State(node): State<Shared>, Query(wanted): Query<Named
 
 /// `PUT /v1/names/NAME`: a CID.
 pub(super) async fn put_name(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
     Path(name): Path<String>,
     body: Body,
-) -> Answer {
-    need(role, Role::Write)?;
+) -> HttpResult {
+    require_role(role, Role::Write)?;
     check::name(&name)?;
     let cids = cids_of(&node.body(body).await?)?;
     let [cid] = &cids[..] else { return Err(invalid("a name has one CID".to_owned())) };
@@ -161,39 +167,42 @@ pub(super) async fn put_name(
 
 /// `DELETE /v1/names/NAME`.
 pub(super) async fn delete_name(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
     Path(name): Path<String>,
-) -> Answer {
-    need(role, Role::Admin)?;
+) -> HttpResult {
+    require_role(role, Role::Admin)?;
     check::name(&name)?;
     node.backend.delete_name(&name).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `GET /v1/usage`.
-pub(super) async fn usage(State(node): State<Shared>) -> Answer {
+pub(super) async fn usage(State(node): State<SharedNode>) -> HttpResult {
     Ok(Json(node.backend.usage().await?).into_response())
 }
 
 /// `POST /v1/probe`.
-pub(super) async fn probe(State(node): State<Shared>, Extension(role): Extension<Role>) -> Answer {
-    need(role, Role::Write)?;
+pub(super) async fn probe(
+    State(node): State<SharedNode>,
+    Extension(role): Extension<Role>,
+) -> HttpResult {
+    require_role(role, Role::Write)?;
     node.backend.probe().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// `POST /v1/compact`: gives room back, a piece; whether there is more to do.
 pub(super) async fn compact(
-    State(node): State<Shared>,
+    State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
-) -> Result<Json<bool>, Refusal> {
-    need(role, Role::Admin)?;
+) -> Result<Json<bool>, HttpError> {
+    require_role(role, Role::Admin)?;
     Ok(Json(node.backend.compact().await?))
 }
 
 /// What a node is asked for, and who answers.
-pub(super) fn router(node: Shared) -> Router {
+pub(super) fn router(node: SharedNode) -> Router {
     let source = Arc::new(StoreSource(Arc::clone(&node.backend)));
     Router::new()
         .route("/health", get(health))

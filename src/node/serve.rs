@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::auth::middleware::Door;
+use super::auth::middleware::Authenticator;
 use super::auth::socket_owner::PeerAcceptor;
 use super::auth::tokens::Tokens;
 use super::gateway;
@@ -28,16 +28,16 @@ use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 
 /// Who opens a connection asks for something in this time.
-const FIRST_REQUEST: Duration = Duration::from_secs(15);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// What is under way at the end may take so long.
-const LAST_REQUESTS: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gateway looks so often whether it goes on.
-const LOOK: Duration = Duration::from_millis(200);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Between two looks at the files of certificates: who renews them need tell nobody.
-const RENEW: Duration = Duration::from_secs(5);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Threads that wait for files and blocks.
-const BLOCKING: usize = 32;
+const MAX_BLOCKING_THREADS: usize = 32;
 
 /// How a node is served.
 #[derive(Debug, Clone)]
@@ -99,13 +99,13 @@ pub fn serve(
 ) -> Result<(), BackendError> {
     options.check("write and delete")?;
     let node = Node::new(backend)?;
-    let door = Door::of_store(node.store, options.read_tokens()?, options.insecure);
-    let app = door.before(router(node));
-    let end = |tls| hear(Arc::clone(&door), options.clone(), tls);
+    let auth = Authenticator::for_store(node.store, options.read_tokens()?, options.insecure);
+    let app = auth.protect(router(node));
+    let end = |tls| handle_signals(Arc::clone(&auth), options.clone(), tls);
     runtime()?.block_on(listen(options, app, ready, end))
 }
 
-/// Serves a volume's contents while `goes_on` says so, which is asked every now and then.
+/// Serves a volume's contents while `keep_running` says so, which is asked every now and then.
 ///
 /// # Errors
 /// As [`serve`].
@@ -113,9 +113,9 @@ pub fn serve_gateway(
     gateway: Gateway,
     options: &Serve,
     ready: impl FnOnce(SocketAddr),
-    goes_on: impl FnMut() -> bool,
+    keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
-    serve_gateway_with(gateway, None, options, ready, goes_on)
+    serve_gateway_with(gateway, None, options, ready, keep_running)
 }
 
 /// Like [`serve_gateway`], with a policy for the CIDs that other users may fetch.
@@ -124,15 +124,15 @@ pub(crate) fn serve_gateway_with(
     policy: Option<Arc<dyn CidPolicy>>,
     options: &Serve,
     ready: impl FnOnce(SocketAddr),
-    goes_on: impl FnMut() -> bool,
+    keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
     options.check("read all of it")?;
-    let app =
-        Door::of_gateway(options.read_tokens()?, policy).before(gateway::routes::router(gateway));
-    serve_routes(app, options, ready, goes_on)
+    let app = Authenticator::for_gateway(options.read_tokens()?, policy)
+        .protect(gateway::routes::router(gateway));
+    serve_routes(app, options, ready, keep_running)
 }
 
-/// Serves routes that ask by themselves who comes, while `goes_on` says so.
+/// Serves routes that ask by themselves who comes, while `keep_running` says so.
 ///
 /// # Errors
 /// Of certificates and the network.
@@ -140,16 +140,17 @@ pub fn serve_routes(
     app: Router,
     options: &Serve,
     ready: impl FnOnce(SocketAddr),
-    mut goes_on: impl FnMut() -> bool,
+    mut keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
     let files = options.tls.clone();
     let end = |tls: Option<RustlsConfig>| async move {
-        let mut renewal = tls.zip(files).map(|(config, files)| Renewal::new(config, files));
-        let mut look = tokio::time::interval(LOOK);
-        while goes_on() {
-            look.tick().await;
-            if let Some(renewal) = &mut renewal {
-                renewal.look().await;
+        let mut watcher =
+            tls.zip(files).map(|(config, files)| CertificateWatcher::new(config, files));
+        let mut poll = tokio::time::interval(SHUTDOWN_POLL_INTERVAL);
+        while keep_running() {
+            poll.tick().await;
+            if let Some(watcher) = &mut watcher {
+                watcher.poll().await;
             }
         }
         Ok(())
@@ -167,7 +168,7 @@ fn runtime() -> Result<Runtime, BackendError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name("cairn-http")
         .worker_threads(workers())
-        .max_blocking_threads(BLOCKING)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
         .enable_all()
         .build();
     runtime.map_err(fail("no threads".to_owned()))
@@ -200,12 +201,12 @@ async fn listen<E: Future<Output = io::Result<()>>>(
         let server = axum_server::from_tcp(listener).map_err(broken())?;
         let server = server.acceptor(RustlsAcceptor::new(config).acceptor(PeerAcceptor));
         let server = server.handle(handle.clone()).http1_only();
-        server.first_request_timeout(FIRST_REQUEST).serve(app).into_future().boxed()
+        server.first_request_timeout(FIRST_REQUEST_TIMEOUT).serve(app).into_future().boxed()
     } else {
         let server = axum_server::from_tcp(listener).map_err(broken())?;
         let server = server.acceptor(PeerAcceptor);
         let server = server.handle(handle.clone()).http1_only();
-        server.first_request_timeout(FIRST_REQUEST).serve(app).into_future().boxed()
+        server.first_request_timeout(FIRST_REQUEST_TIMEOUT).serve(app).into_future().boxed()
     };
     ready(address);
     let mut serving = serving;
@@ -214,18 +215,22 @@ async fn listen<E: Future<Output = io::Result<()>>>(
         ended = end => ended,
     };
     ended.map_err(broken())?;
-    handle.graceful_shutdown(Some(LAST_REQUESTS));
+    handle.graceful_shutdown(Some(SHUTDOWN_TIMEOUT));
     serving.await.map_err(broken())
 }
 
 /// Comes to its end with a signal, or reads secrets anew when it is told to.
-async fn hear(door: Arc<Door>, options: Serve, tls: Option<RustlsConfig>) -> io::Result<()> {
+async fn handle_signals(
+    auth: Arc<Authenticator>,
+    options: Serve,
+    tls: Option<RustlsConfig>,
+) -> io::Result<()> {
     let mut hang_up = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     loop {
         tokio::select! {
-            _ = hang_up.recv() => again(&door, &options, tls.as_ref()).await,
+            _ = hang_up.recv() => reload_secrets(&auth, &options, tls.as_ref()).await,
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
         }
@@ -235,26 +240,26 @@ async fn hear(door: Arc<Door>, options: Serve, tls: Option<RustlsConfig>) -> io:
 }
 
 /// Certificates that are read anew when their files have changed.
-struct Renewal {
+struct CertificateWatcher {
     config: RustlsConfig,
     files: (PathBuf, PathBuf),
     /// When the files changed, as of the last look.
     changed: Option<[SystemTime; 2]>,
-    looked: Instant,
+    checked_at: Instant,
 }
 
-impl Renewal {
+impl CertificateWatcher {
     fn new(config: RustlsConfig, files: (PathBuf, PathBuf)) -> Self {
-        Self { config, files, changed: None, looked: Instant::now() }
+        Self { config, files, changed: None, checked_at: Instant::now() }
     }
 
     /// Half of a renewal does not fit together: then the old ones hold until the other half is
     /// there.
-    async fn look(&mut self) {
-        if self.changed.is_some() && self.looked.elapsed() < RENEW {
+    async fn poll(&mut self) {
+        if self.changed.is_some() && self.checked_at.elapsed() < CERTIFICATE_CHECK_INTERVAL {
             return;
         }
-        self.looked = Instant::now();
+        self.checked_at = Instant::now();
         let (cert, key) = &self.files;
         let changed = async |path: &PathBuf| tokio::fs::metadata(path).await.ok()?.modified().ok();
         let (Some(of_cert), Some(of_key)) = (changed(cert).await, changed(key).await) else {
@@ -262,29 +267,29 @@ impl Renewal {
         };
         let before = self.changed.replace([of_cert, of_key]);
         if before.is_some_and(|before| before != [of_cert, of_key]) {
-            reload(&self.config, &self.files).await;
+            reload_certificates(&self.config, &self.files).await;
         }
     }
 }
 
-async fn reload(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
+async fn reload_certificates(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
     match config.reload_from_pem_file(cert, key).await {
         Ok(()) => tracing::info!("certificates were read anew"),
         Err(error) => tracing::error!(%error, "the old certificates hold"),
     }
 }
 
-async fn again(door: &Door, options: &Serve, tls: Option<&RustlsConfig>) {
+async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&RustlsConfig>) {
     let read = options.clone();
     match tokio::task::spawn_blocking(move || read.read_tokens()).await {
         Ok(Ok(tokens)) => {
-            *door.tokens.write() = tokens;
+            *auth.tokens.write() = tokens;
             tracing::info!("tokens were read anew");
         }
         Ok(Err(error)) => tracing::error!(%error, "the old tokens hold"),
         Err(error) => tracing::error!(%error, "the old tokens hold"),
     }
     if let (Some(config), Some(files)) = (tls, &options.tls) {
-        reload(config, files).await;
+        reload_certificates(config, files).await;
     }
 }

@@ -8,12 +8,12 @@ use axum::http::StatusCode;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::error::Refusal;
+use super::error::HttpError;
 use crate::backends::peer::wire::BODY_MAX;
 use crate::backends::{Backend, BackendError, ErrorKind};
 
 /// Bodies that are taken in at a time: each is in memory.
-const BODIES: usize = 8;
+const MAX_CONCURRENT_BODIES: usize = 8;
 
 /// A body comes within this time.
 const BODY_DEADLINE: Duration = Duration::from_mins(2);
@@ -25,14 +25,14 @@ pub(super) struct Node {
     bodies: Semaphore,
 }
 
-pub(super) type Shared = Arc<Node>;
+pub(super) type SharedNode = Arc<Node>;
 
 impl Node {
     /// Over a store.
     ///
     /// # Errors
     /// `Unsupported` for one without an id: who asks could not tell it from another.
-    pub(super) fn new(backend: Arc<dyn Backend>) -> Result<Shared, BackendError> {
+    pub(super) fn new(backend: Arc<dyn Backend>) -> Result<SharedNode, BackendError> {
         let Some(store) = backend.id() else {
             let message = format!(
                 "{} cannot be served: name a directory, archives (car:///path, parquet:///path) or a bucket",
@@ -40,24 +40,24 @@ impl Node {
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         };
-        Ok(Arc::new(Self { backend, store, bodies: Semaphore::new(BODIES) }))
+        Ok(Arc::new(Self { backend, store, bodies: Semaphore::new(MAX_CONCURRENT_BODIES) }))
     }
 
     /// A whole body.
-    pub(super) async fn body(&self, body: Body) -> Result<Bytes, Refusal> {
-        let _turn = self.bodies.acquire().await.map_err(|closed| {
-            Refusal::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))
+    pub(super) async fn body(&self, body: Body) -> Result<Bytes, HttpError> {
+        let _permit = self.bodies.acquire().await.map_err(|closed| {
+            HttpError::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))
         })?;
         match tokio::time::timeout(BODY_DEADLINE, to_bytes(body, BODY_MAX)).await {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(error)) => {
                 let message =
                     format!("the body is cut off, or longer than {BODY_MAX} bytes: {error}");
-                Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorKind::Invalid, message))
+                Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorKind::Invalid, message))
             }
             Err(_) => {
                 let message = "the body does not come to its end";
-                Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, ErrorKind::Timeout, message))
+                Err(HttpError::new(StatusCode::REQUEST_TIMEOUT, ErrorKind::Timeout, message))
             }
         }
     }

@@ -6,7 +6,7 @@ use axum::body::Bytes;
 use axum::http::HeaderValue;
 use tokio::task::JoinHandle;
 
-use super::auth::middleware::Door;
+use super::auth::middleware::Authenticator;
 use super::auth::tokens::Tokens;
 use super::routes::router;
 use super::state::Node;
@@ -41,7 +41,8 @@ fn node_over(url: &str) -> Router {
     let backend = open_in(&BackendSpec::parse(url, &[]).unwrap(), true, None).unwrap();
     let tokens = format!("read {READ}\nwrite {WRITE}\nadmin {ADMIN}\n");
     let node = Node::new(backend).unwrap();
-    Door::of_store(node.store, Some(Tokens::parse(&tokens).unwrap()), false).before(router(node))
+    Authenticator::for_store(node.store, Some(Tokens::parse(&tokens).unwrap()), false)
+        .protect(router(node))
 }
 
 impl Served {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::caller::Caller;
-use super::sessions::Passes;
+use super::sessions::SessionTable;
 use super::tokens::{Token, TokenFile};
 use crate::node::auth::credentials::token_digest;
 use crate::protocol::auth::Role;
@@ -22,16 +22,16 @@ pub const SESSION: Duration = Duration::from_hours(12);
 pub const SIGN_IN: Duration = Duration::from_mins(5);
 
 /// Sessions at a time; the oldest ends for one more.
-pub(super) const SESSIONS: usize = 256;
+pub(super) const MAX_SESSIONS: usize = 256;
 
 /// Sign-ins that wait.
-const SIGN_INS: usize = 16;
+const MAX_SIGN_INS: usize = 16;
 
 /// Tokens and sessions of a volume.
 pub struct Auth {
     pub(super) tokens: TokenFile,
-    sign_ins: Mutex<Passes>,
-    pub(super) sessions: Mutex<Passes>,
+    sign_ins: Mutex<SessionTable>,
+    pub(super) sessions: Mutex<SessionTable>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -49,16 +49,16 @@ impl Auth {
     pub fn new(volume: &Path, clock: Arc<dyn Clock>) -> Self {
         Self {
             tokens: TokenFile::new(volume),
-            sign_ins: Mutex::new(Passes::new(SIGN_INS)),
-            sessions: Mutex::new(Passes::new(SESSIONS)),
+            sign_ins: Mutex::new(SessionTable::new(MAX_SIGN_INS)),
+            sessions: Mutex::new(SessionTable::new(MAX_SESSIONS)),
             clock,
         }
     }
 
-    pub(super) fn until(&self, lasts: Duration) -> Timestamp {
-        let lasts = i64::try_from(lasts.as_secs()).unwrap_or(i64::MAX);
+    pub(super) fn until(&self, lifetime: Duration) -> Timestamp {
+        let lifetime = i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX);
         let now = self.clock.now();
-        Timestamp { seconds: now.seconds.saturating_add(lasts), ..now }
+        Timestamp { seconds: now.seconds.saturating_add(lifetime), ..now }
     }
 
     /// Makes a token, which is seen this once.
@@ -69,7 +69,7 @@ impl Auth {
         &self,
         name: &str,
         role: Role,
-        lasts: Option<Duration>,
+        lifetime: Option<Duration>,
         user: Option<String>,
     ) -> Result<(Token, Secret), Failure> {
         let secret = secret("token")?;
@@ -78,7 +78,7 @@ impl Auth {
             role,
             sha256: token_digest(secret.expose()),
             created: self.clock.now(),
-            expires: lasts.map(|lasts| self.until(lasts)),
+            expires: lifetime.map(|lifetime| self.until(lifetime)),
             user,
         };
         self.tokens.add(token.clone())?;
@@ -101,7 +101,7 @@ impl Auth {
         self.tokens.remove(name)
     }
 
-    fn of_hash(&self, sha256: &str) -> Result<Option<Caller>, Failure> {
+    fn caller_for_digest(&self, sha256: &str) -> Result<Option<Caller>, Failure> {
         let now = self.clock.now();
         let found = self.tokens.find(sha256)?.filter(|token| token.holds(now));
         Ok(found.map(|token| {
@@ -115,7 +115,7 @@ impl Auth {
     /// # Errors
     /// Of the file.
     pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
-        self.of_hash(&token_digest(token))
+        self.caller_for_digest(&token_digest(token))
     }
 
     /// A sign-in for the owner of the volume, good once and for [`SIGN_IN`].
@@ -148,7 +148,7 @@ impl Auth {
         if let Some(caller) = offered {
             return self.begin(caller, None).map(Some);
         }
-        match self.of_hash(&sha256)? {
+        match self.caller_for_digest(&sha256)? {
             Some(caller) => self.begin(caller, Some(sha256)).map(Some),
             None => Ok(None),
         }
@@ -161,7 +161,7 @@ impl Auth {
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
         let found = self.sessions.lock().find(&token_digest(session), self.clock.now());
         match found {
-            Some((_, Some(token))) => self.of_hash(&token),
+            Some((_, Some(token))) => self.caller_for_digest(&token),
             Some((caller, None)) => Ok(Some(caller)),
             None => Ok(None),
         }
@@ -244,7 +244,7 @@ mod tests {
         };
         let first = begin();
         let second = begin();
-        for _ in 1..SESSIONS {
+        for _ in 1..MAX_SESSIONS {
             begin();
         }
         assert_eq!(auth.of_session(first.expose()).unwrap(), None);

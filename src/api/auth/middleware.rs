@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::caller::Caller;
 use super::user_tokens::check_route;
-use crate::api::drain_body::lingering;
+use crate::api::drain_body::drain_on_drop;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 use crate::node::auth::credentials::bearer_token;
@@ -27,7 +27,7 @@ const DEADLINE: Duration = Duration::from_mins(1);
 
 /// Nothing runs but our own modules, and nobody frames a page. `same-origin`: with
 /// `no-referrer`, browsers would send no origin with forms.
-const HEADERS: [(HeaderName, &str); 6] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
@@ -47,14 +47,14 @@ fn is_public(path: &str) -> bool {
 }
 
 /// The name or address by which it was asked, and the port.
-fn asked_as(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
+fn request_authority(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()?.parse().ok());
     host.or_else(|| uri.authority().cloned())
 }
 
 /// A page of another site can make its own name lead to this machine, and read what is
 /// answered there: a name that is not ours is refused. An address is no such name.
-fn is_ours(host: &str, known: &[String]) -> bool {
+fn is_known_host(host: &str, known: &[String]) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     bare.parse::<IpAddr>().is_ok()
         || host.eq_ignore_ascii_case("localhost")
@@ -63,7 +63,7 @@ fn is_ours(host: &str, known: &[String]) -> bool {
 
 /// Whether a browser says that one of our own pages asks. All send `Origin` with what changes
 /// something; the scheme is left out, as a proxy before us may speak TLS.
-fn is_from_us(headers: &HeaderMap, us: &Authority) -> bool {
+fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.parse::<Uri>().ok());
     let port = |authority: &Authority, scheme: &str| {
         authority.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 })
@@ -71,13 +71,14 @@ fn is_from_us(headers: &HeaderMap, us: &Authority) -> bool {
     origin.is_some_and(|origin| {
         let scheme = origin.scheme_str().unwrap_or_default();
         origin.authority().is_some_and(|from| {
-            from.host().eq_ignore_ascii_case(us.host()) && port(from, scheme) == port(us, scheme)
+            from.host().eq_ignore_ascii_case(server.host())
+                && port(from, scheme) == port(server, scheme)
         })
     })
 }
 
 /// The secret of a browser's session.
-pub(crate) fn session_of<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
+pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
     let all = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     all.flat_map(|value| value.split(';')).find_map(|part| {
         part.trim().split_once('=').filter(|(name, _)| *name == cookie).map(|(_, value)| value)
@@ -90,32 +91,32 @@ fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bo
         let Some(token) = bearer_token(headers) else { return Ok(None) };
         return Ok(provider.auth.of_token(token)?.map(|caller| (caller, false)));
     }
-    let Some(session) = session_of(headers, &provider.site.cookie) else { return Ok(None) };
+    let Some(session) = session_cookie(headers, &provider.site.cookie) else { return Ok(None) };
     Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))
 }
 
 /// Lets a request in, with its [`Caller`], or says why not.
-async fn enter(
+async fn authorize(
     provider: &Arc<Provider>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
     let (headers, path) = (request.headers(), request.uri().path().to_owned());
-    let us = asked_as(headers, request.uri()).ok_or_else(|| {
+    let server = request_authority(headers, request.uri()).ok_or_else(|| {
         Problem::new(ProblemCode::Usage, "the header Host is missing, or is none")
     })?;
-    if !is_ours(us.host(), &provider.site.hosts) {
-        let text = format!("`{}` is no name of this machine that is known here", us.host());
+    if !is_known_host(server.host(), &provider.site.hosts) {
+        let text = format!("`{}` is no name of this machine that is known here", server.host());
         return Err(Problem::new(ProblemCode::UnknownHost, text));
     }
     let changes =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
-    let from_elsewhere =
+    let cross_origin =
         || Problem::new(ProblemCode::CrossOrigin, "a page of another site asks for a change");
     if is_public(&path) {
         // Nothing else there can be changed: it says so itself.
-        if changes && path.starts_with("/sign-") && !is_from_us(headers, &us) {
-            return Err(from_elsewhere());
+        if changes && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
+            return Err(cross_origin());
         }
         return Ok(next.run(request).await);
     }
@@ -123,7 +124,7 @@ async fn enter(
         let text = "it is not known who asks: there is no token or session, or it has ended";
         return Err(Problem::new(ProblemCode::Unauthenticated, text));
     };
-    if let Err(wait) = provider.rates.ask(&caller.name, Instant::now()) {
+    if let Err(wait) = provider.rate_limiter.acquire(&caller.name, Instant::now()) {
         let text = format!("{} asks too often; in {wait:.1?} it may ask again", caller.name);
         return Err(Problem::new(ProblemCode::TooMany, text)
             .hint("ask less often, or raise http.rate in cairn.toml and mount again"));
@@ -133,8 +134,8 @@ async fn enter(
         request.extensions_mut().insert(caller);
         return Ok(next.run(request).await);
     }
-    if is_browser && !is_from_us(headers, &us) {
-        return Err(from_elsewhere());
+    if is_browser && !is_same_origin(headers, &server) {
+        return Err(cross_origin());
     }
     // Who only looks changes nothing, whatever a route forgets to ask for.
     caller.need(Role::Operator)?;
@@ -193,23 +194,25 @@ pub(crate) async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
-    let request = lingering(request);
+    let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
     let answer = match provider.requests.try_acquire() {
         Err(_) => Err(Problem::new(ProblemCode::TooMany, "too much is asked at a time")),
         // Each piece of a file has a deadline of its own.
-        Ok(_turn)
+        Ok(_permit)
             if matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
                 && ["/api/files/", "/api/uploads"]
                     .iter()
                     .any(|start| request.uri().path().starts_with(start)) =>
         {
-            enter(&provider, request, next).await
+            authorize(&provider, request, next).await
         }
-        Ok(_turn) => match tokio::time::timeout(DEADLINE, enter(&provider, request, next)).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request takes too long")),
-        },
+        Ok(_permit) => {
+            match tokio::time::timeout(DEADLINE, authorize(&provider, request, next)).await {
+                Ok(answer) => answer,
+                Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request takes too long")),
+            }
+        }
     };
     let mut response = match answer {
         Ok(response) => response,
@@ -218,7 +221,7 @@ pub(crate) async fn guard(
         }
         Err(problem) => problem.into_response(),
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
@@ -232,33 +235,33 @@ mod tests {
     fn only_names_that_are_ours_are_answered() {
         let known = ["nas.lan".to_owned()];
         for ours in ["127.0.0.1", "[::1]", "192.168.1.7", "localhost", "LocalHost", "NAS.lan"] {
-            assert!(is_ours(ours, &known), "{ours}");
+            assert!(is_known_host(ours, &known), "{ours}");
         }
         for other in ["evil.example", "localhost.evil.example", "nas.lan.evil.example", ""] {
-            assert!(!is_ours(other, &known), "{other}");
+            assert!(!is_known_host(other, &known), "{other}");
         }
     }
 
     #[test]
     fn a_change_comes_from_a_page_of_the_same_host_and_port() {
-        let from = |us: &str, origin: Option<&'static str>| {
+        let from = |server: &str, origin: Option<&'static str>| {
             let mut headers = HeaderMap::new();
             if let Some(origin) = origin {
                 headers.insert(ORIGIN, HeaderValue::from_static(origin));
             }
-            is_from_us(&headers, &us.parse().unwrap())
+            is_same_origin(&headers, &server.parse().unwrap())
         };
         assert!(from("127.0.0.1:7182", Some("http://127.0.0.1:7182")));
         assert!(from("nas.lan", Some("https://nas.lan")), "behind a proxy, too");
         assert!(from("nas.lan:443", Some("https://NAS.lan")));
-        for (us, origin) in [
+        for (server, origin) in [
             ("127.0.0.1:7182", None),
             ("127.0.0.1:7182", Some("null")),
             ("127.0.0.1:7182", Some("http://127.0.0.1:8080")),
             ("127.0.0.1:7182", Some("http://evil.example:7182")),
             ("nas.lan", Some("https://nas.lan:8443")),
         ] {
-            assert!(!from(us, origin), "{us} {origin:?}");
+            assert!(!from(server, origin), "{server} {origin:?}");
         }
     }
 
@@ -267,7 +270,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.append(COOKIE, HeaderValue::from_static("a=1; cairn_x=no"));
         headers.append(COOKIE, HeaderValue::from_static("cairn_y=yes"));
-        assert_eq!(session_of(&headers, "cairn_y"), Some("yes"));
-        assert_eq!(session_of(&headers, "cairn"), None);
+        assert_eq!(session_cookie(&headers, "cairn_y"), Some("yes"));
+        assert_eq!(session_cookie(&headers, "cairn"), None);
     }
 }

@@ -10,41 +10,41 @@ use crate::runtime::TokenBucket;
 /// Seconds for which a caller that was quiet may ask at once.
 const BURST_S: u64 = 10;
 /// Callers that are remembered; with more, those that were quiet are forgotten.
-const CALLERS: usize = 1024;
+const MAX_CALLERS: usize = 1024;
 
 /// What each caller has left (a token bucket).
-pub(crate) struct Rates {
+pub(crate) struct RateLimiter {
     /// Requests a second of one caller in the long run; 0 is no limit.
-    each: u64,
-    left: Mutex<HashMap<String, (TokenBucket, Instant)>>,
+    per_second: u64,
+    tokens: Mutex<HashMap<String, (TokenBucket, Instant)>>,
 }
 
-impl Rates {
-    pub fn new(each: u32) -> Self {
-        Self { each: u64::from(each), left: Mutex::default() }
+impl RateLimiter {
+    pub fn new(per_second: u32) -> Self {
+        Self { per_second: u64::from(per_second), tokens: Mutex::default() }
     }
 
     /// Counts a request; how long to wait when it is too many.
-    pub fn ask(&self, who: &str, now: Instant) -> Result<(), Duration> {
-        if self.each == 0 {
+    pub fn acquire(&self, caller: &str, now: Instant) -> Result<(), Duration> {
+        if self.per_second == 0 {
             return Ok(());
         }
         let filled = |(mut bucket, since): (TokenBucket, Instant)| {
             bucket.refill(now.saturating_duration_since(since));
             bucket
         };
-        let mut all = self.left.lock();
-        if all.len() >= CALLERS && !all.contains_key(who) {
+        let mut all = self.tokens.lock();
+        if all.len() >= MAX_CALLERS && !all.contains_key(caller) {
             all.retain(|_, one| !filled(*one).is_full());
         }
-        let full = || TokenBucket::new(self.each, self.each * BURST_S);
-        let mut bucket = all.get(who).map_or_else(full, |one| filled(*one));
+        let full = || TokenBucket::new(self.per_second, self.per_second * BURST_S);
+        let mut bucket = all.get(caller).map_or_else(full, |one| filled(*one));
         let wait = bucket.time_until(1);
         if !wait.is_zero() {
             return Err(wait);
         }
         bucket.take(1);
-        all.insert(who.to_owned(), (bucket, now));
+        all.insert(caller.to_owned(), (bucket, now));
         Ok(())
     }
 }
@@ -55,28 +55,28 @@ mod tests {
 
     #[test]
     fn each_caller_has_its_own_share_which_comes_back_with_time() {
-        let rates = Rates::new(5);
+        let rate_limiter = RateLimiter::new(5);
         let start = Instant::now();
-        let asked = |who: &str, after: Duration| {
-            (0..1000).take_while(|_| rates.ask(who, start + after).is_ok()).count()
+        let asked = |caller: &str, after: Duration| {
+            (0..1000).take_while(|_| rate_limiter.acquire(caller, start + after).is_ok()).count()
         };
         assert_eq!(asked("a", Duration::ZERO), 50);
-        assert_eq!(rates.ask("a", start), Err(Duration::from_millis(200)));
+        assert_eq!(rate_limiter.acquire("a", start), Err(Duration::from_millis(200)));
         assert_eq!(asked("b", Duration::ZERO), 50);
         assert_eq!(asked("a", Duration::from_secs(2)), 10);
         assert_eq!(asked("a", Duration::from_hours(2)), 50);
-        let endless = Rates::new(0);
-        assert!((0..10_000).all(|_| endless.ask("a", start).is_ok()));
+        let endless = RateLimiter::new(0);
+        assert!((0..10_000).all(|_| endless.acquire("a", start).is_ok()));
     }
 
     #[test]
     fn callers_that_were_quiet_are_forgotten() {
-        let rates = Rates::new(1);
+        let rate_limiter = RateLimiter::new(1);
         let start = Instant::now();
-        for n in 0..3 * CALLERS {
+        for n in 0..3 * MAX_CALLERS {
             let now = start + Duration::from_secs(n as u64);
-            rates.ask(&n.to_string(), now).unwrap();
+            rate_limiter.acquire(&n.to_string(), now).unwrap();
         }
-        assert!(rates.left.lock().len() <= CALLERS);
+        assert!(rate_limiter.tokens.lock().len() <= MAX_CALLERS);
     }
 }

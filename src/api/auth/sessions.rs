@@ -3,23 +3,23 @@ use crate::node::auth::credentials::digests_match;
 use crate::types::Timestamp;
 
 /// A secret that lets somebody in for a while.
-struct Pass {
+struct Session {
     sha256: String,
     caller: Caller,
     /// The hash of the token that it stands for.
     token: Option<String>,
-    until: Timestamp,
+    expires: Timestamp,
 }
 
 /// So many of them, the newest last.
-pub(super) struct Passes {
-    most: usize,
-    all: Vec<Pass>,
+pub(super) struct SessionTable {
+    capacity: usize,
+    sessions: Vec<Session>,
 }
 
-impl Passes {
-    pub fn new(most: usize) -> Self {
-        Self { most, all: Vec::new() }
+impl SessionTable {
+    pub fn new(capacity: usize) -> Self {
+        Self { capacity, sessions: Vec::new() }
     }
 
     /// One more, in the place of the oldest when there are too many.
@@ -28,28 +28,30 @@ impl Passes {
         sha256: String,
         caller: Caller,
         token: Option<String>,
-        (now, until): (Timestamp, Timestamp),
+        (now, expires): (Timestamp, Timestamp),
     ) {
-        self.all.retain(|pass| pass.until > now);
-        if self.all.len() >= self.most {
-            self.all.remove(0);
+        self.sessions.retain(|session| session.expires > now);
+        if self.sessions.len() >= self.capacity {
+            self.sessions.remove(0);
         }
-        self.all.push(Pass { sha256, caller, token, until });
+        self.sessions.push(Session { sha256, caller, token, expires });
     }
 
     fn position(&self, sha256: &str, now: Timestamp) -> Option<usize> {
-        self.all.iter().position(|pass| digests_match(&pass.sha256, sha256) && pass.until > now)
+        self.sessions
+            .iter()
+            .position(|session| digests_match(&session.sha256, sha256) && session.expires > now)
     }
 
     /// Who it lets in, and by which token.
     pub fn find(&self, sha256: &str, now: Timestamp) -> Option<(Caller, Option<String>)> {
-        let pass = &self.all[self.position(sha256, now)?];
-        Some((pass.caller.clone(), pass.token.clone()))
+        let session = &self.sessions[self.position(sha256, now)?];
+        Some((session.caller.clone(), session.token.clone()))
     }
 
     /// The same, for the last time.
     pub fn take(&mut self, sha256: &str, now: Timestamp) -> Option<Caller> {
         let at = self.position(sha256, now)?;
-        Some(self.all.remove(at).caller)
+        Some(self.sessions.remove(at).caller)
     }
 }

@@ -14,9 +14,9 @@ use crate::types::Timestamp;
 /// The newest format of the file.
 const FORMAT: u32 = 2;
 /// Each request looks through all.
-const MOST: usize = 100;
+const MAX_TOKENS: usize = 100;
 /// The longest name, in bytes.
-const NAME: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 /// What is kept of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,11 +66,11 @@ fn usage(text: String) -> Failure {
 
 fn check_name(name: &str) -> Result<(), Failure> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
-    if !name.is_empty() && name.len() <= NAME && name.chars().all(allowed) {
+    if !name.is_empty() && name.len() <= MAX_NAME_BYTES && name.chars().all(allowed) {
         return Ok(());
     }
     Err(usage(format!(
-        "`{}` is no name of a token: use up to {NAME} of a-z, A-Z, 0-9, `-`, `_`, `.` and `@`",
+        "`{}` is no name of a token: use up to {MAX_NAME_BYTES} of a-z, A-Z, 0-9, `-`, `_`, `.` and `@`",
         name.escape_debug()
     )))
 }
@@ -150,8 +150,8 @@ impl TokenFile {
                 );
                 return Err(usage(text));
             }
-            if tokens.len() >= MOST {
-                return Err(usage(format!("there are {MOST} tokens; revoke one first")));
+            if tokens.len() >= MAX_TOKENS {
+                return Err(usage(format!("there are {MAX_TOKENS} tokens; revoke one first")));
             }
             let mut next = tokens.clone();
             next.push(token);

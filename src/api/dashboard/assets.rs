@@ -8,7 +8,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::types::cid::sha256;
 use crate::types::hex;
 
@@ -40,7 +40,7 @@ fn address(name: &str) -> String {
 }
 
 /// `GET /assets/NAME`.
-pub(super) async fn asset(Named(name): Named) -> Response {
+pub(super) async fn asset(PathParam(name): PathParam) -> Response {
     let Some((_, kind, bytes)) = FILES.iter().find(|file| file.0 == name) else {
         return Problem::new(ProblemCode::NotFound, "there is no such file").into_response();
     };

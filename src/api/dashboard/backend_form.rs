@@ -26,7 +26,7 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("price_request", "Price of a call", "0.000005"),
 ];
 
-fn said(url: &str, key: &str) -> String {
+fn url_setting(url: &str, key: &str) -> String {
     let url = Url::parse(url).ok();
     let mut pairs = url.iter().flat_map(Url::query_pairs);
     pairs.find(|(known, _)| known == key).map_or_else(String::new, |(_, value)| value.into_owned())
@@ -41,7 +41,7 @@ pub(super) fn form(id: &str, url: &str) -> Markup {
                 @for (key, label, example) in VALUES {
                     div {
                         label for=(key) { (label) }
-                        input id=(key) name=(key) value=(said(url, key)) placeholder=(example) autocomplete="off";
+                        input id=(key) name=(key) value=(url_setting(url, key)) placeholder=(example) autocomplete="off";
                     }
                 }
                 p.actions { (button("set", "Apply")) }
@@ -52,9 +52,9 @@ pub(super) fn form(id: &str, url: &str) -> Markup {
 }
 
 /// What was changed in it.
-pub(super) fn given(url: &str, fields: &Fields) -> BTreeMap<String, String> {
+pub(super) fn parse_form(url: &str, fields: &Fields) -> BTreeMap<String, String> {
     let values = VALUES.iter().map(|(key, ..)| ((*key).to_owned(), fields.one(key).to_owned()));
-    values.filter(|(key, value)| *value != said(url, key)).collect()
+    values.filter(|(key, value)| *value != url_setting(url, key)).collect()
 }
 
 #[cfg(test)]
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn only_what_was_changed_is_said_and_each_example_is_a_value() {
         let spec = BackendSpec::parse("file:///mnt/b?tier=disk&stop=5GB", &[]).unwrap();
-        let keep = |key: &str| (key.to_owned(), said(&spec.url, key));
+        let keep = |key: &str| (key.to_owned(), url_setting(&spec.url, key));
         let fields = Fields::of(vec![keep("tier"), ("bandwidth".into(), " 1MiB ".into())]);
-        let changes = given(&spec.url, &fields);
+        let changes = parse_form(&spec.url, &fields);
         let wanted = [("bandwidth".to_owned(), "1MiB".to_owned()), ("stop".into(), String::new())];
         assert_eq!(changes, BTreeMap::from(wanted));
         let changed = spec.with(&changes).unwrap();

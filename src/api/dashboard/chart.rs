@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use maud::{Markup, html};
 
-use super::components::moment_of;
+use super::components::format_time;
 
 /// Width and height of the drawing, which is stretched to its place.
 const SIZE: (f64, f64) = (1000.0, 200.0);
@@ -70,7 +70,7 @@ impl Frame {
                         path class=(class(number)) d=(self.path(line.points, scale)) {}
                     }
                 }
-                p.scale { (moment_of(self.from)) span { (moment_of(self.to)) } }
+                p.scale { (format_time(self.from)) span { (format_time(self.to)) } }
                 ul.legend {
                     @for (number, line) in lines.iter().enumerate() {
                         li {

@@ -22,7 +22,7 @@ pub(super) fn bytes(bytes: u64) -> String {
 pub(super) use crate::types::counted;
 
 /// A time in one unit.
-pub(super) fn lasts(seconds: u64) -> String {
+pub(super) fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -38,7 +38,7 @@ pub(super) fn moment(at: &str) -> Markup {
 }
 
 /// A time in seconds since 1970, to the minute.
-pub(super) fn moment_of(seconds: i64) -> String {
+pub(super) fn format_time(seconds: i64) -> String {
     let at = Timestamp { seconds, nanoseconds: 0 }.to_system();
     let at = humantime::format_rfc3339_seconds(at).to_string();
     at.get(..16).unwrap_or(&at).replace('T', " ")
@@ -48,7 +48,7 @@ pub(super) fn moment_of(seconds: i64) -> String {
 pub(super) fn ago(at: &str) -> Markup {
     let past = humantime::parse_rfc3339_weak(at).ok();
     let past = past.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    html! { time datetime=(at) title=(at) { (lasts(past.as_secs())) " ago" } }
+    html! { time datetime=(at) title=(at) { (format_duration(past.as_secs())) " ago" } }
 }
 
 /// A word of a state.
@@ -150,7 +150,7 @@ pub(super) fn button(action: &str, words: &str) -> Markup {
 }
 
 /// The class of a volume's state, and its word.
-pub(super) fn of_volume(state: VolumeState) -> (&'static str, &'static str) {
+pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
     match state {
         VolumeState::Ok => ("good", "Safe"),
         VolumeState::Degraded => ("warn", "Degraded"),
@@ -159,7 +159,7 @@ pub(super) fn of_volume(state: VolumeState) -> (&'static str, &'static str) {
 }
 
 /// The same of a backend; what the user set comes before its health.
-pub(super) fn of_backend(backend: &Backend) -> (&'static str, &'static str) {
+pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
     match backend.state {
         BackendState::Down => ("bad", "down"),
         _ if backend.draining => ("warn", "draining"),
@@ -173,7 +173,7 @@ pub(super) fn of_backend(backend: &Backend) -> (&'static str, &'static str) {
 }
 
 /// The same of a pin.
-pub(super) fn of_pin(state: PinState) -> (&'static str, &'static str) {
+pub(super) fn pin_style(state: PinState) -> (&'static str, &'static str) {
     match state {
         PinState::BelowMin => ("bad", "too few copies"),
         PinState::BelowTarget => ("warn", "fewer than wanted"),
@@ -183,7 +183,7 @@ pub(super) fn of_pin(state: PinState) -> (&'static str, &'static str) {
 }
 
 /// The same of an event.
-pub(super) fn of_event(severity: Severity) -> (&'static str, &'static str) {
+pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
     match severity {
         Severity::Info => ("plain", "info"),
         Severity::Notice => ("plain", "notice"),
@@ -193,7 +193,7 @@ pub(super) fn of_event(severity: Severity) -> (&'static str, &'static str) {
 }
 
 /// Class, sign and word of a copy.
-fn of_copy(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
+fn replica_style(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
     match state {
         CopyStatus::Verified => ("good", "✓", "verified"),
         CopyStatus::Claimed => ("plain", "✓", "by the word of its place"),
@@ -210,7 +210,7 @@ fn of_copy(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
 
 /// The word of a copy's state, with its class.
 pub(super) fn copy_state(state: CopyStatus) -> Markup {
-    let (class, _, word) = of_copy(state);
+    let (class, _, word) = replica_style(state);
     badge(class, word)
 }
 
@@ -219,7 +219,7 @@ pub(super) fn copies(all: &[Copy]) -> Markup {
     html! {
         ul.copies {
             @for copy in all {
-                @let (class, sign, word) = of_copy(copy.state);
+                @let (class, sign, word) = replica_style(copy.state);
                 @let place = copy.backend.as_deref().unwrap_or("no place");
                 li class={ "badge " (class) } title={ (place) ": " (word) } {
                     span aria-hidden="true" { (sign) " " }
@@ -233,7 +233,7 @@ pub(super) fn copies(all: &[Copy]) -> Markup {
 
 /// How many copies there are of those that are wanted.
 pub(super) fn have(pin: &Pin) -> Markup {
-    let class = pin.pin.map_or("plain", |state| of_pin(state).0);
+    let class = pin.pin.map_or("plain", |state| pin_style(state).0);
     html! { span class=(class) { (pin.have) " of " (pin.target) } }
 }
 
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn times_have_one_unit() {
-        let shown = [5, 130, 7200, 200_000].map(lasts);
+        let shown = [5, 130, 7200, 200_000].map(format_duration);
         assert_eq!(shown, ["5 s", "2 min", "2 h", "2 days"]);
         assert!(moment("2026-12-18T18:39:33.123Z").0.contains(">2026-12-18 18:39:33 UTC<"));
     }

@@ -4,16 +4,16 @@ use axum::Form;
 use axum::extract::{FromRequest, Request};
 use percent_encoding::percent_decode_str;
 
-use super::response::Trouble;
+use super::response::ErrorPage;
 use crate::api::error::{Problem, ProblemCode};
 
 /// Names and values, in the form's order; a name may come more than once.
 pub(super) struct Fields(Vec<(String, String)>);
 
 impl<S: Send + Sync> FromRequest<S> for Fields {
-    type Rejection = Trouble;
+    type Rejection = ErrorPage;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Trouble> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ErrorPage> {
         let Form(fields) = Form::from_request(request, state)
             .await
             .map_err(|error| Problem::new(ProblemCode::Usage, error.body_text()))?;
@@ -53,7 +53,7 @@ impl Fields {
     }
 
     /// Of a button that the page does not have.
-    pub fn unknown(&self) -> Trouble {
+    pub fn unknown(&self) -> ErrorPage {
         let text = format!("`{}` is nothing that this page can do", self.one("do").escape_debug());
         Problem::new(ProblemCode::Usage, text).hint("go back, and use one of its buttons").into()
     }

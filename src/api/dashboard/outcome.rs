@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use serde_json::{Map, Value};
 
-use super::components::{bytes, counted, fact, head, lasts, progress, words};
+use super::components::{bytes, counted, fact, format_duration, head, progress, words};
 use crate::api::jobs::{Job, JobState};
 use crate::types::{grouped, path_in_url};
 
@@ -27,7 +27,7 @@ pub(super) fn notice(job: &Job) -> Markup {
                 }
             }
             @if let Some(problem) = &job.problem { p.lines { (words(problem)) } }
-            @if let Some(answer) = &job.answer { (said(answer)) }
+            @if let Some(answer) = &job.answer { (describe_result(answer)) }
         }
     }
 }
@@ -49,7 +49,7 @@ pub(super) fn sentence(text: &str) -> Markup {
 }
 
 /// An answer in words.
-fn said(answer: &Value) -> Markup {
+fn describe_result(answer: &Value) -> Markup {
     match answer {
         Value::Object(fields) if fields.contains_key("places_left") => loss(answer),
         Value::Object(fields) if fields.contains_key("copies_to_make") => preview(answer),
@@ -65,7 +65,7 @@ fn facts(fields: &Map<String, Value>) -> Markup {
     let shown = |name: &str, value: &Value| match value {
         Value::Number(number) => match number.as_u64() {
             Some(number) if name.ends_with("bytes") => Some(bytes(number)),
-            Some(seconds) if name.ends_with("_s") => Some(lasts(seconds)),
+            Some(seconds) if name.ends_with("_s") => Some(format_duration(seconds)),
             Some(number) => Some(grouped(number)),
             None => Some(number.to_string()),
         },
@@ -153,7 +153,8 @@ fn tally(part: &Value) -> String {
 pub(super) fn loss(answer: &Value) -> Markup {
     let heal = &answer["heal"];
     let number = |name: &str| heal[name].as_u64().unwrap_or_default();
-    let time = heal["seconds"].as_u64().map_or_else(|| "not measured yet".to_owned(), lasts);
+    let time =
+        heal["seconds"].as_u64().map_or_else(|| "not measured yet".to_owned(), format_duration);
     let ids = answer["gone"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let ids = ids.collect::<Vec<_>>().join(", ");
     html! {

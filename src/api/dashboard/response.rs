@@ -8,21 +8,21 @@ use super::view::frame;
 use crate::api::error::{Problem, ProblemCode};
 
 /// A page, or why there is none.
-pub(super) type Page = Result<Markup, Trouble>;
+pub(super) type Page = Result<Markup, ErrorPage>;
 
 /// What a form is answered by.
-pub(super) type Posted = Result<Response, Trouble>;
+pub(super) type FormResult = Result<Response, ErrorPage>;
 
 /// A problem as a page.
-pub(super) struct Trouble(pub Problem);
+pub(super) struct ErrorPage(pub Problem);
 
-impl From<Problem> for Trouble {
+impl From<Problem> for ErrorPage {
     fn from(problem: Problem) -> Self {
         Self(problem)
     }
 }
 
-impl IntoResponse for Trouble {
+impl IntoResponse for ErrorPage {
     fn into_response(self) -> Response {
         let Self(problem) = self;
         let body = html! {

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
-use super::response::Trouble;
+use super::response::ErrorPage;
 use crate::api::auth::middleware::wants_page;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
@@ -16,7 +16,7 @@ use crate::api::provider::Provider;
 pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
     let problem = Problem::new(ProblemCode::NotFound, "there is nothing at this address");
     if wants_page(uri.path(), &headers) {
-        return Trouble(problem.hint("the pages above have all that there is")).into_response();
+        return ErrorPage(problem.hint("the pages above have all that there is")).into_response();
     }
     problem.into_response()
 }

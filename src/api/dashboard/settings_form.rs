@@ -88,7 +88,7 @@ pub(super) fn form(settings: &Value) -> Markup {
 }
 
 /// What the form asks for.
-pub(super) fn given(fields: &Fields) -> Result<Command, Problem> {
+pub(super) fn parse_form(fields: &Fields) -> Result<Command, Problem> {
     let mut values = BTreeMap::new();
     values
         .insert("replication.automatic".to_owned(), fields.one("replication.automatic").to_owned());
@@ -136,7 +136,9 @@ mod tests {
         let fields: Vec<_> = shown.chain([automatic]).collect();
         assert!(fields.contains(&("replication.grace_s".into(), "15m".into())), "{fields:?}");
         assert!(fields.contains(&("capacity.alarm_bytes".into(), "50GB".into())), "{fields:?}");
-        let Ok(Command::Set { values, .. }) = given(&Fields::of(fields)) else { panic!("none") };
+        let Ok(Command::Set { values, .. }) = parse_form(&Fields::of(fields)) else {
+            panic!("none")
+        };
         for (key, value) in &values {
             let (section, name) = key.split_once('.').unwrap();
             let known = &settings[section][name];

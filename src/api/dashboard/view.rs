@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 use serde::de::DeserializeOwned;
 
-use super::response::{Posted, Trouble};
+use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
@@ -39,12 +39,12 @@ pub(super) struct View {
 }
 
 impl FromRequestParts<Arc<Provider>> for View {
-    type Rejection = Trouble;
+    type Rejection = ErrorPage;
 
     async fn from_request_parts(
         parts: &mut Parts,
         provider: &Arc<Provider>,
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, ErrorPage> {
         let caller = parts.extensions.get::<Caller>().cloned();
         let nobody = || Problem::new(ProblemCode::Unauthenticated, "it is not known who asks");
         let caller = caller.ok_or_else(nobody)?;
@@ -68,9 +68,9 @@ impl View {
     }
 
     /// Makes a change, and goes back to a page of ours, which says what came of it.
-    pub async fn change(&self, role: Role, what: (&str, Command), back: &str) -> Posted {
+    pub async fn change(&self, role: Role, what: (&str, Command), back: &str) -> FormResult {
         self.caller.need(role)?;
-        let job = self.provider.carry_out(&self.caller, what).await?;
+        let job = self.provider.run_job(&self.caller, what).await?;
         Ok(Self::to(back, &job))
     }
 

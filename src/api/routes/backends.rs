@@ -6,12 +6,12 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::archive_body::archive;
 use crate::api::auth::{Caller, Role};
-use crate::api::change::Asker;
+use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, Given, Named};
+use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
@@ -28,24 +28,25 @@ pub(super) struct BackendUrl {
 
 /// All backends, the local store first.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
-pub(super) async fn list(State(provider): Shared) -> Answer {
+pub(super) async fn list(State(provider): ProviderState) -> JsonResult {
     provider.value(Command::BackendList).await.map(Json)
 }
 
 /// Add a backend; what is missing there is copied (admin).
 #[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendUrl, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn add(
-    State(provider): Shared,
-    asker: Asker,
-    Given(BackendUrl { url }): Given<BackendUrl>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(BackendUrl { url }): JsonBody<BackendUrl>,
 ) -> Result<Response, Problem> {
-    asker.change(&provider, Role::Admin, ("add a backend", Command::BackendAdd { url })).await
+    change.submit(&provider, Role::Admin, ("add a backend", Command::BackendAdd { url })).await
 }
 
 /// Where something is tried.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Tested {
+#[schema(as = Tested)]
+pub(super) struct TestBackendRequest {
     /// As for a backend that is added.
     url: String,
     /// Makes it a place where it is none yet, as adding it would.
@@ -54,19 +55,19 @@ pub(super) struct Tested {
 }
 
 /// Write, read, list and delete at a place that is no backend yet, with times (admin).
-#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = Tested, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackendRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn test_url(
-    State(provider): Shared,
-    asker: Asker,
-    Given(Tested { url, make }): Given<Tested>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(TestBackendRequest { url, make }): JsonBody<TestBackendRequest>,
 ) -> Result<Response, Problem> {
     let command = Command::BackendTest { url, make };
-    asker.change(&provider, Role::Admin, ("test a place", command)).await
+    change.submit(&provider, Role::Admin, ("test a place", command)).await
 }
 
 /// One backend.
 #[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Backend)))]
-pub(super) async fn show(State(provider): Shared, Named(id): Named) -> Answer {
+pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
     let mut all = provider.value(Command::BackendList).await?;
     let found = all.as_array_mut().and_then(|all| all.iter_mut().find(|one| one["id"] == id));
     found.map(|one| Json(one.take())).ok_or_else(|| {
@@ -90,10 +91,10 @@ pub(super) struct BackendSettings {
 /// Make a backend read-only, hold the work there, end that, or change its settings (admin).
 #[utoipa::path(put, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendSettings, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn set(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
-    Given(settings): Given<BackendSettings>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+    JsonBody(settings): JsonBody<BackendSettings>,
 ) -> Result<Response, Problem> {
     let queue = |queue| Command::Queue { queue };
     let command = match (settings.read_only, settings.paused, settings.settings) {
@@ -106,14 +107,14 @@ pub(super) async fn set(
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    asker.change(&provider, Role::Admin, ("set a backend", command)).await
+    change.submit(&provider, Role::Admin, ("set a backend", command)).await
 }
 
 /// How a backend is removed.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Removal {
+pub(super) struct RemoveBackendParams {
     /// Give up what only it holds.
     #[serde(default)]
     #[param(required = false)]
@@ -121,74 +122,77 @@ pub(super) struct Removal {
 }
 
 /// Remove a backend; refused while it holds last verified copies (admin).
-#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id"), Removal), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id"), RemoveBackendParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn remove(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
-    Asked(Removal { force }): Asked<Removal>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+    QueryParams(RemoveBackendParams { force }): QueryParams<RemoveBackendParams>,
 ) -> Result<Response, Problem> {
     let command = Command::BackendRemove { id, force };
-    asker.change(&provider, Role::Admin, ("remove a backend", command)).await
+    change.submit(&provider, Role::Admin, ("remove a backend", command)).await
 }
 
 /// How copies leave a backend.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Draining {
+#[schema(as = Draining)]
+pub(super) struct DrainRequest {
     /// Use it again.
     #[serde(default)]
     stop: bool,
 }
 
 /// Move all copies away from a backend, or end that (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = Draining, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = DrainRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn drain(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
-    Given(Draining { stop }): Given<Draining>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+    JsonBody(DrainRequest { stop }): JsonBody<DrainRequest>,
 ) -> Result<Response, Problem> {
     let command = Command::BackendDrain { id, stop, wait: false };
-    asker.change(&provider, Role::Admin, ("drain a backend", command)).await
+    change.submit(&provider, Role::Admin, ("drain a backend", command)).await
 }
 
 /// A backend is well again: ask it now, forget its failures, prove its copies (operator).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn recover(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     let command = Command::BackendRecover { id, wait: false };
-    asker.change(&provider, Role::Operator, ("recover a backend", command)).await
+    change.submit(&provider, Role::Operator, ("recover a backend", command)).await
 }
 
 /// How what lies at a backend is adopted.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Importing {
+#[schema(as = Importing)]
+pub(super) struct BackendImportRequest {
     /// Only say what would be adopted.
     #[serde(default)]
     dry_run: bool,
 }
 
 /// Adopt the copies that lie at a backend already, without sending them again (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = Importing, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendImportRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn import(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
-    Given(Importing { dry_run }): Given<Importing>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
+    JsonBody(BackendImportRequest { dry_run }): JsonBody<BackendImportRequest>,
 ) -> Result<Response, Problem> {
     let command = Command::BackendImport { id, folder: None, dry_run };
-    asker.change(&provider, Role::Admin, ("import from a backend", command)).await
+    change.submit(&provider, Role::Admin, ("import from a backend", command)).await
 }
 
 /// How the archive of a backend is written.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Exporting {
+#[schema(as = Exporting)]
+pub(super) struct BackendExportRequest {
     /// 1, or 2 with an index.
     #[serde(default = "super::car::newest")]
     #[schema(minimum = 1, maximum = 2)]
@@ -196,12 +200,12 @@ pub(super) struct Exporting {
 }
 
 /// A CAR archive of all contents that have a good copy at a backend, each by its CID (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = Exporting, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
-    Given(Exporting { version }): Given<Exporting>,
+    PathParam(id): PathParam,
+    JsonBody(BackendExportRequest { version }): JsonBody<BackendExportRequest>,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
     super::car::check(version)?;
@@ -211,17 +215,17 @@ pub(super) async fn export(
 /// Write, read, list and delete at a backend, with times (operator).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn test(
-    State(provider): Shared,
-    asker: Asker,
-    Named(id): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     if id == "local" {
         let text =
             "the volume's own store is no backend that can be tested: `cairn fsck` checks it";
         return Err(Problem::new(ProblemCode::Usage, text));
     }
-    let Json(backend) = show(State(provider.clone()), Named(id)).await?;
+    let Json(backend) = show(State(provider.clone()), PathParam(id)).await?;
     let url = backend["url"].as_str().unwrap_or_default().to_owned();
     let command = Command::BackendTest { url, make: false };
-    asker.change(&provider, Role::Operator, ("test a backend", command)).await
+    change.submit(&provider, Role::Operator, ("test a backend", command)).await
 }

@@ -6,11 +6,11 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use super::types::Shared;
+use super::types::ProviderState;
 use crate::api::archive_body::archive;
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, Given, PathAsked};
+use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
 use crate::protocol::info::Info;
 use crate::protocol::released::command::Command;
@@ -28,7 +28,8 @@ pub(super) fn check(version: u8) -> Result<(), Problem> {
 /// What goes into an archive.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Exported {
+#[schema(as = Exported)]
+pub(super) struct ExportRequest {
     /// A file or directory, from the volume's root.
     #[serde(default)]
     path: String,
@@ -42,11 +43,11 @@ pub(super) struct Exported {
 }
 
 /// A tree as a CAR archive, as `cairn export` writes it (admin).
-#[utoipa::path(post, path = "/api/car/export", tag = "files", request_body = Exported, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
+#[utoipa::path(post, path = "/api/car/export", tag = "files", request_body = ExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Given(Exported { path, version, metadata }): Given<Exported>,
+    JsonBody(ExportRequest { path, version, metadata }): JsonBody<ExportRequest>,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
     check(version)?;
@@ -58,7 +59,7 @@ pub(super) async fn export(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct Imported {
+pub(super) struct ImportParams {
     /// A path that does not exist, from the volume's root.
     #[serde(rename = "path")]
     _path: String,
@@ -66,12 +67,12 @@ pub(super) struct Imported {
 
 /// Add the tree of a CAR archive, whole or not at all; answered when it has the copies that its
 /// policy waits for (admin).
-#[utoipa::path(post, path = "/api/car/import", tag = "files", params(Imported), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is there", body = Info)))]
+#[utoipa::path(post, path = "/api/car/import", tag = "files", params(ImportParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is there", body = Info)))]
 pub(super) async fn import(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Asked(_): Asked<Imported>,
-    PathAsked(path): PathAsked,
+    QueryParams(_): QueryParams<ImportParams>,
+    VolumePath(path): VolumePath,
     body: Body,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;

@@ -11,23 +11,23 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, time_of};
-use crate::api::provider::FOLLOWERS;
+use crate::api::extract::{QueryParams, time_of};
+use crate::api::provider::MAX_FOLLOWERS;
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::events::{Event, EventsPage};
 use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 
 /// Events of a page, unless it is said how many.
-const PAGE: usize = 100;
+const DEFAULT_PAGE_SIZE: usize = 100;
 
 /// Which events.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct EventsAsked {
+pub(super) struct EventsParams {
     /// The first ones after this number; without it, the last ones there are.
     #[param(format = "uint64")]
     after: Option<u64>,
@@ -59,9 +59,9 @@ pub(super) fn time(name: &str, text: Option<&str>) -> Result<Option<Timestamp>, 
     time_of(text).map(Some).ok_or_else(wrong)
 }
 
-impl EventsAsked {
+impl EventsParams {
     fn query(self) -> Result<EventQuery, Problem> {
-        let limit = self.limit.unwrap_or(PAGE);
+        let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if !(1..=EventQuery::LIMIT_MAX).contains(&limit) {
             return Err(usage(format!("limit is 1 to {}", EventQuery::LIMIT_MAX)));
         }
@@ -84,36 +84,39 @@ impl EventsAsked {
 }
 
 /// What happened: policies, copies, backends, alarms, who changed what.
-#[utoipa::path(get, path = "/api/events", tag = "events", params(EventsAsked), responses((status = 200, body = EventsPage)))]
-pub(super) async fn events(State(provider): Shared, Asked(asked): Asked<EventsAsked>) -> Answer {
-    let command = Command::Events { query: asked.query()?, follow: false };
+#[utoipa::path(get, path = "/api/events", tag = "events", params(EventsParams), responses((status = 200, body = EventsPage)))]
+pub(super) async fn events(
+    State(provider): ProviderState,
+    QueryParams(params): QueryParams<EventsParams>,
+) -> JsonResult {
+    let command = Command::Events { query: params.query()?, follow: false };
     provider.value(command).await.map(Json)
 }
 
 /// Events between two looks whether the client still takes them.
-const WAITING: usize = 64;
+const BUFFERED_EVENTS: usize = 64;
 /// It is looked for new ones at least this often.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A proxy between does not take the connection for dead.
-const ALIVE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Goes on after this event, whatever `after` says: browsers send it when they connect again.
-fn last_seen(headers: &HeaderMap) -> Option<u64> {
+fn last_event_id(headers: &HeaderMap) -> Option<u64> {
     headers.get("last-event-id")?.to_str().ok()?.trim().parse().ok()
 }
 
 /// Events as they come (Server-Sent Events), from now on, or after `after` or Last-Event-ID.
-#[utoipa::path(get, path = "/api/events/stream", tag = "events", params(EventsAsked), responses((status = 200, body = Event, content_type = "text/event-stream")))]
+#[utoipa::path(get, path = "/api/events/stream", tag = "events", params(EventsParams), responses((status = 200, body = Event, content_type = "text/event-stream")))]
 pub(super) async fn follow(
-    State(provider): Shared,
+    State(provider): ProviderState,
     headers: HeaderMap,
-    Asked(asked): Asked<EventsAsked>,
+    QueryParams(params): QueryParams<EventsParams>,
 ) -> Result<Response, Problem> {
-    let mut query = asked.query()?;
-    let turn = Arc::clone(&provider.followers).try_acquire_owned().map_err(|_| {
-        Problem::new(ProblemCode::TooMany, format!("{FOLLOWERS} clients follow already"))
+    let mut query = params.query()?;
+    let permit = Arc::clone(&provider.followers).try_acquire_owned().map_err(|_| {
+        Problem::new(ProblemCode::TooMany, format!("{MAX_FOLLOWERS} clients follow already"))
     })?;
-    query.after = last_seen(&headers).or(query.after);
+    query.after = last_event_id(&headers).or(query.after);
     if query.after.is_none() {
         let last = EventQuery { limit: 1, ..EventQuery::default() };
         let page = provider.value(Command::Events { query: last, follow: false }).await?;
@@ -122,12 +125,12 @@ pub(super) async fn follow(
         // What is wrong with the question is said before the stream begins.
         provider.value(Command::Events { query: query.clone(), follow: false }).await?;
     }
-    let (sender, mut receiver) = mpsc::channel::<Result<Sent, Infallible>>(WAITING);
+    let (sender, mut receiver) = mpsc::channel::<Result<Sent, Infallible>>(BUFFERED_EVENTS);
     tokio::spawn(async move {
-        let _turn = turn;
-        let mut news = provider.follow();
+        let _permit = permit;
+        let mut event_watch = provider.follow();
         loop {
-            news.mark_unchanged();
+            event_watch.mark_unchanged();
             let command = Command::Events { query: query.clone(), follow: false };
             // The volume is being unmounted: the client asks again, and finds the next daemon.
             let Ok(page) = provider.value(command).await else { return };
@@ -142,12 +145,12 @@ pub(super) async fn follow(
                 continue;
             }
             tokio::select! {
-                _ = tokio::time::timeout(LOOK, news.changed()) => {}
+                _ = tokio::time::timeout(POLL_INTERVAL, event_watch.changed()) => {}
                 () = sender.closed() => return,
             }
         }
     });
     let events = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
-    let alive = KeepAlive::new().interval(ALIVE);
+    let alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);
     Ok(Sse::new(events).keep_alive(alive).into_response())
 }

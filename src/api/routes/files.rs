@@ -10,10 +10,10 @@ use serde_json::Value;
 use tower::ServiceExt as _;
 use utoipa::IntoParams;
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, PathAsked};
+use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
 use crate::protocol::files::Tree;
 use crate::protocol::handler::Expected;
@@ -21,39 +21,39 @@ use crate::protocol::info::Info;
 use crate::protocol::released::command::Command;
 
 /// The longest refusal of the part that reads files.
-const REFUSAL: usize = 64 << 10;
+const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
 /// Of what.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct InfoAsked {
+pub(super) struct InfoParams {
     /// From the volume's root.
     #[serde(rename = "path")]
     _path: String,
 }
 
 /// A file's or directory's CID, size, policy and copies.
-#[utoipa::path(get, path = "/api/info", tag = "files", params(InfoAsked), responses((status = 200, body = Info)))]
+#[utoipa::path(get, path = "/api/info", tag = "files", params(InfoParams), responses((status = 200, body = Info)))]
 pub(super) async fn info(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Asked(_): Asked<InfoAsked>,
-    PathAsked(path): PathAsked,
-) -> Answer {
+    QueryParams(_): QueryParams<InfoParams>,
+    VolumePath(path): VolumePath,
+) -> JsonResult {
     provider.value_for(&caller, Command::Info { path: path.unwrap_or_default() }).await.map(Json)
 }
 
 /// Entries of a page, unless it is said how many.
-const PAGE: u16 = 100;
+const DEFAULT_PAGE_SIZE: u16 = 100;
 /// And at most.
-const PAGE_MOST: u16 = 1000;
+const MAX_PAGE_SIZE: u16 = 1000;
 
 /// Which entries.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct TreeAsked {
+pub(super) struct TreeParams {
     /// A directory, from the volume's root; left out: the root.
     #[serde(rename = "path")]
     _path: Option<String>,
@@ -68,16 +68,16 @@ pub(super) struct TreeAsked {
 
 /// A page of a directory: each entry with its copies. Of a search it may be empty although more
 /// follow.
-#[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeAsked), responses((status = 200, body = Tree)))]
+#[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeParams), responses((status = 200, body = Tree)))]
 pub(super) async fn tree(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    PathAsked(path): PathAsked,
-    Asked(TreeAsked { name, limit, after, .. }): Asked<TreeAsked>,
-) -> Answer {
-    let limit = limit.unwrap_or(PAGE);
-    if !(1..=PAGE_MOST).contains(&limit) {
-        return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {PAGE_MOST}")));
+    VolumePath(path): VolumePath,
+    QueryParams(TreeParams { name, limit, after, .. }): QueryParams<TreeParams>,
+) -> JsonResult {
+    let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    if !(1..=MAX_PAGE_SIZE).contains(&limit) {
+        return Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {MAX_PAGE_SIZE}")));
     }
     let path = path.unwrap_or_default();
     provider.value_for(&caller, Command::List { path, name, limit, after }).await.map(Json)
@@ -94,9 +94,9 @@ async fn problem(response: Response) -> Problem {
         StatusCode::GATEWAY_TIMEOUT => ProblemCode::Timeout,
         _ => ProblemCode::Failed,
     };
-    let body = to_bytes(response.into_body(), REFUSAL).await.unwrap_or_default();
-    let said: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let problem = Problem::new(code, said["message"].as_str().unwrap_or("it cannot be read"));
+    let body = to_bytes(response.into_body(), MAX_ERROR_BODY_BYTES).await.unwrap_or_default();
+    let error_body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let problem = Problem::new(code, error_body["message"].as_str().unwrap_or("it cannot be read"));
     match code {
         ProblemCode::Forbidden => {
             problem.hint("an admin reads all files; others what others may read (chmod go+rX)")
@@ -111,7 +111,7 @@ async fn problem(response: Response) -> Problem {
 /// all). `PATH/info`, where nothing is called so, is what `/api/info?path=PATH` answers.
 #[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"), (status = 206, description = "The part")))]
 pub(super) async fn get(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     mut request: Request,
 ) -> Result<Response, Problem> {
@@ -144,7 +144,7 @@ pub(super) async fn get(
 /// The root: the same as of any directory.
 #[utoipa::path(get, path = "/api/files/", tag = "files", responses((status = 200, body = Value)))]
 pub(super) async fn root(
-    state: Shared,
+    state: ProviderState,
     caller: Extension<Caller>,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -160,7 +160,7 @@ fn path_of(uri: &Uri) -> Vec<u8> {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct PutAsked {
+pub(super) struct PutParams {
     /// `car`: an archive, of which a tree is made; left out: a file as it is.
     format: Option<String>,
     /// A file that stands there is replaced, whatever it is.
@@ -187,11 +187,11 @@ pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Pr
 /// Add a file, or the tree of a CAR archive, whole or not at all; answered when it has the copies
 /// that its policy waits for (admin). A file that exists is replaced when `If-Match` has its
 /// `ETag`, or with `replace`.
-#[utoipa::path(put, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root"), PutAsked), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is new", body = Info), (status = 200, description = "It replaces another one", body = Info)))]
+#[utoipa::path(put, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root"), PutParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is new", body = Info), (status = 200, description = "It replaces another one", body = Info)))]
 pub(super) async fn put(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Asked(PutAsked { format, replace }): Asked<PutAsked>,
+    QueryParams(PutParams { format, replace }): QueryParams<PutParams>,
     headers: HeaderMap,
     uri: Uri,
     body: Body,
@@ -234,18 +234,18 @@ pub(super) async fn put(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct FormAsked {
+pub(super) struct FormUploadParams {
     /// Files that stand there are replaced, whatever they are.
     replace: Option<bool>,
 }
 
 /// Add the files of a form to a directory, each whole or not at all; answered when they have the
 /// copies that their policy waits for (admin).
-#[utoipa::path(post, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "A directory, from the volume's root"), FormAsked), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
+#[utoipa::path(post, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "A directory, from the volume's root"), FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
 pub(super) async fn add(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Asked(FormAsked { replace }): Asked<FormAsked>,
+    QueryParams(FormUploadParams { replace }): QueryParams<FormUploadParams>,
     headers: HeaderMap,
     uri: Uri,
     body: Body,
@@ -258,22 +258,22 @@ pub(super) async fn add(
 }
 
 /// The same to the root.
-#[utoipa::path(post, path = "/api/files/", tag = "files", params(FormAsked), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
+#[utoipa::path(post, path = "/api/files/", tag = "files", params(FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
 pub(super) async fn add_to_root(
-    state: Shared,
+    state: ProviderState,
     caller: Extension<Caller>,
-    asked: Asked<FormAsked>,
+    params: QueryParams<FormUploadParams>,
     headers: HeaderMap,
     uri: Uri,
     body: Body,
 ) -> Result<(StatusCode, Json<Vec<Value>>), Problem> {
-    add(state, caller, asked, headers, uri, body).await
+    add(state, caller, params, headers, uri, body).await
 }
 
 /// Remove a file or an empty directory (admin); with `If-Match` only while it has that `ETag`.
 #[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 204, description = "It is gone")))]
 pub(super) async fn remove(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     uri: Uri,

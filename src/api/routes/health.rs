@@ -4,7 +4,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::{Value, json};
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::released::command::Command;
@@ -18,7 +18,7 @@ pub(super) async fn healthz() -> &'static str {
 
 /// Whether the volume answers.
 #[utoipa::path(get, path = "/readyz", tag = "about", security(()), responses((status = 200, body = String)))]
-pub(super) async fn readyz(State(provider): Shared) -> Result<&'static str, Problem> {
+pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static str, Problem> {
     // Nobody is known who asks: why it does not is for the log.
     let ready = provider.value(Command::Status).await;
     ready.map(|_| "ready\n").map_err(|problem| {
@@ -29,7 +29,7 @@ pub(super) async fn readyz(State(provider): Shared) -> Result<&'static str, Prob
 
 /// Metrics in Prometheus' text format.
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, body = String, content_type = "application/openmetrics-text")))]
-pub(super) async fn metrics(State(provider): Shared) -> Result<Response, Problem> {
+pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, Problem> {
     let value = provider.value(Command::Stats).await?;
     let text = value["text"].as_str().unwrap_or_default().to_owned();
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -39,9 +39,9 @@ pub(super) async fn metrics(State(provider): Shared) -> Result<Response, Problem
 /// How safe the data is, in one sentence, and the alarms.
 #[utoipa::path(get, path = "/api/health", tag = "about", responses((status = 200, body = Health)))]
 pub(super) async fn health(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-) -> Answer {
+) -> JsonResult {
     let mut status = provider.value_for(&caller, Command::Status).await?;
     let [state, summary, alarms] = ["state", "summary", "alarms"].map(|part| status[part].take());
     Ok(Json(json!({ "state": state, "summary": summary, "alarms": alarms })))

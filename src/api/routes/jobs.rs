@@ -2,24 +2,24 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 
-use super::types::Shared;
+use super::types::ProviderState;
 use crate::api::auth::Caller;
 use crate::api::error::Problem;
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 
 /// Changes that were asked for since the daemon began, the newest first; at most 256.
 #[utoipa::path(get, path = "/api/jobs", tag = "jobs", responses((status = 200, body = Vec<Job>)))]
-pub(super) async fn list(State(provider): Shared) -> Json<Vec<Job>> {
+pub(super) async fn list(State(provider): ProviderState) -> Json<Vec<Job>> {
     Json(provider.jobs.list())
 }
 
 /// One of them: how far it is, and what came of it.
 #[utoipa::path(get, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Job)))]
 pub(super) async fn show(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
+    PathParam(id): PathParam,
 ) -> Result<Json<Job>, Problem> {
     provider.jobs.get_for(&caller, &id).map(Json)
 }
@@ -27,8 +27,8 @@ pub(super) async fn show(
 /// Forget a job that has ended (operator).
 #[utoipa::path(delete, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 204)))]
 pub(super) async fn forget(
-    State(provider): Shared,
-    Named(id): Named,
+    State(provider): ProviderState,
+    PathParam(id): PathParam,
 ) -> Result<StatusCode, Problem> {
     provider.jobs.forget(&id).map(|()| StatusCode::NO_CONTENT)
 }

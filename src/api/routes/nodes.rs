@@ -7,11 +7,11 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::backends;
-use super::types::Shared;
+use super::types::ProviderState;
 use crate::api::auth::{Caller, Role};
-use crate::api::change::Asker;
+use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
 use crate::protocol::released::command::Command;
@@ -40,18 +40,18 @@ async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
 
 /// The other Cairns that keep copies of this volume (`cairn serve`).
 #[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<Backend>)))]
-pub(super) async fn list(State(provider): Shared) -> Result<Json<Vec<Backend>>, Problem> {
+pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<Backend>>, Problem> {
     nodes(&provider).await.map(Json)
 }
 
 /// Ask each of them now: a block is written, read and deleted there (operator).
 #[utoipa::path(get, path = "/api/nodes/check", tag = "nodes", responses((status = 200, body = Vec<CheckedNode>)))]
 pub(super) async fn check(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<CheckedNode>>, Problem> {
     caller.need(Role::Operator)?;
-    let asked = nodes(&provider).await?.into_iter().map(|node| async {
+    let params = nodes(&provider).await?.into_iter().map(|node| async {
         let Backend { id, url, .. } = node;
         let command = Command::BackendTest { url: url.clone(), make: false };
         let (answers, result) = match provider.value(command).await {
@@ -60,11 +60,15 @@ pub(super) async fn check(
         };
         CheckedNode { id, url, answers, result }
     });
-    Ok(Json(join_all(asked).await))
+    Ok(Json(join_all(params).await))
 }
 
 /// A node is well again: ask it now, forget its failures, prove its copies (operator).
 #[utoipa::path(post, path = "/api/nodes/{id}/recover", tag = "nodes", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
-pub(super) async fn recover(state: Shared, asker: Asker, id: Named) -> Result<Response, Problem> {
-    backends::recover(state, asker, id).await
+pub(super) async fn recover(
+    state: ProviderState,
+    change: ChangeRequest,
+    id: PathParam,
+) -> Result<Response, Problem> {
+    backends::recover(state, change, id).await
 }

@@ -3,11 +3,11 @@ use axum::response::Response;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::types::Shared;
+use super::types::ProviderState;
 use crate::api::auth::Role;
-use crate::api::change::Asker;
+use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Given;
+use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::protocol::pins::What;
 use crate::protocol::released::command::Command;
@@ -149,13 +149,13 @@ impl Operation {
 /// Heal, scrub, trim, pause, resume, checkpoint, simulate a loss, map, rebalance, migrate.
 #[utoipa::path(post, path = "/api/replication/operation", tag = "replication", request_body = Operation, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn operate(
-    State(provider): Shared,
-    asker: Asker,
-    Given(operation): Given<Operation>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
     operation.validate()?;
     let (role, what, command) = operation.command();
-    asker.change(&provider, role, (what, command)).await
+    change.submit(&provider, role, (what, command)).await
 }
 
 #[cfg(test)]

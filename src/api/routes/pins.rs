@@ -3,11 +3,11 @@ use axum::response::Response;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::types::Shared;
+use super::types::ProviderState;
 use crate::api::auth::Role;
-use crate::api::change::Asker;
+use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Given, Named};
+use crate::api::extract::{JsonBody, PathParam};
 use crate::api::jobs::Job;
 use crate::protocol::pin_requests::{PinRequests, WantedPin};
 use crate::protocol::pins::What;
@@ -16,7 +16,7 @@ use crate::protocol::released::pin_requests::RequestCommand;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 
 /// Named in one request, at most.
-const MOST: usize = 1000;
+const MAX_PINS_PER_REQUEST: usize = 1000;
 
 /// Which pins. A path stands for all files below it.
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -32,8 +32,8 @@ pub(super) struct Pins {
 
 impl Pins {
     fn all(self) -> Result<Vec<What>, Problem> {
-        if self.cids.len() + self.paths.len() > MOST {
-            let text = format!("name at most {MOST} at a time, or a directory");
+        if self.cids.len() + self.paths.len() > MAX_PINS_PER_REQUEST {
+            let text = format!("name at most {MAX_PINS_PER_REQUEST} at a time, or a directory");
             return Err(Problem::new(ProblemCode::Usage, text));
         }
         let paths = self.paths.into_iter().map(|path| What::Path(path.into_bytes()));
@@ -62,27 +62,28 @@ fn replicate_command(of: Vec<What>, to: Option<String>) -> (&'static str, Comman
 /// Read copies back and hash them, now (operator).
 #[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn verify(
-    State(provider): Shared,
-    asker: Asker,
-    Given(pins): Given<Pins>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
-    asker.change(&provider, Role::Operator, verify_command(pins.some()?)).await
+    change.submit(&provider, Role::Operator, verify_command(pins.some()?)).await
 }
 
 /// The same of one pin (operator).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn verify_one(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    asker.change(&provider, Role::Operator, verify_command(vec![What::Cid(cid)])).await
+    change.submit(&provider, Role::Operator, verify_command(vec![What::Cid(cid)])).await
 }
 
 /// Which pins, and where to.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Replicated {
+#[schema(as = Replicated)]
+pub(super) struct ReplicateRequest {
     /// Roots of contents.
     #[serde(default)]
     cids: Vec<String>,
@@ -95,30 +96,31 @@ pub(super) struct Replicated {
 
 /// Make the copies that are missing, without waiting for the end of pauses, or one more at a
 /// place (operator).
-#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = Replicated, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn replicate(
-    State(provider): Shared,
-    asker: Asker,
-    Given(Replicated { cids, paths, to }): Given<Replicated>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(ReplicateRequest { cids, paths, to }): JsonBody<ReplicateRequest>,
 ) -> Result<Response, Problem> {
     let of = Pins { cids, paths }.some()?;
-    asker.change(&provider, Role::Operator, replicate_command(of, to)).await
+    change.submit(&provider, Role::Operator, replicate_command(of, to)).await
 }
 
 /// The same of one pin (operator).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn replicate_one(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
-    asker.change(&provider, Role::Operator, replicate_command(vec![What::Cid(cid)], None)).await
+    change.submit(&provider, Role::Operator, replicate_command(vec![What::Cid(cid)], None)).await
 }
 
 /// Which pins are to go, and how.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Unpinned {
+#[schema(as = Unpinned)]
+pub(super) struct UnpinRequest {
     /// Roots of contents.
     #[serde(default)]
     cids: Vec<String>,
@@ -134,105 +136,106 @@ pub(super) struct Unpinned {
 }
 
 /// End the wish for copies elsewhere: one proven copy stays (admin).
-#[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = Unpinned, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = UnpinRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn unpin(
-    State(provider): Shared,
-    asker: Asker,
-    Given(asked): Given<Unpinned>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(params): JsonBody<UnpinRequest>,
 ) -> Result<Response, Problem> {
-    let Unpinned { cids, paths, files, dry_run } = asked;
+    let UnpinRequest { cids, paths, files, dry_run } = params;
     let pin = PinCommand::Unpin { of: Pins { cids, paths }.some()?, files, dry_run };
-    asker.change(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
+    change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
 }
 
 /// The same of one pin; refused while files have it (admin).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn unpin_one(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let pin = PinCommand::Unpin { of: vec![What::Cid(cid)], files: false, dry_run: false };
-    asker.change(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
+    change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
 }
 
 /// Contents of others.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Registered {
+#[schema(as = Registered)]
+pub(super) struct RegisterRequest {
     /// Their roots: 1 to 1,000.
     cids: Vec<String>,
 }
 
 /// Keep contents of others, all or none; each is a request of `/psa/pins` (admin).
-#[utoipa::path(post, path = "/api/replication/pins/register", tag = "pins", request_body = Registered, responses((status = 200, body = PinRequests), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/register", tag = "pins", request_body = RegisterRequest, responses((status = 200, body = PinRequests), (status = 202, body = Job)))]
 pub(super) async fn register_all(
-    State(provider): Shared,
-    asker: Asker,
-    Given(Registered { cids }): Given<Registered>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(RegisterRequest { cids }): JsonBody<RegisterRequest>,
 ) -> Result<Response, Problem> {
-    if cids.is_empty() || cids.len() > MOST {
-        let text = format!("name 1 to {MOST}: {{\"cids\": [..]}}");
+    if cids.is_empty() || cids.len() > MAX_PINS_PER_REQUEST {
+        let text = format!("name 1 to {MAX_PINS_PER_REQUEST}: {{\"cids\": [..]}}");
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let request = RequestCommand::AddAll { cids };
-    asker.change(&provider, Role::Admin, ("register pins", Command::Requests { request })).await
+    change.submit(&provider, Role::Admin, ("register pins", Command::Requests { request })).await
 }
 
 /// Keep content of others: a Kubo of the volume gets it, and it is a file or directory in
 /// `pinned/` (admin). `GET /psa/pins/{id}` says how far it is.
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn register(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let pin = WantedPin { cid, name: None, origins: None, meta: None };
     let request = RequestCommand::Add { pin, replaces: None };
-    asker.change(&provider, Role::Admin, ("register a pin", Command::Requests { request })).await
+    change.submit(&provider, Role::Admin, ("register a pin", Command::Requests { request })).await
 }
 
 /// Try again now what waits for the end of a pause, or was cancelled; without names, all
 /// (operator).
 #[utoipa::path(post, path = "/api/replication/queue/retry", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn retry(
-    State(provider): Shared,
-    asker: Asker,
-    Given(pins): Given<Pins>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let queue = QueueCommand::Retry { of: pins.all()? };
-    asker.change(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
+    change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
 }
 
 /// The same of one (operator).
 #[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn retry_one(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let queue = QueueCommand::Retry { of: vec![What::Cid(cid)] };
-    asker.change(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
+    change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
 }
 
 /// Leave what one lacks alone for a day (operator).
 #[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn cancel_one(
-    State(provider): Shared,
-    asker: Asker,
-    Named(cid): Named,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let queue = QueueCommand::Cancel { of: vec![What::Cid(cid)] };
-    asker.change(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
+    change.submit(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
 }
 
 /// Leave what these lack alone for a day (operator).
 #[utoipa::path(post, path = "/api/replication/queue/cancel", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn cancel(
-    State(provider): Shared,
-    asker: Asker,
-    Given(pins): Given<Pins>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let queue = QueueCommand::Cancel { of: pins.some()? };
-    asker.change(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
+    change.submit(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
 }

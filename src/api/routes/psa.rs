@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use utoipa::IntoParams;
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, Given, Named, time_of};
+use crate::api::extract::{JsonBody, PathParam, QueryParams, time_of};
 use crate::protocol::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
@@ -22,10 +22,10 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pin_requests::RequestCommand;
 
 /// Requests of a page, unless it is said how many, and at most.
-const PAGE: usize = 10;
-const PAGE_MOST: usize = 1000;
+const DEFAULT_PAGE_SIZE: usize = 10;
+const MAX_PAGE_SIZE: usize = 1000;
 /// CIDs of one question.
-const CIDS: usize = 10;
+const MAX_CIDS: usize = 10;
 
 /// Which requests.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -58,7 +58,7 @@ fn usage(text: impl Into<String>) -> Problem {
 }
 
 /// Words with commas between them.
-fn words<T: DeserializeOwned>(text: Option<&str>, what: &str) -> Result<Vec<T>, Problem> {
+fn parse_list<T: DeserializeOwned>(text: Option<&str>, what: &str) -> Result<Vec<T>, Problem> {
     let word = |word: &str| {
         serde_json::from_value(Value::from(word.trim()))
             .map_err(|_| usage(format!("`{}` is no {what}", word.escape_debug())))
@@ -68,12 +68,14 @@ fn words<T: DeserializeOwned>(text: Option<&str>, what: &str) -> Result<Vec<T>, 
 
 impl Filter {
     fn read(self) -> Result<RequestFilter, Problem> {
-        let cids: Vec<String> = words(self.cid.as_deref(), "CID")?;
-        let limit = self.limit.unwrap_or(PAGE);
-        if cids.len() > CIDS || !(1..=PAGE_MOST).contains(&limit) {
-            return Err(usage(format!("cid has up to {CIDS} CIDs, and limit is 1 to {PAGE_MOST}")));
+        let cids: Vec<String> = parse_list(self.cid.as_deref(), "CID")?;
+        let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+        if cids.len() > MAX_CIDS || !(1..=MAX_PAGE_SIZE).contains(&limit) {
+            return Err(usage(format!(
+                "cid has up to {MAX_CIDS} CIDs, and limit is 1 to {MAX_PAGE_SIZE}"
+            )));
         }
-        let mut states: Vec<RequestState> = words(self.status.as_deref(), "status")?;
+        let mut states: Vec<RequestState> = parse_list(self.status.as_deref(), "status")?;
         if states.is_empty() {
             states.push(RequestState::Pinned);
         }
@@ -100,7 +102,7 @@ impl Filter {
     }
 }
 
-async fn ask(provider: &crate::api::provider::Provider, request: RequestCommand) -> Answer {
+async fn send(provider: &crate::api::provider::Provider, request: RequestCommand) -> JsonResult {
     let value = provider.value(Command::Requests { request }).await;
     value.map(Json).map_err(Problem::for_pins)
 }
@@ -108,48 +110,48 @@ async fn ask(provider: &crate::api::provider::Provider, request: RequestCommand)
 /// Requests to keep content, the newest first (IPFS Pinning Service API).
 #[utoipa::path(get, path = "/psa/pins", tag = "pinning service", params(Filter), responses((status = 200, body = PinRequests)))]
 pub(super) async fn list(
-    State(provider): Shared,
-    filter: Result<Asked<Filter>, Problem>,
-) -> Answer {
-    let filter = filter.and_then(|Asked(filter)| filter.read()).map_err(Problem::for_pins)?;
-    ask(&provider, RequestCommand::List { filter }).await
+    State(provider): ProviderState,
+    filter: Result<QueryParams<Filter>, Problem>,
+) -> JsonResult {
+    let filter = filter.and_then(|QueryParams(filter)| filter.read()).map_err(Problem::for_pins)?;
+    send(&provider, RequestCommand::List { filter }).await
 }
 
 async fn add_to(
     provider: &crate::api::provider::Provider,
     caller: &Caller,
-    pin: Result<Given<WantedPin>, Problem>,
+    pin: Result<JsonBody<WantedPin>, Problem>,
     replaces: Option<String>,
 ) -> Result<(StatusCode, Json<Value>), Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
-    let Given(pin) = pin.map_err(Problem::for_pins)?;
-    let added = ask(provider, RequestCommand::Add { pin, replaces }).await?;
+    let JsonBody(pin) = pin.map_err(Problem::for_pins)?;
+    let added = send(provider, RequestCommand::Add { pin, replaces }).await?;
     Ok((StatusCode::ACCEPTED, added))
 }
 
 /// Keep this: a Kubo of the volume gets it, and it is a file or directory in `pinned/` (admin).
 #[utoipa::path(post, path = "/psa/pins", tag = "pinning service", request_body = WantedPin, responses((status = 202, body = PinRequest)))]
 pub(super) async fn add(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    pin: Result<Given<WantedPin>, Problem>,
+    pin: Result<JsonBody<WantedPin>, Problem>,
 ) -> Result<(StatusCode, Json<Value>), Problem> {
     add_to(&provider, &caller, pin, None).await
 }
 
 /// How far a request is.
 #[utoipa::path(get, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = PinRequest)))]
-pub(super) async fn show(State(provider): Shared, Named(id): Named) -> Answer {
-    ask(&provider, RequestCommand::Get { id }).await
+pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
+    send(&provider, RequestCommand::Get { id }).await
 }
 
 /// Keep this in place of what another request brought (admin).
 #[utoipa::path(post, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), request_body = WantedPin, responses((status = 202, body = PinRequest)))]
 pub(super) async fn replace(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
-    pin: Result<Given<WantedPin>, Problem>,
+    PathParam(id): PathParam,
+    pin: Result<JsonBody<WantedPin>, Problem>,
 ) -> Result<(StatusCode, Json<Value>), Problem> {
     add_to(&provider, &caller, pin, Some(id)).await
 }
@@ -157,10 +159,10 @@ pub(super) async fn replace(
 /// End a request; what it brought is removed, unless it was changed since (admin).
 #[utoipa::path(delete, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 202, description = "It is gone")))]
 pub(super) async fn remove(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
+    PathParam(id): PathParam,
 ) -> Result<StatusCode, Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
-    ask(&provider, RequestCommand::Remove { id }).await.map(|_| StatusCode::ACCEPTED)
+    send(&provider, RequestCommand::Remove { id }).await.map(|_| StatusCode::ACCEPTED)
 }

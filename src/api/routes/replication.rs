@@ -5,10 +5,10 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::{Asked, Named, PathAsked, time_of};
+use crate::api::extract::{PathParam, QueryParams, VolumePath, time_of};
 use crate::protocol::pins::{PinsOf, PinsPage, QueuePage, What};
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
@@ -16,16 +16,16 @@ use crate::protocol::safety::StatusReport;
 use crate::types::ByteSize;
 
 /// Rows of a page, unless it is said how many.
-const PAGE: u16 = 100;
+const DEFAULT_PAGE_SIZE: u16 = 100;
 /// And at most.
-const PAGE_MOST: u16 = 1000;
+const MAX_PAGE_SIZE: u16 = 1000;
 
 fn rows(limit: Option<u16>) -> Result<u16, Problem> {
-    let limit = limit.unwrap_or(PAGE);
-    if (1..=PAGE_MOST).contains(&limit) {
+    let limit = limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    if (1..=MAX_PAGE_SIZE).contains(&limit) {
         return Ok(limit);
     }
-    Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {PAGE_MOST}")))
+    Err(Problem::new(ProblemCode::Usage, format!("limit is 1 to {MAX_PAGE_SIZE}")))
 }
 
 fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
@@ -40,7 +40,7 @@ fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
 /// The volume's state: copies, queue, backends, checkpoint, alarms.
 #[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = StatusReport)))]
 pub(super) async fn status(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, Problem> {
     if caller.user.is_some() {
@@ -59,7 +59,7 @@ pub(super) async fn status(
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct PinsAsked {
+pub(super) struct PinsParams {
     /// Of a pin (`below_min`, `below_target`, `at_target`, `over_max`) or of one of its copies
     /// (`wanted`, `queued`, `sending`, `claimed`, `verified`, `stale`, `corrupt`, `lost`,
     /// `draining`, `blocked`).
@@ -91,13 +91,13 @@ pub(super) struct PinsAsked {
 }
 
 /// A page of pins: contents of files, each with its copies.
-#[utoipa::path(get, path = "/api/replication/pins", tag = "replication", params(PinsAsked), responses((status = 200, body = PinsPage)))]
+#[utoipa::path(get, path = "/api/replication/pins", tag = "replication", params(PinsParams), responses((status = 200, body = PinsPage)))]
 pub(super) async fn pins(
-    State(provider): Shared,
-    PathAsked(path): PathAsked,
-    Asked(asked): Asked<PinsAsked>,
-) -> Answer {
-    let prefix = match (path.filter(|_| asked.path.is_some()), asked.cid) {
+    State(provider): ProviderState,
+    VolumePath(path): VolumePath,
+    QueryParams(params): QueryParams<PinsParams>,
+) -> JsonResult {
+    let prefix = match (path.filter(|_| params.path.is_some()), params.cid) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(ProblemCode::Usage, "path and cid exclude each other"));
         }
@@ -105,23 +105,26 @@ pub(super) async fn pins(
         (None, cid) => cid.map(What::Cid),
     };
     let pin = PinCommand::List {
-        state: asked.state,
-        backend: asked.backend,
+        state: params.state,
+        backend: params.backend,
         prefix,
-        min_size: asked.min_size.map(|size| size.0),
-        max_size: asked.max_size.map(|size| size.0),
-        since_s: seconds("since", asked.since)?,
-        until_s: seconds("until", asked.until)?,
-        sort: asked.sort,
-        limit: rows(asked.limit)?,
-        after: asked.after,
+        min_size: params.min_size.map(|size| size.0),
+        max_size: params.max_size.map(|size| size.0),
+        since_s: seconds("since", params.since)?,
+        until_s: seconds("until", params.until)?,
+        sort: params.sort,
+        limit: rows(params.limit)?,
+        after: params.after,
     };
     provider.value(Command::Pin { pin }).await.map(Json)
 }
 
 /// Each copy of a pin, and what is missing and why.
 #[utoipa::path(get, path = "/api/replication/pins/{cid}/status", tag = "replication", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = PinsOf)))]
-pub(super) async fn pin_status(State(provider): Shared, Named(cid): Named) -> Answer {
+pub(super) async fn pin_status(
+    State(provider): ProviderState,
+    PathParam(cid): PathParam,
+) -> JsonResult {
     let pin = PinCommand::Status { of: vec![What::Cid(cid)] };
     provider.value(Command::Pin { pin }).await.map(Json)
 }
@@ -130,7 +133,7 @@ pub(super) async fn pin_status(State(provider): Shared, Named(cid): Named) -> An
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct QueueAsked {
+pub(super) struct QueueParams {
     /// At most so many: 1 to 1000, 100 unless it is said.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u16>,
@@ -139,8 +142,11 @@ pub(super) struct QueueAsked {
 }
 
 /// A page of what waits for copies, riskiest first.
-#[utoipa::path(get, path = "/api/replication/queue", tag = "replication", params(QueueAsked), responses((status = 200, body = QueuePage)))]
-pub(super) async fn queue(State(provider): Shared, Asked(asked): Asked<QueueAsked>) -> Answer {
-    let queue = QueueCommand::List { limit: rows(asked.limit)?, after: asked.after };
+#[utoipa::path(get, path = "/api/replication/queue", tag = "replication", params(QueueParams), responses((status = 200, body = QueuePage)))]
+pub(super) async fn queue(
+    State(provider): ProviderState,
+    QueryParams(params): QueryParams<QueueParams>,
+) -> JsonResult {
+    let queue = QueueCommand::List { limit: rows(params.limit)?, after: params.after };
     provider.value(Command::Queue { queue }).await.map(Json)
 }

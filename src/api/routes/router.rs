@@ -27,7 +27,7 @@ use crate::api::provider::Provider;
 )]
 struct Document;
 
-fn described() -> OpenApiRouter<Arc<Provider>> {
+fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
     OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(super::health::healthz))
         .routes(routes!(super::health::readyz))
@@ -95,12 +95,12 @@ fn described() -> OpenApiRouter<Arc<Provider>> {
 
 /// The routes.
 pub(crate) fn router() -> Router<Arc<Provider>> {
-    described().split_for_parts().0
+    documented_routes().split_for_parts().0
 }
 
 /// The document, with what holds for all routes.
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
-    let mut document = described().into_openapi();
+    let mut document = documented_routes().into_openapi();
     let components = document.components.get_or_insert_with(Components::new);
     let cookie = ApiKey::Cookie(ApiKeyValue::new("cairn_VOLUME"));
     components

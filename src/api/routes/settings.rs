@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::types::{Answer, Shared};
+use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Role;
-use crate::api::change::Asker;
+use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Given;
+use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::protocol::released::command::Command;
 
@@ -19,7 +19,8 @@ use crate::protocol::released::command::Command;
 /// absent stays.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct ReplicationGiven {
+#[schema(as = ReplicationGiven)]
+struct ReplicationUpdate {
     /// Copies of backends that are away are made elsewhere, all are read back, and what nothing
     /// needs is collected, without being asked.
     automatic: Option<bool>,
@@ -61,7 +62,8 @@ struct ReplicationGiven {
 /// `[capacity]` of `cairn.toml`; what is absent stays.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct CapacityGiven {
+#[schema(as = CapacityGiven)]
+struct CapacityUpdate {
     /// Bytes of files that are an alarm.
     #[schema(minimum = 0, maximum = 1_000_000_000_000_000_000_i64)]
     alarm_bytes: Option<u64>,
@@ -103,10 +105,10 @@ pub(super) struct Settings {
     exclude: Option<Vec<String>>,
     /// How copies are kept.
     #[serde(skip_serializing)]
-    replication: Option<ReplicationGiven>,
+    replication: Option<ReplicationUpdate>,
     /// What is an alarm, and what copies may cost.
     #[serde(skip_serializing)]
-    capacity: Option<CapacityGiven>,
+    capacity: Option<CapacityUpdate>,
 }
 
 /// Values as `cairn config set` takes them.
@@ -144,7 +146,7 @@ impl Settings {
 
 /// The volume's policy, and how copies are kept.
 #[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = Value)))]
-pub(super) async fn settings(State(provider): Shared) -> Answer {
+pub(super) async fn settings(State(provider): ProviderState) -> JsonResult {
     provider.value(Command::Settings).await.map(Json)
 }
 
@@ -152,9 +154,9 @@ pub(super) async fn settings(State(provider): Shared) -> Answer {
 /// already (admin).
 #[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn change_settings(
-    State(provider): Shared,
-    asker: Asker,
-    Given(settings): Given<Settings>,
+    State(provider): ProviderState,
+    change: ChangeRequest,
+    JsonBody(settings): JsonBody<Settings>,
 ) -> Result<Response, Problem> {
     let mut given = BTreeMap::new();
     if let Some(replication) = &settings.replication {
@@ -164,5 +166,5 @@ pub(super) async fn change_settings(
         given.append(&mut values("capacity", capacity)?);
     }
     let command = Command::Set { values: given, policy: settings.text()? };
-    asker.change(&provider, Role::Admin, ("change settings", command)).await
+    change.submit(&provider, Role::Admin, ("change settings", command)).await
 }

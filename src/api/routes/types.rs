@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::api::error::Problem;
 use crate::api::provider::Provider;
 
-pub(crate) type Shared = axum::extract::State<Arc<Provider>>;
+pub(crate) type ProviderState = axum::extract::State<Arc<Provider>>;
 
 /// A command's answer, as it is.
-pub(super) type Answer = Result<Json<Value>, Problem>;
+pub(super) type JsonResult = Result<Json<Value>, Problem>;

@@ -11,14 +11,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cid::multibase::Base;
 
-use super::store::{About, Offset};
+use super::store::{UploadInfo, UploadProgress};
 use crate::api::auth::{Access, Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::api::provider::Provider;
 use crate::api::receive::receive;
 use crate::api::routes::files::expected;
-use crate::api::routes::types::Shared;
+use crate::api::routes::types::ProviderState;
 use crate::protocol::handler::Expected;
 
 const VERSION: &str = "1.0.0";
@@ -26,13 +26,13 @@ const RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");
 const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const UPLOAD_EXPIRES: HeaderName = HeaderName::from_static("upload-expires");
-const PIECE: &str = "application/offset+octet-stream";
+const CHUNK_MEDIA_TYPE: &str = "application/offset+octet-stream";
 
 fn usage(text: impl Into<String>) -> Problem {
     Problem::new(ProblemCode::Usage, text)
 }
 
-fn is_spoken(headers: &HeaderMap) -> Result<(), Problem> {
+fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.get(RESUMABLE).is_some_and(|version| version == VERSION) {
         return Ok(());
     }
@@ -54,13 +54,13 @@ fn metadata(headers: &HeaderMap, name: &str) -> Option<Vec<u8>> {
     Base::Base64Pad.decode(value.trim()).ok()
 }
 
-fn answer(status: StatusCode, offset: Option<&Offset>) -> Response {
+fn tus_response(status: StatusCode, offset: Option<&UploadProgress>) -> Response {
     let mut response = status.into_response();
     let headers = response.headers_mut();
     headers.insert(RESUMABLE, HeaderValue::from_static(VERSION));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     if let Some(offset) = offset {
-        headers.insert(UPLOAD_OFFSET, offset.here.into());
+        headers.insert(UPLOAD_OFFSET, offset.received.into());
         headers.insert(UPLOAD_LENGTH, offset.length.into());
         if let Ok(expires) = httpdate::fmt_http_date(offset.expires).parse() {
             headers.insert(UPLOAD_EXPIRES, expires);
@@ -70,7 +70,7 @@ fn answer(status: StatusCode, offset: Option<&Offset>) -> Response {
 }
 
 /// Appends what comes. Bytes of a connection that breaks stay.
-async fn go_on(
+async fn append(
     provider: &Arc<Provider>,
     access: Access,
     id: String,
@@ -79,22 +79,23 @@ async fn go_on(
 ) -> Result<Response, Problem> {
     let (with, of) = (Arc::clone(provider), id.clone());
     let written = receive(provider, body.into_data_stream(), move |pieces| {
-        let mut taken = with.partial.take(&of, from)?;
+        let mut upload = with.partial.take(&of, from)?;
         while let Some(Some(data)) = pieces.blocking_recv() {
-            taken.write(&data)?;
+            upload.write(&data)?;
         }
-        taken.sync()?;
-        let here = taken.here();
-        if taken.is_whole() {
-            let written = taken.finish(&*with.handler(), &access)?;
-            return Ok((here, Some(written)));
+        upload.sync()?;
+        let received = upload.received();
+        if upload.is_complete() {
+            let written = upload.finish(&*with.handler(), &access)?;
+            return Ok((received, Some(written)));
         }
-        Ok((here, None))
+        Ok((received, None))
     });
-    let (here, written) = written.await?;
+    let (received, written) = written.await?;
     if let Some(written) = written {
-        let ended = Offset { here, length: here, expires: std::time::SystemTime::now() };
-        let mut response = answer(StatusCode::NO_CONTENT, Some(&ended));
+        let ended =
+            UploadProgress { received, length: received, expires: std::time::SystemTime::now() };
+        let mut response = tus_response(StatusCode::NO_CONTENT, Some(&ended));
         response.headers_mut().remove(UPLOAD_EXPIRES);
         if let Some(tag) = written.tag.and_then(|tag| tag.parse().ok()) {
             response.headers_mut().insert(axum::http::header::ETAG, tag);
@@ -102,13 +103,13 @@ async fn go_on(
         return Ok(response);
     }
     let offset = provider.partial.offset(&id)?;
-    Ok(answer(StatusCode::NO_CONTENT, Some(&offset)))
+    Ok(tus_response(StatusCode::NO_CONTENT, Some(&offset)))
 }
 
 /// What can be done (tus 1.0.0).
 #[utoipa::path(options, path = "/api/uploads", tag = "files", responses((status = 204, description = "In the headers")))]
 pub(crate) async fn options() -> Response {
-    let mut response = answer(StatusCode::NO_CONTENT, None);
+    let mut response = tus_response(StatusCode::NO_CONTENT, None);
     let headers = response.headers_mut();
     headers.insert("tus-version", HeaderValue::from_static(VERSION));
     let extensions = "creation,creation-with-upload,expiration,termination";
@@ -121,19 +122,19 @@ pub(crate) async fn options() -> Response {
 /// say what it may replace.
 #[utoipa::path(post, path = "/api/uploads", tag = "files", params(("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Length" = u64, Header, description = "In bytes"), ("Upload-Metadata" = String, Header, description = "`path BASE64`")), responses((status = 201, description = "`Location` takes its pieces")))]
 pub(crate) async fn begin(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    is_spoken(&headers)?;
+    check_version(&headers)?;
     let length = number(&headers, &UPLOAD_LENGTH)?;
     let path = metadata(&headers, "path").or_else(|| metadata(&headers, "filename"));
     let path = path.ok_or_else(|| usage("Upload-Metadata has neither `path` nor `filename`"))?;
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
     let or = if replaces { Expected::Whatever } else { Expected::Nothing };
-    let about = About::new(path, length, expected(&headers, or)?);
+    let about = UploadInfo::new(path, length, expected(&headers, or)?);
     let (with, of) = (Arc::clone(&provider), caller.access());
     let begun = tokio::task::spawn_blocking(move || {
         // What would be refused at the end is refused before it is sent.
@@ -142,12 +143,12 @@ pub(crate) async fn begin(
     });
     let id = begun.await.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??;
     let at = format!("/api/uploads/{id}");
-    let has_piece = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == PIECE);
+    let has_piece = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
     let mut response = if has_piece || length == 0 {
-        go_on(&provider, caller.access(), id, 0, if has_piece { body } else { Body::empty() })
+        append(&provider, caller.access(), id, 0, if has_piece { body } else { Body::empty() })
             .await?
     } else {
-        answer(StatusCode::CREATED, Some(&provider.partial.offset(&id)?))
+        tus_response(StatusCode::CREATED, Some(&provider.partial.offset(&id)?))
     };
     *response.status_mut() = StatusCode::CREATED;
     if let Ok(at) = at.parse() {
@@ -159,47 +160,47 @@ pub(crate) async fn begin(
 /// How much of it is here (`Upload-Offset`); it is gone when all is.
 #[utoipa::path(head, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 200, description = "In the headers")))]
 pub(crate) async fn show(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
+    PathParam(id): PathParam,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    is_spoken(&headers)?;
-    Ok(answer(StatusCode::OK, Some(&provider.partial.offset(&id)?)))
+    check_version(&headers)?;
+    Ok(tus_response(StatusCode::OK, Some(&provider.partial.offset(&id)?)))
 }
 
 /// Send its next piece, from `Upload-Offset` on (admin). With the last one the file is in the tree
 /// and has the copies that its policy waits for.
 #[utoipa::path(patch, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Offset" = u64, Header, description = "In bytes")), request_body(content = Vec<u8>, content_type = "application/offset+octet-stream"), responses((status = 204, description = "It is here")))]
 pub(crate) async fn send(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
+    PathParam(id): PathParam,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    is_spoken(&headers)?;
-    if headers.get(CONTENT_TYPE).is_none_or(|kind| kind != PIECE) {
-        return Err(Problem::new(ProblemCode::MediaType, format!("a piece is {PIECE}")));
+    check_version(&headers)?;
+    if headers.get(CONTENT_TYPE).is_none_or(|kind| kind != CHUNK_MEDIA_TYPE) {
+        return Err(Problem::new(ProblemCode::MediaType, format!("a piece is {CHUNK_MEDIA_TYPE}")));
     }
     let from = number(&headers, &UPLOAD_OFFSET)?;
-    go_on(&provider, caller.access(), id, from, body).await
+    append(&provider, caller.access(), id, from, body).await
 }
 
 /// Give it up (admin).
 #[utoipa::path(delete, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 204, description = "It is gone")))]
 pub(crate) async fn forget(
-    State(provider): Shared,
+    State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    Named(id): Named,
+    PathParam(id): PathParam,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    is_spoken(&headers)?;
+    check_version(&headers)?;
     provider.partial.forget(&id)?;
-    Ok(answer(StatusCode::NO_CONTENT, None))
+    Ok(tus_response(StatusCode::NO_CONTENT, None))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::migrate::{Manner, moved};
+use super::migrate::{MoveOptions, print_move_report};
 use super::table::print_backends;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::write;
@@ -16,7 +16,7 @@ use crate::cli::volume::setup;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 
-const SHOWN: [&str; 12] = [
+const SHOWN_FIELDS: [&str; 12] = [
     "id",
     "kind",
     "url",
@@ -148,7 +148,7 @@ pub(crate) enum BackendVerb {
     )]
     Rebalance {
         #[command(flatten)]
-        manner: Manner,
+        options: MoveOptions,
         /// The volume's folder, or where it is mounted.
         #[arg(long)]
         volume: Option<PathBuf>,
@@ -161,7 +161,7 @@ pub(crate) enum BackendVerb {
         /// Its id.
         id: String,
         /// Settings with their values; an empty value takes one away.
-        #[arg(required = true, value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_key_value)]
         settings: Vec<(String, String)>,
         /// The volume's folder, or where it is mounted.
         #[arg(long)]
@@ -209,7 +209,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
             let url = absolute(url)?;
             let value = Target::of_volume(volume)?.send(&Command::BackendAdd { url }, output)?;
             output.fields(&value, &["id", "url", "contents_considered"]);
-            note_twin(&value, output);
+            note_shared_device(&value, output);
             if let Some(warning) = value["warning"].as_str() {
                 output.note(&format!("warning: {warning}"));
             }
@@ -229,7 +229,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
                     format!("there is no backend `{id}`; `cairn backend list` shows them"),
                 )
             })?;
-            output.fields(one, &SHOWN);
+            output.fields(one, &SHOWN_FIELDS);
         }
         BackendVerb::Remove { id, force, volume } => {
             let value =
@@ -267,7 +267,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
         BackendVerb::Replace { old, url, wait, stop, volume } => {
             let url = url.map(absolute).transpose()?;
             let (target, adds) = (Target::of_volume(volume)?, url.is_some());
-            moved(&target.send(&Command::BackendReplace { old, url, wait, stop }, output)?, output);
+            print_move_report(
+                &target.send(&Command::BackendReplace { old, url, wait, stop }, output)?,
+                output,
+            );
             if adds {
                 let status = target.send(&Command::Status, output)?;
                 let warnings = status["safety"]["warnings"].as_array().into_iter().flatten();
@@ -276,9 +279,9 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
                 }
             }
         }
-        BackendVerb::Rebalance { manner: Manner { wait, dry_run, stop }, volume } => {
+        BackendVerb::Rebalance { options: MoveOptions { wait, dry_run, stop }, volume } => {
             let command = Command::BackendRebalance { wait, dry_run, stop };
-            moved(&Target::of_volume(volume)?.send(&command, output)?, output);
+            print_move_report(&Target::of_volume(volume)?.send(&command, output)?, output);
         }
         BackendVerb::Set { id, settings, volume } => {
             let command = Command::BackendSet { id, values: settings.into_iter().collect() };
@@ -300,10 +303,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
     Ok(())
 }
 
-fn pair(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    let pair = pair.ok_or("write KEY=VALUE, such as tier=archive")?;
-    Ok((pair.0.to_owned(), pair.1.to_owned()))
+fn parse_key_value(text: &str) -> Result<(String, String), String> {
+    let parse_key_value = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let parse_key_value = parse_key_value.ok_or("write KEY=VALUE, such as tier=archive")?;
+    Ok((parse_key_value.0.to_owned(), parse_key_value.1.to_owned()))
 }
 
 /// A relative path is the caller's, not the daemon's.
@@ -313,7 +316,7 @@ fn absolute(url: String) -> Result<String, Failure> {
     Ok(if url.contains("id=") || url.contains(':') { url } else { spec.url })
 }
 
-fn note_twin(value: &Value, output: &Output) {
+fn note_shared_device(value: &Value, output: &Output) {
     if let Some(twin) = value["same_place_as"].as_str() {
         output.note(&format!(
             "it is on the same device as `{twin}`: copies on both count as one. Use another disk, or say with ?domain=NAME that they fail apart"

@@ -24,17 +24,17 @@ pub(crate) fn heal(request: Heal, output: &Output) -> Result<(), Failure> {
         (None, volume) => (Target::of_volume_or_path(request.mountpoint, volume)?, None),
     };
     let command = Command::Heal { backend: request.backend, path, wait: request.wait };
-    made_well(&target.send(&command, output)?, output);
+    print_heal_report(&target.send(&command, output)?, output);
     Ok(())
 }
 
 pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<(), Failure> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    made_well(&target.send(&Command::Trim { wait }, output)?, output);
+    print_heal_report(&target.send(&Command::Trim { wait }, output)?, output);
     Ok(())
 }
 
-fn made_well(value: &Value, output: &Output) {
+fn print_heal_report(value: &Value, output: &Output) {
     output.fields(value, &["scope", "due", "due_bytes", "healed", "left", "eta_s"]);
     for cannot in value["cannot"].as_array().into_iter().flatten() {
         output.note(&format!(

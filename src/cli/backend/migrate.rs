@@ -11,7 +11,7 @@ use crate::cli::output::Output;
 use crate::protocol::failure::Failure;
 use crate::protocol::released::command::Command;
 
-pub(super) fn moved(value: &Value, output: &Output) {
+pub(super) fn print_move_report(value: &Value, output: &Output) {
     output.fields(value, &["what", "moved", "moved_bytes", "left", "left_bytes"]);
     for id in value["room_not_known"].as_array().into_iter().flatten() {
         output.note(&format!(
@@ -37,10 +37,10 @@ pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> 
         }
         (None, volume) => (Target::of_volume(volume)?, None),
     };
-    let Manner { wait, dry_run, stop } = request.manner;
+    let MoveOptions { wait, dry_run, stop } = request.options;
     let (from, to) = (request.from, request.to);
     let command = Command::Migrate { from, to, path, wait, dry_run, stop };
-    moved(&target.send(&command, output)?, output);
+    print_move_report(&target.send(&command, output)?, output);
     Ok(())
 }
 
@@ -57,14 +57,14 @@ pub(crate) struct Migrate {
     #[arg(long)]
     pub path: Option<PathBuf>,
     #[command(flatten)]
-    pub manner: Manner,
+    pub options: MoveOptions,
     /// The volume's folder.
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Manner {
+pub(crate) struct MoveOptions {
     /// Return when nothing is left to move (exit code 4: it does not get on).
     #[arg(long)]
     pub wait: bool,

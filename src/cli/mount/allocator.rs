@@ -6,7 +6,7 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crate::cli::output::say;
+use crate::cli::output::print_stderr;
 
 /// Few arenas: each keeps what it once had. Large buffers are mapped each on its
 /// own, and unmapped; a threshold that is set does not grow. Each thread keeps more small
@@ -25,11 +25,11 @@ pub(crate) fn settings() -> impl Iterator<Item = (&'static str, &'static str)> {
 
 /// Begins this program again, once, when it began without the settings. It does
 /// without them where it cannot.
-pub(crate) fn settle() {
+pub(crate) fn reexec_with_settings() {
     let mut words = std::env::args_os();
     let (Some(name), Ok(program)) = (words.next(), std::env::current_exe()) else { return };
     if settings().next().is_some() {
         let error = Command::new(program).arg0(name).args(words).envs(settings()).exec();
-        say(format_args!("cairn: more memory than needed may stay in use: {error}"));
+        print_stderr(format_args!("cairn: more memory than needed may stay in use: {error}"));
     }
 }

@@ -14,7 +14,7 @@ use super::options::Options;
 use crate::admin::backend::membership::add_to_unmounted;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, mounts};
-use crate::cli::output::{Output, say};
+use crate::cli::output::{Output, print_stderr};
 use crate::cli::volume::setup::{create_options, volume_dir};
 use crate::config::{Config, LocalChange};
 use crate::daemon::{MountRequest, run_mount_with};
@@ -32,7 +32,7 @@ use crate::volume::startup::{Intent, StartOptions};
 /// A daemon's log is set aside at a mount when it is longer.
 const LOG_BYTES: u64 = 16 << 20;
 /// How long a remount asks again while files are open for writing.
-const REMOUNT_PATIENCE: Duration = Duration::from_secs(1);
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an unmount waits for the daemon to end.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
 
@@ -52,7 +52,7 @@ pub(crate) fn mount(
     output: &Output,
 ) -> Result<(), Failure> {
     if request.foreground {
-        super::allocator::settle();
+        super::allocator::reexec_with_settings();
     }
     let result = mount_with_options(request, level, format, output);
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
@@ -63,7 +63,9 @@ pub(crate) fn mount(
             one_line(&failure.message)
         );
         if let Err(error) = crate::daemon::tell(ready, &text) {
-            say(format_args!("cairn: cannot notify the process that started the mount: {error}"));
+            print_stderr(format_args!(
+                "cairn: cannot notify the process that started the mount: {error}"
+            ));
         }
     }
     result
@@ -88,7 +90,7 @@ fn mount_with_options(
         ..VolumeMode::default()
     };
     crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
-    check_places(&dir, &mountpoint)?;
+    check_mountpoint(&dir, &mountpoint)?;
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
         (false, true) => Intent::TakeOver,
@@ -123,7 +125,7 @@ fn mount_with_options(
 }
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
-pub(crate) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
+pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<(), Failure> {
     if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
         return Err(usage(format!(
             "the volume folder {} and the mountpoint {} lie inside each other: choose another place",
@@ -144,7 +146,7 @@ pub(crate) fn check_places(volume: &Path, mountpoint: &Path) -> Result<(), Failu
 
 fn warn_if_not_empty(mountpoint: &Path) {
     if std::fs::read_dir(mountpoint).is_ok_and(|mut entries| entries.next().is_some()) {
-        say(format_args!(
+        print_stderr(format_args!(
             "cairn: warning: {} is not empty; the mount hides its files until it is unmounted \
              (-o nonempty turns this warning off)",
             mountpoint.display()
@@ -189,7 +191,7 @@ fn one_line(text: &str) -> String {
 /// Shows notices to the user, through the `ready` pipe if this process is the daemon.
 fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
     Arc::new(move |notice| {
-        let Some(ready) = &ready else { return say(format_args!("cairn: {notice}")) };
+        let Some(ready) = &ready else { return print_stderr(format_args!("cairn: {notice}")) };
         tracing::warn!("{notice}");
         if let Err(error) = crate::daemon::tell(ready, &format!("{NOTICE} {}\n", one_line(notice)))
         {
@@ -231,7 +233,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
             // The kernel counts a file as open until we have heard of its close.
             Err(error)
                 if error.kind() == std::io::ErrorKind::ResourceBusy
-                    && start.elapsed() < REMOUNT_PATIENCE
+                    && start.elapsed() < REMOUNT_TIMEOUT
                     && !pause.wait(Duration::from_millis(20)) => {}
             Err(error) => {
                 let text = format!("{}: remount: {error}", mountpoint.display());
@@ -260,7 +262,7 @@ fn prepare(
         let options = create_options(&request.backends, "", "unixfs-v1-2025", local)?;
         crate::cli::volume::recover::warn_of_existing(dir, &request.backends, true)?;
         Volume::create(dir, &options)?;
-        say(format_args!("cairn: created a new, empty volume in {}", dir.display()));
+        print_stderr(format_args!("cairn: created a new, empty volume in {}", dir.display()));
         return Ok(());
     }
     let target = Target::of_volume(Some(dir.to_owned()))?;
@@ -365,7 +367,7 @@ fn spawn(
         let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
         for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
             match line.strip_prefix(NOTICE) {
-                Some(notice) => say(format_args!("cairn:{notice}")),
+                Some(notice) => print_stderr(format_args!("cairn:{notice}")),
                 None => return sender.send(line),
             }
         }
@@ -394,7 +396,7 @@ fn spawn(
         // What a daemon wrote before it ended is in the pipe: one more look.
         if let Some(status) = ended {
             if let Err(error) = crate::fuse::clear_dead(mountpoint) {
-                say(format_args!("cairn: cannot remove the dead mount: {error}"));
+                print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));
             }
             let text = format!(
                 "the daemon ended ({status}) before the mount answered; see {}",

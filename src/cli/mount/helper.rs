@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::command::{check_places, missing_volume, mounted_volume};
+use super::command::{check_mountpoint, missing_volume, mounted_volume};
 use super::options::{Options, split};
-use crate::cli::output::say;
+use crate::cli::output::print_stderr;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::volume::identity::Identity;
 
@@ -93,7 +93,7 @@ impl Call {
 }
 
 fn ignore_flag(flag: impl std::fmt::Display) {
-    say(format_args!("cairn: warning: ignoring the unknown flag {flag}"));
+    print_stderr(format_args!("cairn: warning: ignoring the unknown flag {flag}"));
 }
 
 /// Enters a mount namespace, given as a process id or a file. The daemon then runs inside it.
@@ -132,7 +132,9 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
         call.options.retain(|word| {
             let supported = Options::default().set(word).is_ok();
             if !supported {
-                say(format_args!("cairn: warning: ignoring the unsupported option `{word}`"));
+                print_stderr(format_args!(
+                    "cairn: warning: ignoring the unsupported option `{word}`"
+                ));
             }
             supported
         });
@@ -145,7 +147,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
         if !options.nofail {
             return Err(missing_volume(&volume));
         }
-        say(format_args!(
+        print_stderr(format_args!(
             "cairn: warning: {} is not mounted, because {} is not a cairn volume (nofail)",
             mountpoint.display(),
             volume.display()
@@ -156,7 +158,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
         check_only(&volume, &mountpoint, &options)?;
         if call.verbose {
             let (volume, mountpoint) = (volume.display(), mountpoint.display());
-            say(format_args!("cairn: would mount {volume} on {mountpoint}"));
+            print_stderr(format_args!("cairn: would mount {volume} on {mountpoint}"));
         }
         return Ok(None);
     }
@@ -172,7 +174,7 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<(),
     if options.remount {
         return mounted_volume(mountpoint).map(drop);
     }
-    check_places(volume, mountpoint)?;
+    check_mountpoint(volume, mountpoint)?;
     if Identity::exists(volume) {
         Identity::load(volume)?;
         let invalid = |text: String| Failure::new(ErrorCode::Usage, text);

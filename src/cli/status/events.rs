@@ -178,8 +178,8 @@ fn print_event(output: &Output, event: &Value) {
 
 /// Of a long list the beginning; `--json` has all of it.
 fn clipped(text: &str) -> String {
-    const MOST: usize = 160;
-    match text.char_indices().nth(MOST) {
+    const MAX_CHARS: usize = 160;
+    match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}... (--json shows all)", &text[..end]),
         None => text.to_owned(),
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::setup::volume_dir;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
-use crate::cli::output::{Output, say};
+use crate::cli::output::{Output, print_stderr};
 use crate::config::LocalRole;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
@@ -61,35 +61,35 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
 fn report(recovery: &Recovery, readable: u64) {
     let Recovery { recovered, unreadable, unreachable, settings, conflicts } = recovery;
     for skipped in &recovered.skipped {
-        say(format_args!("cairn: passed over an incomplete checkpoint: {skipped}"));
+        print_stderr(format_args!("cairn: passed over an incomplete checkpoint: {skipped}"));
     }
     for spec in unreachable {
-        say(format_args!(
+        print_stderr(format_args!(
             "cairn: backend \"{}\" is unreachable and may have newer changes: {}",
             spec.id,
             printable(&spec.url)
         ));
     }
     if !settings.restored.is_empty() {
-        say(format_args!("cairn: restored settings: {}", settings.restored.join(", ")));
+        print_stderr(format_args!("cairn: restored settings: {}", settings.restored.join(", ")));
     }
     for item in &settings.not_restored {
-        say(format_args!("cairn: not restored: {item}"));
+        print_stderr(format_args!("cairn: not restored: {item}"));
     }
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
-        say(format_args!("cairn: the volume has {count}; see `cairn conflict ls`"));
+        print_stderr(format_args!("cairn: the volume has {count}; see `cairn conflict ls`"));
     }
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
-        say(format_args!(
+        print_stderr(format_args!(
             "cairn: files that have the content before their last one, which only the lost disk had: {count}"
         ));
         list(paths.iter().map(|path| printable(path)), *count);
     }
     if unreadable.files > 0 {
         let count = counted(unreadable.files, "file", "files");
-        say(format_args!("cairn: {count} cannot be read from the reachable backends:"));
+        print_stderr(format_args!("cairn: {count} cannot be read from the reachable backends:"));
         let lines = unreadable.first.iter().map(|file| {
             let ids: Vec<&str> = file.backends.iter().map(BackendId::as_str).collect();
             let holders = if ids.is_empty() { "no known backend".into() } else { ids.join(", ") };
@@ -97,18 +97,21 @@ fn report(recovery: &Recovery, readable: u64) {
         });
         list(lines, unreadable.files);
         for (id, files) in &unreadable.by_backend {
-            say(format_args!("cairn: attach backend \"{id}\" to read {} of them", grouped(*files)));
+            print_stderr(format_args!(
+                "cairn: attach backend \"{id}\" to read {} of them",
+                grouped(*files)
+            ));
         }
     }
     let total = grouped(recovered.manifest.files);
-    say(format_args!("cairn: readable files: {} of {total}", grouped(readable)));
+    print_stderr(format_args!("cairn: readable files: {} of {total}", grouped(readable)));
 }
 
 fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {
     let more = total - lines.len() as u64;
-    lines.for_each(|line| say(format_args!("  {line}")));
+    lines.for_each(|line| print_stderr(format_args!("  {line}")));
     if more > 0 {
-        say(format_args!("  and {} more", grouped(more)));
+        print_stderr(format_args!("  and {} more", grouped(more)));
     }
 }
 
@@ -116,7 +119,7 @@ fn list(lines: impl ExactSizeIterator<Item = String>, total: u64) {
 pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<(), Failure> {
     let existing = existing_volumes(backends)?;
     for (url, volume) in &existing {
-        say(format_args!(
+        print_stderr(format_args!(
             "cairn: WARNING: a backend already holds another volume, and a new one starts empty.\n  \
              backend: {}\n  \
              volume:  {volume}\n\
@@ -133,7 +136,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
     if existing.is_empty() || !ask || !stdin.is_terminal() || !stderr.is_terminal() {
         return Ok(());
     }
-    say("Create a new, empty volume anyway? [y/N]");
+    print_stderr("Create a new, empty volume anyway? [y/N]");
     let mut answer = String::new();
     stdin.read_line(&mut answer).map_err(failed)?;
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {

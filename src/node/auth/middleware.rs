@@ -16,16 +16,16 @@ use super::socket_owner::is_from_owner;
 use super::tokens::Tokens;
 use crate::backends::ErrorKind;
 use crate::backends::peer::wire::{Role, STORE};
-use crate::node::error::Refusal;
-use crate::node::gateway::response::{FOR_EVER, FOR_EVER_PRIVATE};
+use crate::node::error::HttpError;
+use crate::node::gateway::response::{CACHE_IMMUTABLE, CACHE_IMMUTABLE_PRIVATE};
 use crate::node::routes;
 use crate::node::source::CidPolicy;
 
 /// What is asked before anything else.
-pub(crate) struct Door {
-    /// `None`: everybody who reaches it may do what `open` says.
+pub(crate) struct Authenticator {
+    /// `None`: everybody who reaches it may do what `anonymous_role` says.
     pub tokens: RwLock<Option<Tokens>>,
-    open: Role,
+    anonymous_role: Role,
     /// Without tokens, only the server's own user and root are let in.
     owner_only: bool,
     /// Applies to everybody but the server's own user and root.
@@ -34,43 +34,59 @@ pub(crate) struct Door {
     store: Option<Uuid>,
 }
 
-impl Door {
+impl Authenticator {
     /// Of a storage node. Its blocks have no permissions, so other users need a token.
-    pub fn of_store(store: Uuid, tokens: Option<Tokens>, insecure: bool) -> Arc<Self> {
+    pub fn for_store(store: Uuid, tokens: Option<Tokens>, insecure: bool) -> Arc<Self> {
         let (tokens, store) = (RwLock::new(tokens), Some(store));
-        Arc::new(Self { tokens, open: Role::Admin, owner_only: !insecure, policy: None, store })
+        Arc::new(Self {
+            tokens,
+            anonymous_role: Role::Admin,
+            owner_only: !insecure,
+            policy: None,
+            store,
+        })
     }
 
     /// Of what is only read.
-    pub fn of_gateway(tokens: Option<Tokens>, policy: Option<Arc<dyn CidPolicy>>) -> Arc<Self> {
+    pub fn for_gateway(tokens: Option<Tokens>, policy: Option<Arc<dyn CidPolicy>>) -> Arc<Self> {
         let tokens = RwLock::new(tokens);
-        Arc::new(Self { tokens, open: Role::Read, owner_only: false, policy, store: None })
+        Arc::new(Self {
+            tokens,
+            anonymous_role: Role::Read,
+            owner_only: false,
+            policy,
+            store: None,
+        })
     }
 
     fn role_of(&self, headers: &HeaderMap) -> Option<Role> {
         let tokens = self.tokens.read();
-        let Some(tokens) = tokens.as_ref() else { return Some(self.open) };
+        let Some(tokens) = tokens.as_ref() else { return Some(self.anonymous_role) };
         tokens.role_of(bearer_token(headers)?)
     }
 
     /// Put before all that is answered.
-    pub fn before(self: &Arc<Self>, router: Router) -> Router {
-        router.fallback(routes::nothing).layer(from_fn_with_state(Arc::clone(self), guard))
+    pub fn protect(self: &Arc<Self>, router: Router) -> Router {
+        router.fallback(routes::not_found).layer(from_fn_with_state(Arc::clone(self), guard))
     }
 }
 
 /// Lets in who has a token, and says in each answer whose it is.
-async fn guard(State(door): State<Arc<Door>>, mut request: Request, next: Next) -> Response {
-    let (is_owner, has_tokens) = (is_from_owner(&request), door.tokens.read().is_some());
-    let mut response = match door.role_of(request.headers()) {
+async fn guard(
+    State(auth): State<Arc<Authenticator>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let (is_owner, has_tokens) = (is_from_owner(&request), auth.tokens.read().is_some());
+    let mut response = match auth.role_of(request.headers()) {
         _ if request.uri().path() == "/health" => next.run(request).await,
-        Some(_) if door.owner_only && !has_tokens && !is_owner => {
+        Some(_) if auth.owner_only && !has_tokens && !is_owner => {
             let message = "this node has no tokens, so it serves only the user who runs it and \
                            root; start it with --tokens FILE";
-            Refusal::new(StatusCode::FORBIDDEN, ErrorKind::Denied, message).into_response()
+            HttpError::new(StatusCode::FORBIDDEN, ErrorKind::Denied, message).into_response()
         }
         Some(role) => {
-            if let Some(policy) = door.policy.as_ref().filter(|_| !is_owner) {
+            if let Some(policy) = auth.policy.as_ref().filter(|_| !is_owner) {
                 request.extensions_mut().insert(Arc::clone(policy));
             }
             request.extensions_mut().insert(role);
@@ -78,14 +94,14 @@ async fn guard(State(door): State<Arc<Door>>, mut request: Request, next: Next) 
         }
         None => {
             let message = "a token is needed, and this is none: `Authorization: Bearer TOKEN`";
-            Refusal::new(StatusCode::UNAUTHORIZED, ErrorKind::Denied, message).into_response()
+            HttpError::new(StatusCode::UNAUTHORIZED, ErrorKind::Denied, message).into_response()
         }
     };
     // `public` would let a shared cache pass the response on to clients without a token.
-    if has_tokens && response.headers().get(CACHE_CONTROL) == Some(&FOR_EVER) {
-        response.headers_mut().insert(CACHE_CONTROL, FOR_EVER_PRIVATE);
+    if has_tokens && response.headers().get(CACHE_CONTROL) == Some(&CACHE_IMMUTABLE) {
+        response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE_PRIVATE);
     }
-    let store = door.store.map(|store| HeaderValue::from_str(&store.to_string()));
+    let store = auth.store.map(|store| HeaderValue::from_str(&store.to_string()));
     if let Some(Ok(store)) = store {
         response.headers_mut().insert(STORE, store);
     }

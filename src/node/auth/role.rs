@@ -2,10 +2,10 @@
 
 use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
-use crate::node::error::Refusal;
+use crate::node::error::HttpError;
 
 /// Refuses who may not.
-pub(crate) fn need(role: Role, wanted: Role) -> Result<(), Refusal> {
+pub(crate) fn require_role(role: Role, wanted: Role) -> Result<(), HttpError> {
     if role >= wanted {
         return Ok(());
     }

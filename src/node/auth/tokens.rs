@@ -6,7 +6,7 @@ use super::credentials::token_digest;
 use crate::backends::peer::wire::Role;
 
 /// A shorter one could be guessed.
-const SHORTEST: usize = 16;
+const MIN_TOKEN_CHARS: usize = 16;
 
 /// Tokens by their hash: a look-up says nothing of how much of a token was right.
 #[derive(Debug, Default)]
@@ -29,9 +29,9 @@ impl Tokens {
             let (Some(token), None) = (words.next(), words.next()) else {
                 return Err(format!("line {number}: one token stands after the role"));
             };
-            if token.len() < SHORTEST {
+            if token.len() < MIN_TOKEN_CHARS {
                 return Err(format!(
-                    "line {number}: a token has {SHORTEST} characters at least; `openssl rand -hex 32` makes one"
+                    "line {number}: a token has {MIN_TOKEN_CHARS} characters at least; `openssl rand -hex 32` makes one"
                 ));
             }
             if tokens.insert(token_digest(token), role).is_some() {

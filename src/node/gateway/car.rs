@@ -13,12 +13,12 @@ use super::request::Scope;
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::car::{encode_header, put_section};
 use crate::content::{Node, inline_block};
-use crate::node::error::Refusal;
+use crate::node::error::HttpError;
 use crate::node::source::Source;
 use crate::types::{Cid, cid};
 
 /// Sections that wait for a slow reader.
-const AHEAD: usize = 4;
+const BUFFERED_CHUNKS: usize = 4;
 /// Blocks of one CAR that are remembered, so that they come once.
 const SEEN_MAX: usize = 1 << 20;
 
@@ -29,12 +29,12 @@ pub(super) fn car(
     root: Cid,
     chain: Vec<(Cid, Bytes)>,
     wanted: (Scope, Option<Range<u64>>, bool),
-) -> Result<Response, Refusal> {
+) -> Result<Response, HttpError> {
     let failed = |error: &dyn std::fmt::Display| {
-        Refusal::from(BackendError::new(ErrorKind::Other, format!("no CAR: {error}")))
+        HttpError::from(BackendError::new(ErrorKind::Other, format!("no CAR: {error}")))
     };
     let header = encode_header(&[root]).map_err(|error| failed(&error))?;
-    let (send, receive) = mpsc::channel::<Result<Bytes, BackendError>>(AHEAD);
+    let (send, receive) = mpsc::channel::<Result<Bytes, BackendError>>(BUFFERED_CHUNKS);
     let source = Arc::clone(source);
     tokio::spawn(async move {
         let _all = source.hold();

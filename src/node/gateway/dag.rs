@@ -22,11 +22,12 @@ pub(super) fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
 
 /// Bounds the links that a walk has seen and not yet followed.
 pub(super) fn check_pending(links: usize) -> Result<(), BackendError> {
-    const MOST: usize = 1 << 20;
-    if links <= MOST {
+    const MAX_PENDING_LINKS: usize = 1 << 20;
+    if links <= MAX_PENDING_LINKS {
         return Ok(());
     }
-    let message = format!("the nodes on one path have more than {MOST} links (path limit)");
+    let message =
+        format!("the nodes on one path have more than {MAX_PENDING_LINKS} links (path limit)");
     Err(BackendError::new(ErrorKind::Unsupported, message))
 }
 
@@ -38,15 +39,15 @@ pub(super) async fn resolve(
 ) -> Result<Vec<(Cid, Bytes)>, BackendError> {
     let mut chain = vec![(root, block(source, &root).await?)];
     for name in names {
-        let (id, data) = chain.last().cloned().ok_or_else(|| absent(name))?;
+        let (id, data) = chain.last().cloned().ok_or_else(|| not_found(name))?;
         let found =
-            entry(source, (id, data), name, &mut chain).await?.ok_or_else(|| absent(name))?;
+            entry(source, (id, data), name, &mut chain).await?.ok_or_else(|| not_found(name))?;
         chain.push((found, block(source, &found).await?));
     }
     Ok(chain)
 }
 
-fn absent(name: &str) -> BackendError {
+fn not_found(name: &str) -> BackendError {
     BackendError::new(ErrorKind::NotFound, format!("there is no `{}`", name.escape_debug()))
 }
 

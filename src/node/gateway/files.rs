@@ -14,32 +14,32 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::listing;
 use super::listing::{Line, Page};
-use super::range::is_known;
-use super::request::{Form, behind, form, invalid, scope, wants_dups};
-use super::response::{describe, of_length, see};
-use super::state::Served;
+use super::range::is_not_modified;
+use super::request::{ResponseFormat, form, invalid, path_after, scope, wants_dups};
+use super::response::{ranged_response, redirect, set_file_headers};
+use super::state::SharedGateway;
 use super::tree::{Found, Opened, Tree};
 use super::trustless::dag;
 use super::unixfs::{body_of, wants_json};
 use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
-use crate::node::auth::role::need;
-use crate::node::error::Answer;
+use crate::node::auth::role::require_role;
+use crate::node::error::HttpResult;
 use crate::types::path_in_url;
 
 /// Entries of a page of a directory.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 /// Bytes of a read.
-const PIECE: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// Pieces that wait for a slow reader.
-const AHEAD: usize = 8;
+const BUFFERED_CHUNKS: usize = 8;
 
 /// What asks for less than the whole file.
 const PARTIAL: [HeaderName; 4] = [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE];
 
 /// Turns of [`Tree::quick`], which keeps a worker of the runtime from all else: there are
 /// twice as many workers ([`workers`]).
-static QUICK: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers() / 2));
+static INLINE_READ_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers() / 2));
 
 /// Threads of a runtime that serves files.
 pub(crate) fn workers() -> usize {
@@ -53,16 +53,16 @@ async fn find(
     path: &[u8],
     reads: bool,
 ) -> Result<(Found, Option<Bytes>), BackendError> {
-    let most = if reads { PIECE } else { 0 };
-    if let Ok(_turn) = QUICK.try_acquire()
+    let most = if reads { CHUNK_BYTES } else { 0 };
+    if let Ok(_permit) = INLINE_READ_PERMITS.try_acquire()
         && let Some(found) = tree.quick(path, most)
     {
         return Ok(found);
     }
     let (at, all) = (path.to_vec(), Arc::clone(tree));
-    aside(move || {
+    run_blocking(move || {
         let found = all.find(&at)?;
-        let is_small = reads && !found.is_directory && found.size <= PIECE as u64;
+        let is_small = reads && !found.is_directory && found.size <= CHUNK_BYTES as u64;
         let small = is_small.then(|| all.open(&found)?.read(0, found.size as usize)).transpose()?;
         Ok((found, small))
     })
@@ -70,7 +70,7 @@ async fn find(
 }
 
 /// Carries out what blocks.
-async fn aside<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
     let ended = tokio::task::spawn_blocking(work).await;
@@ -79,27 +79,28 @@ async fn aside<T: Send + 'static>(
 
 /// `GET` and `HEAD /files/PATH`: a file, a page of a directory, or its DAG by `?format=`.
 pub(super) async fn get(
-    State(served): State<Served>,
+    State(gateway): State<SharedGateway>,
     Extension(role): Extension<Role>,
     Query(query): Query<HashMap<String, String>>,
     headers: HeaderMap,
     uri: Uri,
-) -> Answer {
-    need(role, Role::Read)?;
-    let Some(tree) = served.tree.clone() else { return Err(invalid("there are no files here")) };
-    let path = behind(&uri, "/files/");
+) -> HttpResult {
+    require_role(role, Role::Read)?;
+    let Some(tree) = gateway.tree.clone() else { return Err(invalid("there are no files here")) };
+    let path = path_after(&uri, "/files/");
     let form = match query.get("format").map(String::as_str) {
-        Some("json") => Form::Plain,
+        Some("json") => ResponseFormat::Plain,
         _ => form(&query, &headers, true)?,
     };
-    let is_plain = form == Form::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
+    let is_plain =
+        form == ResponseFormat::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
     let (found, small) = find(&tree, &path, is_plain).await?;
-    if form != Form::Plain {
-        let hold = served.source.hold();
+    if form != ResponseFormat::Plain {
+        let hold = gateway.source.hold();
         let scope = scope(&query)?;
-        let root = aside(move || tree.cid(&found)).await?;
+        let root = run_blocking(move || tree.cid(&found)).await?;
         let response =
-            dag(&served.source, root, &[], (form, scope, wants_dups(&query, &headers)), &headers)
+            dag(&gateway.source, root, &[], (form, scope, wants_dups(&query, &headers)), &headers)
                 .await;
         drop(hold);
         return response.map(|mut response| {
@@ -113,7 +114,7 @@ pub(super) async fn get(
             wants_json(&headers) || query.get("format").is_some_and(|form| form == "json");
         if !path.is_empty() && path.last() != Some(&b'/') && !is_json {
             // Links in it are from there.
-            return Ok(see(&format!("/files/{}/", path_in_url(&path))));
+            return Ok(redirect(&format!("/files/{}/", path_in_url(&path))));
         }
         let after = match query.get("after").map(|text| text.parse()) {
             None => 0,
@@ -123,21 +124,21 @@ pub(super) async fn get(
         return directory(tree, path, after, is_json).await;
     }
     let tag = found.tag();
-    if is_known(&headers, &tag, Some(found.modified)) {
+    if is_not_modified(&headers, &tag, Some(found.modified)) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
     let (len, modified) = (found.size, found.modified);
     // It may have changed between the two.
     let small = small.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = small {
-        of_length(&headers, (len, &tag), |_| data.into())
+        ranged_response(&headers, (len, &tag), |_| data.into())
     } else {
-        let opened = aside(move || tree.open(&found)).await?;
-        of_length(&headers, (len, &tag), |range| body_of(pieces(opened, range)))
+        let opened = run_blocking(move || tree.open(&found)).await?;
+        ranged_response(&headers, (len, &tag), |range| body_of(pieces(opened, range)))
     };
     if response.status().is_success() {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        describe(&mut response, name, &tag, Some(modified));
+        set_file_headers(&mut response, name, &tag, Some(modified));
         // It is asked each time whether it is still the same.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
@@ -152,7 +153,7 @@ fn read_some(
 ) -> (Vec<Bytes>, Option<BackendError>) {
     let (mut at, mut pieces) = (range.start, Vec::with_capacity(many));
     while at < range.end && pieces.len() < many {
-        match file.read(at, PIECE.min((range.end - at) as usize)) {
+        match file.read(at, CHUNK_BYTES.min((range.end - at) as usize)) {
             // It was cut meanwhile: so is the answer.
             Ok(piece) if piece.is_empty() => {
                 let error = BackendError::new(ErrorKind::Other, "the file became shorter");
@@ -170,14 +171,14 @@ fn read_some(
 
 /// A part of a file, read while it is sent.
 fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Bytes, BackendError>> {
-    let (send, receive) = mpsc::channel(AHEAD);
+    let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let (mut at, mut many) = (range.start, 1);
         while at < range.end {
             // Each turn of a thread costs as much as reading a piece; the first comes at once.
             let Ok(room) = send.reserve_many(many).await else { break };
             let (file, end) = (Arc::clone(&file), range.end);
-            let read = aside(move || Ok(read_some(&*file, at..end, many))).await;
+            let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
             at += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
             let is_last = failed.is_some();
@@ -186,16 +187,16 @@ fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Byt
             if is_last {
                 break;
             }
-            many = (many * 2).min(AHEAD / 2);
+            many = (many * 2).min(BUFFERED_CHUNKS / 2);
         }
     });
     receive
 }
 
-async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool) -> Answer {
+async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool) -> HttpResult {
     let at = path.clone();
-    let listed = aside(move || tree.list(&at, after, PAGE)).await?;
-    let next = (listed.len() >= PAGE).then(|| listed.last().map(|last| last.cookie)).flatten();
+    let listed = run_blocking(move || tree.list(&at, after, PAGE_SIZE)).await?;
+    let next = (listed.len() >= PAGE_SIZE).then(|| listed.last().map(|last| last.cookie)).flatten();
     let lines = listed.into_iter().filter_map(|one| {
         let found = one.found?;
         let modified = humantime::format_rfc3339_seconds(found.modified).to_string();

@@ -41,12 +41,16 @@ pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64
 
 /// Whether a part may be answered: `If-Range` (13.1.5) wants the whole of what has
 /// another tag. Dates are taken for another tag: the whole is never wrong.
-pub(super) fn is_of_this(headers: &HeaderMap, tag: &str) -> bool {
+pub(super) fn if_range_matches(headers: &HeaderMap, tag: &str) -> bool {
     text(headers, IF_RANGE).is_none_or(|wanted| wanted.trim() == tag)
 }
 
 /// Whether the asker has what is there: by its tag (13.1.2), else by its time (13.1.3).
-pub(super) fn is_known(headers: &HeaderMap, tag: &str, modified: Option<SystemTime>) -> bool {
+pub(super) fn is_not_modified(
+    headers: &HeaderMap,
+    tag: &str,
+    modified: Option<SystemTime>,
+) -> bool {
     let plain = |tag: &str| tag.trim().trim_start_matches("W/").to_owned();
     if let Some(known) = text(headers, IF_NONE_MATCH) {
         return known.trim() == "*" || known.split(',').any(|one| plain(one) == plain(tag));
@@ -100,7 +104,7 @@ mod tests {
     #[test]
     fn what_the_asker_has_is_told_by_tag_and_else_by_time() {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_millis(1_000_500);
-        let known = |headers: &HeaderMap| is_known(headers, "\"a\"", Some(modified));
+        let known = |headers: &HeaderMap| is_not_modified(headers, "\"a\"", Some(modified));
         for (text, wanted) in [
             ("\"a\"", true),
             ("W/\"a\"", true),
@@ -121,8 +125,9 @@ mod tests {
         both.insert(IF_MODIFIED_SINCE, HeaderValue::from_str(&later).unwrap());
         assert!(!known(&both) && !known(&HeaderMap::new()));
         assert!(
-            is_of_this(&HeaderMap::new(), "\"a\"") && is_of_this(&with(IF_RANGE, "\"a\""), "\"a\"")
+            if_range_matches(&HeaderMap::new(), "\"a\"")
+                && if_range_matches(&with(IF_RANGE, "\"a\""), "\"a\"")
         );
-        assert!(!is_of_this(&with(IF_RANGE, "\"b\""), "\"a\""));
+        assert!(!if_range_matches(&with(IF_RANGE, "\"b\""), "\"a\""));
     }
 }

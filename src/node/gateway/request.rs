@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::backends::peer::wire::{CAR, RAW};
 use crate::backends::{BackendError, ErrorKind};
-use crate::node::error::Refusal;
+use crate::node::error::HttpError;
 
 /// How a DAG is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,14 +55,14 @@ impl EntityBytes {
 
 /// What is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum ResponseFormat {
     Raw,
     Car,
     /// As it is.
     Plain,
 }
 
-pub(super) fn invalid(message: impl Into<String>) -> Refusal {
+pub(super) fn invalid(message: impl Into<String>) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
@@ -71,26 +71,26 @@ pub(super) fn form(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
     is_plain_too: bool,
-) -> Result<Form, Refusal> {
+) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match query.get("format").map(String::as_str) {
-        Some("raw") => return Ok(Form::Raw),
-        Some("car") => return Ok(Form::Car),
-        None if accept.contains(RAW) => return Ok(Form::Raw),
-        None if accept.contains(CAR) => return Ok(Form::Car),
-        None if is_plain_too => return Ok(Form::Plain),
+        Some("raw") => return Ok(ResponseFormat::Raw),
+        Some("car") => return Ok(ResponseFormat::Car),
+        None if accept.contains(RAW) => return Ok(ResponseFormat::Raw),
+        None if accept.contains(CAR) => return Ok(ResponseFormat::Car),
+        None if is_plain_too => return Ok(ResponseFormat::Plain),
         Some(_) | None => {}
     }
     let message = format!(
         "ask for ?format=raw or ?format=car ({RAW}, {CAR}): this gateway has no other form"
     );
-    Err(Refusal::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
+    Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
 }
 
 /// How much of a DAG; `entity-bytes=` implies `dag-scope=entity`.
 pub(super) fn scope(
     query: &HashMap<String, String>,
-) -> Result<(Scope, Option<EntityBytes>), Refusal> {
+) -> Result<(Scope, Option<EntityBytes>), HttpError> {
     if let Some(text) = query.get("entity-bytes") {
         let part = EntityBytes::parse(text)
             .ok_or_else(|| invalid("entity-bytes is FROM:TO, numbers or, for TO, *"))?;
@@ -115,7 +115,7 @@ pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -
 }
 
 /// What stands behind the first folder of a path, as bytes.
-pub(super) fn behind(uri: &Uri, folder: &str) -> Vec<u8> {
+pub(super) fn path_after(uri: &Uri, folder: &str) -> Vec<u8> {
     let path = uri.path().strip_prefix(folder).unwrap_or_default();
     percent_decode_str(path).collect()
 }

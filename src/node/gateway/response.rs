@@ -11,59 +11,59 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
-use super::range::{is_of_this, range_of};
+use super::range::{if_range_matches, range_of};
 use super::request::invalid;
 use crate::backends::ErrorKind;
-use crate::node::error::Refusal;
+use crate::node::error::HttpError;
 
 /// What never changes is kept for a year or so by whoever asked.
-pub(crate) const FOR_EVER: HeaderValue =
+pub(crate) const CACHE_IMMUTABLE: HeaderValue =
     HeaderValue::from_static("public, max-age=29030400, immutable");
 
 /// The same for responses that shared caches must not keep.
-pub(crate) const FOR_EVER_PRIVATE: HeaderValue =
+pub(crate) const CACHE_IMMUTABLE_PRIVATE: HeaderValue =
     HeaderValue::from_static("private, max-age=29030400, immutable");
 
 /// A page that others wrote runs nothing here, and sees nothing of what else is served.
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 
 /// Another address of the same.
-pub(super) fn see(path: &str) -> Response {
+pub(super) fn redirect(path: &str) -> Response {
     let to = HeaderValue::from_str(path).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::MOVED_PERMANENTLY, [(LOCATION, to)]).into_response()
 }
 
 /// What every answer of blocks has in its head.
-pub(super) fn say(
+pub(super) fn set_block_headers(
     response: &mut Response,
     file: &str,
     (kind, tag): (&'static str, &str),
-) -> Result<(), Refusal> {
+) -> Result<(), HttpError> {
     let value = |text: &str| {
         HeaderValue::from_str(text).map_err(|error| invalid(format!("a header: {error}")))
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(ETAG, value(tag)?);
-    headers.insert(CACHE_CONTROL, FOR_EVER);
+    headers.insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_DISPOSITION, value(&format!("attachment; filename=\"{file}\""))?);
     Ok(())
 }
 
 /// The part that is asked for; `Err`: there is nothing of it.
-pub(super) fn wanted(
+pub(super) fn requested_range(
     headers: &HeaderMap,
     len: u64,
     tag: &str,
 ) -> Result<Option<Range<u64>>, Response> {
-    if !is_of_this(headers, tag) {
+    if !if_range_matches(headers, tag) {
         return Ok(None);
     }
     range_of(headers, len).map_err(|()| {
         let message = format!("there are {len} bytes");
         let status = StatusCode::RANGE_NOT_SATISFIABLE;
-        let mut response = Refusal::new(status, ErrorKind::Invalid, message).into_response();
+        let mut response = HttpError::new(status, ErrorKind::Invalid, message).into_response();
         if let Ok(value) = HeaderValue::from_str(&format!("bytes */{len}")) {
             response.headers_mut().insert(CONTENT_RANGE, value);
         }
@@ -72,12 +72,12 @@ pub(super) fn wanted(
 }
 
 /// An answer of so many bytes, or of the part that is asked for.
-pub(super) fn of_length(
+pub(super) fn ranged_response(
     headers: &HeaderMap,
     (len, tag): (u64, &str),
     body: impl FnOnce(Range<u64>) -> Body,
 ) -> Response {
-    let (range, status) = match wanted(headers, len, tag) {
+    let (range, status) = match requested_range(headers, len, tag) {
         Ok(None) => (0..len, StatusCode::OK),
         Ok(Some(range)) => (range, StatusCode::PARTIAL_CONTENT),
         Err(refused) => return refused,
@@ -97,7 +97,7 @@ pub(super) fn of_length(
 }
 
 /// What a file is for a browser, by the end of its name.
-fn kind_of(name: &[u8]) -> HeaderValue {
+fn content_type(name: &[u8]) -> HeaderValue {
     let name = String::from_utf8_lossy(name);
     let kind = mime_guess::from_path(&*name).first_or_octet_stream();
     let text =
@@ -106,14 +106,14 @@ fn kind_of(name: &[u8]) -> HeaderValue {
 }
 
 /// What an answer of a file has in its head.
-pub(super) fn describe(
+pub(super) fn set_file_headers(
     response: &mut Response,
     name: &[u8],
     tag: &str,
     modified: Option<SystemTime>,
 ) {
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, kind_of(name));
+    headers.insert(CONTENT_TYPE, content_type(name));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CONTENT_SECURITY_POLICY, SANDBOX);
     if let Ok(tag) = HeaderValue::from_str(tag) {

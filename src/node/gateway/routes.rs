@@ -10,42 +10,42 @@ use axum::routing::get;
 use axum::{Extension, Router};
 
 use super::dag::resolve;
-use super::request::{Form, behind, form, invalid, scope, wants_dups};
-use super::response::see;
-use super::state::{Gateway, Served};
+use super::request::{ResponseFormat, form, invalid, path_after, scope, wants_dups};
+use super::response::redirect;
+use super::state::{Gateway, SharedGateway};
 use super::trustless::dag;
 use crate::backends::peer::wire::Role;
-use crate::node::auth::role::need;
-use crate::node::error::Answer;
+use crate::node::auth::role::require_role;
+use crate::node::error::HttpResult;
 use crate::node::source::CidPolicy;
 use crate::types::{Cid, path_in_url};
 
 /// What a gateway answers.
-pub(crate) fn router(served: Gateway) -> Router {
+pub(crate) fn router(gateway: Gateway) -> Router {
     let router = Router::new().route("/ipfs/{*path}", get(by_cid));
-    let router = if served.tree.is_some() {
+    let router = if gateway.tree.is_some() {
         router
-            .route("/", get(|| async { see("/files/") }))
-            .route("/files", get(|| async { see("/files/") }))
+            .route("/", get(|| async { redirect("/files/") }))
+            .route("/files", get(|| async { redirect("/files/") }))
             .route("/files/", get(super::files::get))
             .route("/files/{*path}", get(super::files::get))
     } else {
         router
     };
-    router.with_state(Arc::new(served))
+    router.with_state(Arc::new(gateway))
 }
 
 /// `GET` and `HEAD /ipfs/CID[/PATH]`.
 async fn by_cid(
-    State(served): State<Served>,
+    State(gateway): State<SharedGateway>,
     Extension(role): Extension<Role>,
     policy: Option<Extension<Arc<dyn CidPolicy>>>,
     Query(query): Query<HashMap<String, String>>,
     headers: HeaderMap,
     uri: Uri,
-) -> Answer {
-    need(role, Role::Read)?;
-    let path = String::from_utf8(behind(&uri, "/ipfs/"))
+) -> HttpResult {
+    require_role(role, Role::Read)?;
+    let path = String::from_utf8(path_after(&uri, "/ipfs/"))
         .map_err(|_| invalid("names in a DAG are UTF-8"))?;
     let mut names = path.split('/').filter(|name| !name.is_empty());
     let text = names.next().unwrap_or_default();
@@ -53,14 +53,14 @@ async fn by_cid(
         .parse()
         .map_err(|error| invalid(format!("`{}` is no CID: {error}", text.escape_debug())))?;
     let names: Vec<&str> = names.collect();
-    let form = form(&query, &headers, served.tree.is_some())?;
+    let form = form(&query, &headers, gateway.tree.is_some())?;
     let source = match policy {
         Some(Extension(policy)) => policy.admit(root).await?,
-        None => Arc::clone(&served.source),
+        None => Arc::clone(&gateway.source),
     };
-    let mut response = if form == Form::Plain {
+    let mut response = if form == ResponseFormat::Plain {
         let chain = resolve(&*source, root, &names).await?;
-        super::unixfs::answer(&source, chain, &path, &headers).await?
+        super::unixfs::respond(&source, chain, &path, &headers).await?
     } else {
         let dups = wants_dups(&query, &headers);
         dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await?

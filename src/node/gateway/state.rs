@@ -13,4 +13,4 @@ pub struct Gateway {
     pub tree: Option<Arc<dyn Tree>>,
 }
 
-pub(super) type Served = Arc<Gateway>;
+pub(super) type SharedGateway = Arc<Gateway>;

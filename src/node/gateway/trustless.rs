@@ -9,12 +9,12 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::IntoResponse;
 
 use super::dag::{block, resolve};
-use super::range::{is_known, is_of_this};
-use super::request::{EntityBytes, Form, Scope, invalid};
-use super::response::{of_length, say, wanted};
+use super::range::{if_range_matches, is_not_modified};
+use super::request::{EntityBytes, ResponseFormat, Scope, invalid};
+use super::response::{ranged_response, requested_range, set_block_headers};
 use crate::backends::peer::wire::RAW;
 use crate::content::{Node, inline_block, parse_node};
-use crate::node::error::{Answer, Refusal};
+use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::Cid;
 
@@ -23,21 +23,21 @@ pub(super) async fn dag(
     source: &Arc<dyn Source>,
     root: Cid,
     names: &[&str],
-    (form, (mut scope, part), dups): (Form, (Scope, Option<EntityBytes>), bool),
+    (form, (mut scope, part), dups): (ResponseFormat, (Scope, Option<EntityBytes>), bool),
     headers: &HeaderMap,
-) -> Answer {
-    if form == Form::Raw {
+) -> HttpResult {
+    if form == ResponseFormat::Raw {
         let id = if names.is_empty() {
             root
         } else {
             resolve(&**source, root, names).await?.last().map_or(root, |(id, _)| *id)
         };
         let tag = format!("\"{id}.raw\"");
-        if is_known(headers, &tag, None) {
+        if is_not_modified(headers, &tag, None) {
             return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
         }
         let mut response = raw(&**source, &id, headers, &tag).await?;
-        say(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
+        set_block_headers(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
         return Ok(response);
     }
     // Other blocks in another order are the same DAG.
@@ -49,7 +49,7 @@ pub(super) async fn dag(
         names.len(),
         if dups { ".dups" } else { "" }
     );
-    if names.is_empty() && is_known(headers, &tag, None) {
+    if names.is_empty() && is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
     let chain = resolve(&**source, root, names).await?;
@@ -67,13 +67,13 @@ pub(super) async fn dag(
     } else {
         "application/vnd.ipld.car; version=1; order=dfs; dups=n"
     };
-    say(&mut response, &format!("{id}.car"), (kind, &tag))?;
+    set_block_headers(&mut response, &format!("{id}.car"), (kind, &tag))?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
     Ok(response)
 }
 
 /// Which bytes of a file are wanted; `None` for what is none, and comes whole.
-fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u64>>, Refusal> {
+fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u64>>, HttpError> {
     let len = match parse_node(id, data) {
         Ok(Node::Raw(data)) => data.len() as u64,
         Ok(Node::File { size, .. }) => size,
@@ -84,18 +84,19 @@ fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u6
 }
 
 /// A block, or a part of one.
-async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> Answer {
-    let wants_part = headers.contains_key(axum::http::header::RANGE) && is_of_this(headers, tag);
+async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> HttpResult {
+    let wants_part =
+        headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, tag);
     if !wants_part || inline_block(id).is_some() {
         let mut response = block(source, id).await?.into_response();
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         return Ok(response);
     }
     let len = source.len(id).await?;
-    let part = match wanted(headers, len, tag) {
+    let part = match requested_range(headers, len, tag) {
         Ok(Some(range)) => source.part(id, range).await?,
         Ok(None) => block(source, id).await?,
         Err(refused) => return Ok(refused),
     };
-    Ok(of_length(headers, (len, tag), |_| Body::from(part)))
+    Ok(ranged_response(headers, (len, tag), |_| Body::from(part)))
 }

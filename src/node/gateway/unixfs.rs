@@ -12,37 +12,37 @@ use tokio::sync::mpsc;
 use super::dag::{block, check_pending, node};
 use super::listing;
 use super::listing::{Line, Page};
-use super::range::is_known;
-use super::response::{FOR_EVER, describe, of_length, see};
+use super::range::is_not_modified;
+use super::response::{CACHE_IMMUTABLE, ranged_response, redirect, set_file_headers};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{DirectoryEntry, Node, unescape_name};
-use crate::node::error::{Answer, Refusal};
+use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::{Cid, path_in_url};
 
 /// Pieces that wait for a slow reader.
-const AHEAD: usize = 2;
+const BUFFERED_CHUNKS: usize = 2;
 /// Entries of a directory that are shown.
-const SHOWN: usize = 10_000;
+const MAX_LISTED_ENTRIES: usize = 10_000;
 /// Shards of one that are looked through for them.
 const SHARDS_MAX: usize = 100_000;
 /// What a directory shows instead of itself.
 const INDEX: &str = "index.html";
 
 /// What a path leads to: the blocks to it, it last.
-pub(super) async fn answer(
+pub(super) async fn respond(
     source: &Arc<dyn Source>,
     mut chain: Vec<(Cid, Bytes)>,
     path: &str,
     headers: &HeaderMap,
-) -> Answer {
-    let Some((mut id, data)) = chain.pop() else { return Err(Refusal::from(nothing())) };
+) -> HttpResult {
+    let Some((mut id, data)) = chain.pop() else { return Err(HttpError::from(nothing())) };
     let mut name = path.rsplit('/').next().unwrap_or_default().to_owned();
     let mut top = node(&id, &data)?;
     if matches!(top, Node::Directory { .. } | Node::Shard { .. }) {
         if !path.ends_with('/') {
             // Links in it are from there.
-            return Ok(see(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
+            return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
         let (entries, more) = entries_of(&**source, top).await?;
         match entries.iter().find(|entry| entry.name == INDEX) {
@@ -55,18 +55,18 @@ pub(super) async fn answer(
         }
     }
     let tag = format!("\"{id}\"");
-    if is_known(headers, &tag, None) {
+    if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
     let len = match &top {
         Node::Raw(data) => data.len() as u64,
         Node::File { size, .. } => *size,
         Node::Symlink { target, .. } => target.len() as u64,
-        Node::Directory { .. } | Node::Shard { .. } => return Err(Refusal::from(nothing())),
+        Node::Directory { .. } | Node::Shard { .. } => return Err(HttpError::from(nothing())),
     };
     let source = Arc::clone(source);
-    let mut response = of_length(headers, (len, &tag), |range| {
-        let (send, receive) = mpsc::channel(AHEAD);
+    let mut response = ranged_response(headers, (len, &tag), |range| {
+        let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
         tokio::spawn(async move {
             let _all = source.hold();
             if let Err(error) = read(&*source, top, range, &send).await {
@@ -78,8 +78,8 @@ pub(super) async fn answer(
         body_of(receive)
     });
     if response.status().is_success() {
-        describe(&mut response, name.as_bytes(), &tag, None);
-        response.headers_mut().insert(CACHE_CONTROL, FOR_EVER);
+        set_file_headers(&mut response, name.as_bytes(), &tag, None);
+        response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     }
     Ok(response)
 }
@@ -168,7 +168,7 @@ async fn entries_of(
         } else {
             let Some(id): Option<Cid> = next.pop() else { break };
             looked += 1;
-            if looked > SHARDS_MAX || all.len() >= SHOWN {
+            if looked > SHARDS_MAX || all.len() >= MAX_LISTED_ENTRIES {
                 return Ok((all, true));
             }
             node(&id, &block(source, &id).await?)?
@@ -183,9 +183,9 @@ async fn entries_of(
             _ => return Err(nothing()),
         }
     }
-    let more = all.len() > SHOWN;
+    let more = all.len() > MAX_LISTED_ENTRIES;
     all.sort_by(|a, b| a.name.cmp(&b.name));
-    all.truncate(SHOWN);
+    all.truncate(MAX_LISTED_ENTRIES);
     Ok((all, more))
 }
 

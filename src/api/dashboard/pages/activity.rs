@@ -6,12 +6,12 @@ use serde::Deserialize;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    about, ago, badge, button, cell, cid, counted, detail, have, head, lasts, moment, number,
-    of_event, progress, words,
+    about, ago, badge, button, cell, cid, counted, detail, event_style, format_duration, have,
+    head, moment, number, progress, words,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::outcome::capital;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::time_of;
@@ -52,11 +52,11 @@ pub(crate) async fn activity(view: View) -> Page {
         section aria-labelledby="waits" {
             h2 #waits { "Waiting for copies" }
             @if view.may(Role::Operator) { (tools(queue.paused.all)) }
-            div #queue data-live { (waiting(&queue)) }
+            div #queue data-live { (queue_section(&queue)) }
         }
         section aria-labelledby="asked" {
             h2 #asked { "Asked for since the mount" }
-            div #jobs data-live { (asked_for(&jobs)) }
+            div #jobs data-live { (job_table(&jobs)) }
         }
     };
     Ok(view.page("Activity", &body))
@@ -73,7 +73,7 @@ fn tools(is_paused: bool) -> Markup {
     }
 }
 
-fn waiting(queue: &QueuePage) -> Markup {
+fn queue_section(queue: &QueuePage) -> Markup {
     html! {
         @if queue.paused.all { p.notice.warn { "Nothing is sent: the queue is paused." } }
         @for backend in &queue.paused.backends {
@@ -86,13 +86,13 @@ fn waiting(queue: &QueuePage) -> Markup {
                 @if queue.next.is_some() { "; those with the fewest copies first" } "." }
             table {
                 (head(&["Content", "#Copies", "Now", "#Done in", "Why it waits"]))
-                tbody { @for item in &queue.items { (queued(item)) } }
+                tbody { @for item in &queue.items { (queue_row(item)) } }
             }
         }
     }
 }
 
-fn queued(item: &QueuedPin) -> Markup {
+fn queue_row(item: &QueuedPin) -> Markup {
     let id = item.pin.cid.as_deref().unwrap_or_default();
     let row = item.pin.queue.as_ref();
     let why = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
@@ -105,13 +105,13 @@ fn queued(item: &QueuedPin) -> Markup {
                     (badge("plain", &format!("{} {}{}", work.job, work.backend, if work.in_hand { "" } else { ", soon" }))) " "
                 }
             }))
-            (number("Done in", item.eta_s.map_or_else(|| "not known".to_owned(), lasts)))
+            (number("Done in", item.eta_s.map_or_else(|| "not known".to_owned(), format_duration)))
             (cell("Why it waits", why.map_or("", String::as_str)))
         }
     }
 }
 
-fn asked_for(jobs: &[Job]) -> Markup {
+fn job_table(jobs: &[Job]) -> Markup {
     html! {
         @if jobs.is_empty() { p.empty { "Nothing was asked for over HTTP yet." } } @else {
             table {
@@ -141,7 +141,7 @@ fn asked_for(jobs: &[Job]) -> Markup {
 }
 
 /// `POST /activity`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let queue = |queue| Command::Queue { queue };
     let (what, command) = match fields.one("do") {
         "pause" => ("pause", queue(QueueCommand::Pause { backend: None })),
@@ -157,7 +157,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> Posted {
 /// Which events are shown.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Asked {
+pub(crate) struct EventFilter {
     severity: String,
     backend: String,
     kind: String,
@@ -166,7 +166,7 @@ pub(crate) struct Asked {
     until: String,
 }
 
-impl Asked {
+impl EventFilter {
     fn query(&self) -> Result<EventQuery, Problem> {
         let some = |text: &str| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let time = |text: &str| {
@@ -207,7 +207,7 @@ impl Asked {
 }
 
 /// `GET /events`.
-pub(crate) async fn events(view: View, Query(asked): Query<Asked>) -> Page {
+pub(crate) async fn events(view: View, Query(asked): Query<EventFilter>) -> Page {
     let page: EventsPage =
         view.get(Command::Events { query: asked.query()?, follow: false }).await?;
     let backends: Vec<Backend> = view.get(Command::BackendList).await?;
@@ -229,7 +229,7 @@ pub(crate) async fn events(view: View, Query(asked): Query<Asked>) -> Page {
     Ok(view.page("Activity", &body))
 }
 
-fn search(asked: &Asked, backends: &[Backend]) -> Markup {
+fn search(asked: &EventFilter, backends: &[Backend]) -> Markup {
     html! {
         form.search method="get" action="/events" role="search" {
             label { "At least " select name="severity" {
@@ -257,7 +257,7 @@ fn table(events: &[Event]) -> Markup {
             (head(&["When", "Severity", "What", "About", "More"]))
             tbody {
                 @for event in events.iter().rev() {
-                    @let (class, word) = of_event(event.severity);
+                    @let (class, word) = event_style(event.severity);
                     tr {
                         th scope="row" { (moment(&event.time)) }
                         (cell("Severity", badge(class, word)))

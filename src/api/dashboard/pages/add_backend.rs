@@ -10,7 +10,7 @@ use crate::api::auth::Role;
 use crate::api::dashboard::components::button;
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::outcome;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::JobState;
@@ -21,7 +21,7 @@ use crate::types::path_in_url;
 type Setting = (&'static str, &'static str, &'static str);
 
 /// A kind of backend.
-struct Kind {
+struct BackendKind {
     /// Schemes of its URL, with how each connects; one needs no choice.
     schemes: &'static [(&'static str, &'static str)],
     title: &'static str,
@@ -38,8 +38,8 @@ const CA: Setting =
 const ENDPOINT: Setting =
     ("endpoint", "Endpoint; empty: the provider's own", "https://minio.lan:9000");
 
-const KINDS: &[Kind] = &[
-    Kind {
+const KINDS: &[BackendKind] = &[
+    BackendKind {
         schemes: &[
             ("file", "Plain blocks"),
             ("car", "CAR archives"),
@@ -50,7 +50,7 @@ const KINDS: &[Kind] = &[
         place: ("Folder", "/mnt/disk-b/cairn"),
         settings: &[],
     },
-    Kind {
+    BackendKind {
         schemes: &[("s3", "")],
         title: "S3",
         about: "A bucket at Amazon, or at a store that speaks the same.",
@@ -63,21 +63,21 @@ const KINDS: &[Kind] = &[
             CA,
         ],
     },
-    Kind {
+    BackendKind {
         schemes: &[("azblob", "")],
         title: "Azure",
         about: "A container of Azure's Blob Storage.",
         place: ("Container and folder", "container/cairn"),
         settings: &[("account", "Storage account", "myaccount"), ENDPOINT, SECRET],
     },
-    Kind {
+    BackendKind {
         schemes: &[("gcs", "")],
         title: "Google Cloud",
         about: "A bucket of Google's Cloud Storage.",
         place: ("Bucket and folder", "bucket/cairn"),
         settings: &[ENDPOINT, SECRET],
     },
-    Kind {
+    BackendKind {
         schemes: &[("sftp", "")],
         title: "SFTP",
         about: "A folder on a machine that you reach by ssh.",
@@ -87,7 +87,7 @@ const KINDS: &[Kind] = &[
             ("known_hosts", "File of known hosts", "/etc/cairn/known"),
         ],
     },
-    Kind {
+    BackendKind {
         schemes: &[
             ("cairn+https", "By TLS"),
             ("cairn", "Unencrypted, for this machine or a tunnel"),
@@ -97,14 +97,14 @@ const KINDS: &[Kind] = &[
         place: ("Host and port", "nas.lan:7180"),
         settings: &[SECRET, CA],
     },
-    Kind {
+    BackendKind {
         schemes: &[("ipfs", "HTTP"), ("ipfs+https", "HTTPS")],
         title: "Kubo",
         about: "An IPFS node, by its RPC.",
         place: ("Host, port and folder", "127.0.0.1:5001/cairn"),
         settings: &[SECRET, CA],
     },
-    Kind {
+    BackendKind {
         schemes: &[("ipfs-cluster", "HTTP"), ("ipfs-cluster+https", "HTTPS")],
         title: "IPFS Cluster",
         about: "A cluster of IPFS nodes, by the REST API of one of its peers.",
@@ -116,7 +116,7 @@ const KINDS: &[Kind] = &[
             SECRET,
         ],
     },
-    Kind {
+    BackendKind {
         schemes: &[("pinning+https", "HTTPS"), ("pinning+http", "HTTP")],
         title: "Pinning service",
         about: "A service of the IPFS Pinning Service API.",
@@ -127,7 +127,7 @@ const KINDS: &[Kind] = &[
             SECRET,
         ],
     },
-    Kind {
+    BackendKind {
         schemes: &[("pinata", "")],
         title: "Pinata",
         about: "An account at Pinata. Everything there is public.",
@@ -146,7 +146,7 @@ const COMMON: &[Setting] = &[
     ("price_gb_month", "Price of a GB kept for a month", "0.023"),
 ];
 
-impl Kind {
+impl BackendKind {
     fn name(&self) -> &'static str {
         self.schemes.first().map_or("", |(scheme, _)| scheme)
     }
@@ -180,15 +180,15 @@ impl Kind {
 
 /// Which form.
 #[derive(Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct KindParams {
     kind: Option<String>,
 }
 
 /// `GET /backends/add[?kind=]`.
-pub(crate) async fn choose(view: View, Query(asked): Query<Asked>) -> Page {
+pub(crate) async fn choose(view: View, Query(asked): Query<KindParams>) -> Page {
     view.caller.need(Role::Admin)?;
     if let Some(name) = asked.kind {
-        return Ok(page(&view, Kind::find(&name)?, &Fields::empty(), &html! {}));
+        return Ok(page(&view, BackendKind::find(&name)?, &Fields::empty(), &html! {}));
     }
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
@@ -211,13 +211,13 @@ fn input((name, label, example): &Setting, fields: &Fields, required: bool) -> M
 }
 
 /// The form with what was written, and what came of it.
-fn page(view: &View, kind: &Kind, fields: &Fields, came: &Markup) -> Markup {
+fn page(view: &View, kind: &BackendKind, fields: &Fields, outcome: &Markup) -> Markup {
     let (label, example) = kind.place;
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } " / " a href="/backends/add" { "Add" } }
         h1 { (kind.title) }
         p { (kind.about) }
-        (came)
+        (outcome)
         form.stack method="post" action="/backends/add" {
             input type="hidden" name="kind" value=(kind.name());
             @if kind.schemes.len() > 1 {
@@ -242,9 +242,9 @@ fn page(view: &View, kind: &Kind, fields: &Fields, came: &Markup) -> Markup {
 }
 
 /// `POST /backends/add`.
-pub(crate) async fn add(view: View, fields: Fields) -> Posted {
+pub(crate) async fn add(view: View, fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
-    let kind = Kind::find(fields.one("kind"))?;
+    let kind = BackendKind::find(fields.one("kind"))?;
     let url = kind.url(&fields);
     let what = match fields.one("do") {
         "test" => ("test", Command::BackendTest { url, make: true }),
@@ -252,7 +252,7 @@ pub(crate) async fn add(view: View, fields: Fields) -> Posted {
         _ => return Err(fields.unknown()),
     };
     let is_added = what.0 != "test";
-    let job = view.provider.carry_out(&view.caller, what).await?;
+    let job = view.provider.run_job(&view.caller, what).await?;
     if is_added && job.state != JobState::Failed {
         return Ok(View::to("/backends", &job));
     }

@@ -5,14 +5,14 @@ use serde_json::Value;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    badge, button, bytes, counted, fact, of_backend, price, read_time, used, words,
+    backend_style, badge, button, bytes, counted, fact, price, read_time, used, words,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{backend_form, outcome};
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
 use crate::protocol::status::Backend;
@@ -27,9 +27,9 @@ async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
 }
 
 /// `GET /backends/ID`.
-pub(crate) async fn backend(view: View, Named(id): Named) -> Page {
+pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
     let backend = find(&view, &id).await?;
-    let (class, word) = of_backend(&backend);
+    let (class, word) = backend_style(&backend);
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { (id) }
@@ -99,7 +99,7 @@ fn actions(view: &View, backend: &Backend) -> Markup {
 }
 
 /// `GET /backends/ID/remove`: what it would cost.
-pub(crate) async fn removal(view: View, Named(id): Named) -> Page {
+pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     view.caller.need(Role::Admin)?;
     let backend = find(&view, &id).await?;
     let loss: Value = view.get(Command::SimulateLoss { ids: vec![id.clone()] }).await?;
@@ -118,7 +118,7 @@ pub(crate) async fn removal(view: View, Named(id): Named) -> Page {
 }
 
 /// `POST /backends/ID`.
-pub(crate) async fn change(view: View, Named(id): Named, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
     let backend = find(&view, &id).await?;
     // One that is gone has no page.
     let back = if fields.one("do") == "remove" { String::new() } else { format!("/{id}") };
@@ -142,7 +142,7 @@ pub(crate) async fn change(view: View, Named(id): Named, fields: Fields) -> Post
             (Role::Admin, "stop draining", Command::BackendDrain { id, stop: true, wait: false })
         }
         "set" => {
-            let values = backend_form::given(&backend.url, &fields);
+            let values = backend_form::parse_form(&backend.url, &fields);
             (Role::Admin, "set a backend", Command::BackendSet { id, values })
         }
         "remove" => {

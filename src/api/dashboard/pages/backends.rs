@@ -5,10 +5,10 @@ use maud::{Markup, html};
 use super::overview::moves;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    badge, button, cell, counted, head, number, of_backend, price, read_time, used, words,
+    backend_style, badge, button, cell, counted, head, number, price, read_time, used, words,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::released::command::Command;
@@ -54,7 +54,7 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
             (head(&["Name", "State", "#Contents", "#Used", "Fails with", "#A read takes", "#Costs a month"]))
             tbody {
                 @for backend in all {
-                    @let (class, word) = of_backend(backend);
+                    @let (class, word) = backend_style(backend);
                     tr {
                         th scope="row" {
                             @if can_choose {
@@ -81,7 +81,7 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
 }
 
 /// `POST /backends`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let (role, what, command) = match fields.one("do") {
         "loss" => {
             let ids = fields.all("id");

@@ -8,10 +8,10 @@ use crate::api::dashboard::components::{
     button, bytes, cell, copy_state, counted, fact, have, head, moment,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::api::extract::PathAsked;
+use crate::api::extract::VolumePath;
 use crate::protocol::info::Info;
 use crate::protocol::pins::{Pin, PinsOf, What};
 use crate::protocol::policy::Explanation;
@@ -22,7 +22,7 @@ use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 
 /// `GET /file?path=`.
-pub(crate) async fn file(view: View, PathAsked(path): PathAsked) -> Page {
+pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     let path = path.unwrap_or_default();
     let info: Info = view.get(Command::Info { path: path.clone() }).await?;
     let explained: Explanation = view.get(Command::PolicyExplain { path: path.clone() }).await?;
@@ -164,7 +164,7 @@ fn policy(view: &View, href: &str, explained: &Explanation) -> Markup {
 }
 
 /// `POST /file`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let path = fields.path("path");
     let back = format!("/file?path={}", path_in_url(&path));
     let of = vec![What::Path(path.clone())];

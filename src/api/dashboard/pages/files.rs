@@ -10,9 +10,9 @@ use serde::Deserialize;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, cid, copies, have, head, number, pager};
-use crate::api::dashboard::response::{Page, Posted, Trouble};
+use crate::api::dashboard::response::{ErrorPage, FormResult, Page};
 use crate::api::dashboard::view::View;
-use crate::api::extract::PathAsked;
+use crate::api::extract::VolumePath;
 use crate::api::receive::form;
 use crate::protocol::files::{Entry, Tree};
 use crate::protocol::handler::Expected;
@@ -20,11 +20,11 @@ use crate::protocol::released::command::Command;
 use crate::types::path_in_url;
 
 /// Entries of a page.
-const PAGE: u16 = 100;
+const PAGE_SIZE: u16 = 100;
 
 /// Of a page of a directory.
 #[derive(Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct ListingParams {
     #[serde(default)]
     name: String,
     after: Option<String>,
@@ -52,16 +52,16 @@ pub(crate) fn way(path: &[u8]) -> Markup {
 /// `GET /files?path=&name=&after=`.
 pub(crate) async fn files(
     view: View,
-    PathAsked(path): PathAsked,
-    Query(Asked { name, after }): Query<Asked>,
+    VolumePath(path): VolumePath,
+    Query(ListingParams { name, after }): Query<ListingParams>,
 ) -> Page {
     let path = path.unwrap_or_default();
     let name = name.trim().to_owned();
     let wanted = Some(name.clone()).filter(|name| !name.is_empty());
     let is_search = wanted.is_some();
     let command =
-        Command::List { path: path.clone(), name: wanted, limit: PAGE, after: after.clone() };
-    let tree: Tree = view.get(command).await.map_err(Trouble::from)?;
+        Command::List { path: path.clone(), name: wanted, limit: PAGE_SIZE, after: after.clone() };
+    let tree: Tree = view.get(command).await.map_err(ErrorPage::from)?;
     let here = format!("/files?path={}&name={}", path_in_url(&path), path_in_url(name.as_bytes()));
     let next = tree.next.as_ref().map(|next| format!("{here}&after={next}"));
     let title = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
@@ -80,7 +80,7 @@ pub(crate) async fn files(
         @if view.may(Role::Admin) { (sending(&path)) }
         div #entries data-live {
             @if tree.entries.is_empty() {
-                (nothing(is_search, next.is_some()))
+                (empty_state(is_search, next.is_some()))
             } @else {
                 (entries(&tree.entries, is_search))
             }
@@ -93,10 +93,10 @@ pub(crate) async fn files(
 /// `POST /files`: a browser without scripts sends files to a directory.
 pub(crate) async fn send(
     view: View,
-    PathAsked(path): PathAsked,
+    VolumePath(path): VolumePath,
     headers: HeaderMap,
     body: Body,
-) -> Posted {
+) -> FormResult {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let to = path.strip_prefix(b"/").unwrap_or(&path);
@@ -105,7 +105,7 @@ pub(crate) async fn send(
     Ok((StatusCode::SEE_OTHER, [(LOCATION, back)]).into_response())
 }
 
-fn nothing(is_search: bool, more: bool) -> Markup {
+fn empty_state(is_search: bool, more: bool) -> Markup {
     html! {
         p.empty {
             @match (is_search, more) {

@@ -3,8 +3,8 @@
 use maud::{Markup, html};
 
 use crate::api::dashboard::components::{
-    about, ago, badge, bytes, cell, counted, detail, fact, head, lasts, number, of_backend,
-    of_event, of_volume, progress, read_time, shares, used, words,
+    about, ago, backend_style, badge, bytes, cell, counted, detail, event_style, fact,
+    format_duration, head, number, progress, read_time, shares, used, volume_style, words,
 };
 use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::Page;
@@ -17,20 +17,23 @@ use crate::protocol::status::{Alarm, Backend, Move, Status, VolumeState};
 use crate::types::grouped;
 
 /// Events of the overview.
-const LATELY: usize = 6;
+const RECENT_EVENTS: usize = 6;
 
 /// `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
     let StatusReport { status, safety: recovery, .. } = view.get(Command::Status).await?;
-    let query =
-        EventQuery { severity: Some(Severity::Notice), limit: LATELY, ..EventQuery::default() };
+    let query = EventQuery {
+        severity: Some(Severity::Notice),
+        limit: RECENT_EVENTS,
+        ..EventQuery::default()
+    };
     // Events name files, so a token that stands for a user does not get them.
     let events: Option<EventsPage> = match view.caller.user {
         None => Some(view.get(Command::Events { query, follow: false }).await?),
         Some(_) => None,
     };
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
-    let (class, word) = if is_empty { ("plain", "Empty") } else { of_volume(status.state) };
+    let (class, word) = if is_empty { ("plain", "Empty") } else { volume_style(status.state) };
     let body = html! {
         div #state data-live {
             p.state { (badge(class, word)) }
@@ -98,7 +101,7 @@ fn facts(status: &Status) -> Markup {
                 html! { "none yet" }
             } else {
                 html! {
-                    (lasts(checkpoint.age_s)) " ago"
+                    (format_duration(checkpoint.age_s)) " ago"
                     small.quiet { "at " (named(&checkpoint.places)) }
                 }
             }))
@@ -138,7 +141,7 @@ fn backends(all: &[Backend], recovery: &Safety) -> Markup {
             (head(&["Name", "State", "Restores alone", "#Contents", "#Used", "#A read takes"]))
             tbody {
                 @for backend in all {
-                    @let (class, word) = of_backend(backend);
+                    @let (class, word) = backend_style(backend);
                     tr {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", html! {
@@ -164,7 +167,7 @@ pub(crate) fn lately(events: &[Event]) -> Markup {
         @if events.is_empty() { p.quiet { "Nothing that matters happened." } }
         ol.events {
             @for event in events.iter().rev() {
-                @let (class, word) = of_event(event.severity);
+                @let (class, word) = event_style(event.severity);
                 li {
                     (badge(class, word)) " "
                     (outcome::capital(&event.kind.replace('_', " ")))

@@ -11,10 +11,10 @@ use crate::api::dashboard::components::{
     button, bytes, cell, cid, copies, counted, fact, have, head, number, pager,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Named;
+use crate::api::extract::PathParam;
 use crate::metadata::EventQuery;
 use crate::protocol::events::EventsPage;
 use crate::protocol::pins::{Pin, PinsOf, PinsPage, What};
@@ -24,7 +24,7 @@ use crate::protocol::status::Backend;
 use crate::types::{Timestamp, grouped, path_in_url};
 
 /// Pins of a page.
-const PAGE: u16 = 100;
+const PAGE_SIZE: u16 = 100;
 /// Events of one pin.
 const HISTORY: usize = 50;
 
@@ -58,7 +58,7 @@ const AGES: &[(&str, &str)] = &[
 /// Which pins are shown.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Asked {
+pub(crate) struct PinFilter {
     state: String,
     backend: String,
     find: String,
@@ -68,7 +68,7 @@ pub(crate) struct Asked {
     after: Option<String>,
 }
 
-impl Asked {
+impl PinFilter {
     fn address(&self) -> String {
         let value = |text: &str| path_in_url(text.as_bytes());
         let (state, backend, find) = (value(&self.state), value(&self.backend), value(&self.find));
@@ -95,7 +95,7 @@ impl Asked {
                 now.saturating_sub(days.saturating_mul(86_400))
             }),
             sort: some(&self.sort),
-            limit: PAGE,
+            limit: PAGE_SIZE,
             after: self.after.clone(),
         };
         Command::Pin { pin }
@@ -103,7 +103,7 @@ impl Asked {
 }
 
 /// `GET /pins`.
-pub(crate) async fn pins(view: View, Query(asked): Query<Asked>) -> Page {
+pub(crate) async fn pins(view: View, Query(asked): Query<PinFilter>) -> Page {
     let page: PinsPage = view.get(asked.command()).await?;
     let backends: Vec<Backend> = view.get(Command::BackendList).await?;
     let here = asked.address();
@@ -132,7 +132,7 @@ pub(crate) async fn pins(view: View, Query(asked): Query<Asked>) -> Page {
     Ok(view.page("Pins", &body))
 }
 
-fn search(asked: &Asked, backends: &[Backend]) -> Markup {
+fn search(asked: &PinFilter, backends: &[Backend]) -> Markup {
     html! {
         form.search method="get" action="/pins" role="search" {
             label { "State " select name="state" {
@@ -217,7 +217,7 @@ fn table(pins: &[Pin], can_choose: bool) -> Markup {
 }
 
 /// `GET /pins/CID`.
-pub(crate) async fn pin(view: View, Named(id): Named) -> Page {
+pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     let pin = PinCommand::Status { of: vec![What::Cid(id.clone())] };
     let found: PinsOf = view.get(Command::Pin { pin }).await?;
     let pin = found.pins.first().ok_or_else(|| {
@@ -259,7 +259,7 @@ pub(crate) async fn pin(view: View, Named(id): Named) -> Page {
 }
 
 /// `POST /pins`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let of: Vec<What> = fields.all("cid").into_iter().map(What::Cid).collect();
     if of.is_empty() {
         let problem = Problem::new(ProblemCode::Usage, "no pin is chosen");

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{button, cell, head};
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{outcome, settings_form};
 use crate::api::error::Problem;
@@ -41,7 +41,7 @@ const STRATEGIES: &[Choice] = &[
 ];
 
 /// The volume's policy, as its form has it.
-struct Settings {
+struct PolicyForm {
     numbers: [String; 3],
     level: String,
     wait_on: String,
@@ -52,7 +52,7 @@ struct Settings {
     exclude: Vec<String>,
 }
 
-impl Settings {
+impl PolicyForm {
     /// Of what `cairn policy show` says.
     fn of(values: &Value) -> Self {
         let text = |name: &str| match &values[name] {
@@ -75,7 +75,7 @@ impl Settings {
         }
     }
 
-    fn given(fields: &Fields) -> Self {
+    fn parse_form(fields: &Fields) -> Self {
         let text = |name: &str| fields.one(name).to_owned();
         Self {
             numbers: ["min", "target", "max"].map(text),
@@ -105,12 +105,12 @@ impl Settings {
 /// `GET /policies`.
 pub(crate) async fn policies(view: View) -> Page {
     let shown: Value = view.get(Command::Settings).await?;
-    Ok(page(&view, (&Settings::of(&shown["values"]), &shown), &html! {}).await?)
+    Ok(page(&view, (&PolicyForm::of(&shown["values"]), &shown), &html! {}).await?)
 }
 
 async fn page(
     view: &View,
-    (settings, shown): (&Settings, &Value),
+    (settings, shown): (&PolicyForm, &Value),
     came: &Markup,
 ) -> Result<Markup, Problem> {
     let policies: Policies = view.get(Command::PolicyList).await?;
@@ -165,7 +165,7 @@ fn choose(name: &str, legend: &str, backends: &[Backend], chosen: &[String]) -> 
     }
 }
 
-fn form(settings: &Settings, backends: &[Backend]) -> Markup {
+fn form(settings: &PolicyForm, backends: &[Backend]) -> Markup {
     let numbers = [
         ("min", "Fewer copies are an alarm"),
         ("target", "Copies that are made"),
@@ -233,25 +233,25 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
 }
 
 /// `POST /policies`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.one("name").to_owned();
     let (what, command) = match fields.one("do") {
         "look" => {
             view.caller.need(Role::Admin)?;
-            let settings = Settings::given(&fields);
+            let settings = PolicyForm::parse_form(&fields);
             let command = Command::PolicySet { path: None, text: settings.text(), dry_run: true };
-            let job = view.provider.carry_out(&view.caller, ("look at a policy", command)).await?;
+            let job = view.provider.run_job(&view.caller, ("look at a policy", command)).await?;
             let shown: Value = view.get(Command::Settings).await?;
             // What was chosen stays in the form.
             let page = page(&view, (&settings, &shown), &outcome::notice(&job)).await?;
             return Ok(page.into_response());
         }
         "apply" => {
-            let text = Settings::given(&fields).text();
+            let text = PolicyForm::parse_form(&fields).text();
             let command = Command::PolicySet { path: None, text, dry_run: false };
             ("change the volume's policy", command)
         }
-        "keep" => ("change settings", settings_form::given(&fields)?),
+        "keep" => ("change settings", settings_form::parse_form(&fields)?),
         "define" => {
             let text = fields.one("text").to_owned();
             ("define a policy", Command::PolicyDefine { name, text })
@@ -272,7 +272,7 @@ mod tests {
         let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
         policy.exclude.insert("b".parse().unwrap());
         policy.exclude.insert("c".parse().unwrap());
-        let text = Settings::of(&serde_json::to_value(&policy).unwrap()).text();
+        let text = PolicyForm::of(&serde_json::to_value(&policy).unwrap()).text();
         assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [

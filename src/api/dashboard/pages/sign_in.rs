@@ -9,31 +9,31 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::auth::authenticator::SESSION;
-use crate::api::auth::middleware::session_of;
-use crate::api::dashboard::response::Trouble;
+use crate::api::auth::middleware::session_cookie;
+use crate::api::dashboard::response::ErrorPage;
 use crate::api::dashboard::view::layout;
 use crate::api::error::{Problem, ProblemCode};
-use crate::api::extract::Asked;
+use crate::api::extract::QueryParams;
 use crate::api::provider::Provider;
 
-type Shared = State<std::sync::Arc<Provider>>;
+type ProviderState = State<std::sync::Arc<Provider>>;
 
 /// Of the address that `cairn open` prints.
 #[derive(Deserialize)]
-pub(crate) struct Offered {
+pub(crate) struct SignInParams {
     once: Option<String>,
 }
 
 /// What the form has.
 #[derive(Deserialize)]
-pub(crate) struct Given {
+pub(crate) struct SignInForm {
     token: String,
 }
 
-fn form(trouble: Option<&str>) -> Markup {
+fn form(error_text: Option<&str>) -> Markup {
     let body = html! {
         h1 { "Sign in" }
-        @if let Some(trouble) = trouble { p.bad role="alert" { (trouble) } }
+        @if let Some(error_text) = error_text { p.bad role="alert" { (error_text) } }
         form method="post" action="/sign-in" {
             label for="token" { "Token" }
             input #token name="token" type="password" autocomplete="current-password" required;
@@ -55,7 +55,7 @@ fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue,
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
 }
 
-fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Trouble> {
+fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, ErrorPage> {
     let session = provider.auth.sign_in(given).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
@@ -73,9 +73,9 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Troub
 
 /// `GET /sign-in[?once=..]`.
 pub(crate) async fn ask(
-    State(provider): Shared,
-    Asked(offered): Asked<Offered>,
-) -> Result<Response, Trouble> {
+    State(provider): ProviderState,
+    QueryParams(offered): QueryParams<SignInParams>,
+) -> Result<Response, ErrorPage> {
     let Some(once) = offered.once else { return Ok(form(None).into_response()) };
     let text = "This address was used already, or is too old: `cairn open` prints a new one.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
@@ -84,17 +84,20 @@ pub(crate) async fn ask(
 
 /// `POST /sign-in`.
 pub(crate) async fn begin(
-    State(provider): Shared,
-    Form(given): Form<Given>,
-) -> Result<Response, Trouble> {
+    State(provider): ProviderState,
+    Form(given): Form<SignInForm>,
+) -> Result<Response, ErrorPage> {
     let text = "This token is not known, or has ended.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
     Ok(signed_in(&provider, given.token.trim())?.unwrap_or_else(refused))
 }
 
 /// `POST /sign-out`.
-pub(crate) async fn end(State(provider): Shared, headers: HeaderMap) -> Result<Response, Trouble> {
-    if let Some(session) = session_of(&headers, &provider.site.cookie) {
+pub(crate) async fn end(
+    State(provider): ProviderState,
+    headers: HeaderMap,
+) -> Result<Response, ErrorPage> {
+    if let Some(session) = session_cookie(&headers, &provider.site.cookie) {
         provider.auth.sign_out(session);
     }
     let gone = cookie(&provider, "", 0)?;

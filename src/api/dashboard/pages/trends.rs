@@ -8,9 +8,9 @@ use serde::Deserialize;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::chart::{Frame, Line, slope};
-use crate::api::dashboard::components::{button, bytes, lasts};
+use crate::api::dashboard::components::{button, bytes, format_duration};
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::response::{Page, Posted};
+use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::limits::HISTORY_POINTS;
 use crate::protocol::history::History;
@@ -27,13 +27,13 @@ const SPANS: &[(&str, &str, i64)] = &[
     ("year", "a year", 365 * 86_400),
 ];
 /// Of fewer bytes of files, what a store sets aside is most of what it takes.
-const TELLS: f64 = 100_000_000.0;
+const MIN_BYTES_FOR_RATIO: f64 = 100_000_000.0;
 /// What is farther away is no forecast.
-const FORESEEN: f64 = 3650.0 * 86_400.0;
+const FORECAST_HORIZON_S: f64 = 3650.0 * 86_400.0;
 
 /// Which time.
 #[derive(Deserialize)]
-pub(crate) struct Asked {
+pub(crate) struct TrendParams {
     #[serde(default)]
     span: String,
 }
@@ -83,7 +83,7 @@ fn money(value: f64) -> String {
 }
 
 /// `GET /trends?span=`.
-pub(crate) async fn trends(view: View, Query(asked): Query<Asked>) -> Page {
+pub(crate) async fn trends(view: View, Query(asked): Query<TrendParams>) -> Page {
     let chosen = SPANS.iter().find(|span| span.0 == asked.span).unwrap_or(&SPANS[0]);
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
     let command = Command::History {
@@ -107,7 +107,7 @@ pub(crate) async fn trends(view: View, Query(asked): Query<Asked>) -> Page {
             } @else {
                 (forecasts(&history, &status, chosen.1))
                 div.charts {
-                    @for chart in CHARTS { (drawn(&history, chart)) }
+                    @for chart in CHARTS { (render_chart(&history, chart)) }
                     @if let Some((newest, points)) = stored(&history) {
                         @let line = Line { name: "At all places", newest, points: &points };
                         (frame(&history).chart("Stored for each byte of files", &[line], |value| format!("{value:.2} bytes")))
@@ -127,7 +127,7 @@ pub(crate) async fn trends(view: View, Query(asked): Query<Asked>) -> Page {
 }
 
 /// `POST /trends`.
-pub(crate) async fn change(view: View, fields: Fields) -> Posted {
+pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     if fields.one("do") != "map" {
         return Err(fields.unknown());
     }
@@ -147,18 +147,19 @@ fn frame(history: &History) -> Frame {
 /// share.
 fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     let of = |metric: &'static str| history.series.iter().filter(move |one| one.metric == metric);
-    let files = of("file_bytes").next().filter(|files| files.newest >= TELLS)?;
+    let files = of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
     let mut taken: BTreeMap<i64, f64> = BTreeMap::new();
     for (at, bytes) in of("backend_bytes").flat_map(|place| &place.points) {
         *taken.entry(*at).or_default() += bytes;
     }
     let ratio = |(at, bytes): &(i64, f64)| Some((*at, taken.get(at)? / bytes));
-    let points = files.points.iter().filter(|(_, bytes)| *bytes >= TELLS).filter_map(ratio);
+    let points =
+        files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
     let newest = of("backend_bytes").map(|place| place.newest).sum::<f64>() / files.newest;
     Some((newest, points.collect()))
 }
 
-fn drawn(history: &History, (title, metrics, shown): &Chart) -> Markup {
+fn render_chart(history: &History, (title, metrics, shown): &Chart) -> Markup {
     let mut lines = Vec::new();
     for (metric, name) in *metrics {
         for series in history.series.iter().filter(|series| series.metric == *metric) {
@@ -175,7 +176,7 @@ fn drawn(history: &History, (title, metrics, shown): &Chart) -> Markup {
 
 /// Seconds until `left` is used up, when it shrinks by `less` a second.
 fn until(left: f64, less: f64) -> Option<f64> {
-    (less > 0.0).then(|| left / less).filter(|seconds| *seconds < FORESEEN)
+    (less > 0.0).then(|| left / less).filter(|seconds| *seconds < FORECAST_HORIZON_S)
 }
 
 /// When limits are reached, the nearest first.
@@ -207,7 +208,7 @@ fn forecasts(history: &History, status: &Status, span: &str) -> Markup {
             p { "No place will be full in the next ten years if it goes on as in the last " (span) "." }
         } @else {
             p { "If it goes on as in the last " (span) ":" }
-            ul { @for (seconds, what) in &all { li { (what) " in about " (lasts(whole(*seconds))) } } }
+            ul { @for (seconds, what) in &all { li { (what) " in about " (format_duration(whole(*seconds))) } } }
         }
     }
 }
