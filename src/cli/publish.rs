@@ -2,6 +2,7 @@
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -12,7 +13,7 @@ use super::output::Output;
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
-use crate::runtime::Bridge;
+use crate::runtime::{Bridge, Worker};
 use crate::types::Cid;
 use crate::volume::identity::Identity;
 
@@ -75,7 +76,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     let spec = find_kubo(&target, &request.to, output)?;
     // The same path of the same volume takes its own place.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
-    let kubo = publisher(&spec, &name).map_err(|error| kubo_failure(&error))?;
+    let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
     let bridge = Bridge::start(1).map_err(failed)?;
     if request.stop {
         if let Some(path) = &request.mfs {
@@ -107,35 +108,32 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
 /// The daemon writes the tree's archive into a pipe, from which Kubo is fed.
 fn upload(
     (target, inner): (&Target, Vec<u8>),
-    kubo: &Publisher,
+    kubo: &Arc<Publisher>,
     bridge: &Bridge,
     output: &Output,
 ) -> Result<Cid, Failure> {
     let (from, to) = std::io::pipe().map_err(failed)?;
     let (whole, is_whole) = tokio::sync::oneshot::channel();
-    std::thread::scope(|scope| {
-        let taking = scope.spawn(move || {
-            wait(bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_whole))
-        });
-        let command =
-            Command::Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
-        let written = target.send(&command, output);
-        drop(to);
-        if written.is_ok() {
-            // Who gave up says why.
-            if whole.send(()).is_err() {
-                tracing::debug!("the upload ended before the archive did");
-            }
-        } else {
-            drop(whole);
+    let (kubo, bridge) = (Arc::clone(kubo), bridge.clone());
+    let import = move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_whole));
+    let taking = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
+    let command = Command::Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false };
+    let written = target.send(&command, output);
+    drop(to);
+    if written.is_ok() {
+        // Who gave up says why.
+        if whole.send(()).is_err() {
+            tracing::debug!("the upload ended before the archive did");
         }
-        let taken = taking.join().map_err(|_| failed("the thread that uploads ended"))?;
-        match (taken, written) {
-            (Ok(root), Ok(_)) => Ok(root),
-            // The pipe broke because Kubo took no more.
-            (Err(error), Ok(_)) => Err(error),
-            (Err(taken), Err(written)) if written.message.contains("Broken pipe") => Err(taken),
-            (_, Err(written)) => Err(written),
-        }
-    })
+    } else {
+        drop(whole);
+    }
+    let taken = taking.join().map_err(|_| failed("the thread that uploads ended"))?;
+    match (taken, written) {
+        (Ok(root), Ok(_)) => Ok(root),
+        // The pipe broke because Kubo took no more.
+        (Err(error), Ok(_)) => Err(error),
+        (Err(taken), Err(written)) if written.message.contains("Broken pipe") => Err(taken),
+        (_, Err(written)) => Err(written),
+    }
 }
