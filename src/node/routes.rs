@@ -216,7 +216,7 @@ pub(super) fn router(node: SharedNode) -> Router {
         .route("/v1/probe", post(probe))
         .route("/v1/compact", post(compact))
         .with_state(node)
-        .merge(super::gateway::routes::router(Gateway { source, tree: None }))
+        .merge(gateway::routes::router(Gateway { source, tree: None }))
 }
 
 /// Plain text.

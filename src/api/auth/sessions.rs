@@ -1,3 +1,5 @@
+//! A bounded table of browser sessions or one-time sign-in codes.
+
 use super::caller::Caller;
 use crate::node::auth::credentials::digests_match;
 use crate::types::Timestamp;

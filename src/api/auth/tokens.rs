@@ -1,3 +1,5 @@
+//! The API tokens of a volume, stored as digests in `tokens.json`.
+
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -1,3 +1,5 @@
+//! Routes that list, add, configure, test and remove backends.
+
 use std::collections::BTreeMap;
 
 use axum::extract::State;

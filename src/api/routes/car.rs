@@ -1,3 +1,5 @@
+//! Routes that export and import CAR archives.
+
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;

@@ -1,3 +1,5 @@
+//! Routes that list events and stream them as Server-Sent Events.
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,3 +1,5 @@
+//! Routes that list, download, upload and remove files.
+
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT, ETAG, IF_MATCH, LOCATION};

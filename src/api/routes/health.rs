@@ -1,3 +1,5 @@
+//! Routes for liveness, readiness, health, metrics and the version.
+
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};

@@ -1,3 +1,5 @@
+//! The route for the metrics history.
+
 use axum::Json;
 use axum::extract::State;
 use serde::Deserialize;

@@ -1,3 +1,5 @@
+//! Routes that list, show and delete jobs.
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};

@@ -1,3 +1,5 @@
+//! Routes for the backends that are Cairn storage nodes.
+
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};

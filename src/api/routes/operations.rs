@@ -1,3 +1,5 @@
+//! The route for maintenance operations such as heal, scrub and migrate.
+
 use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;

@@ -1,3 +1,5 @@
+//! Routes that verify, replicate, register and unpin content, and retry or cancel queued work.
+
 use axum::extract::State;
 use axum::response::Response;
 use serde::Deserialize;

@@ -1,3 +1,5 @@
+//! Routes that list, explain, set and remove replication policies.
+
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};

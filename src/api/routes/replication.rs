@@ -1,3 +1,5 @@
+//! Routes that report the replication status, the pins and the queue.
+
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};

@@ -1,4 +1,4 @@
-//! Registers the routes and builds their OpenAPI document.
+//! Registers the routes and builds their `OpenAPI` document.
 
 use std::sync::{Arc, LazyLock};
 

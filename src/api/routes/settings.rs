@@ -1,3 +1,5 @@
+//! Routes that show and change the policy and the runtime settings of the volume.
+
 use std::collections::BTreeMap;
 
 use axum::Json;

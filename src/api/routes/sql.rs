@@ -1,3 +1,5 @@
+//! The route for read-only SQL queries on the metadata.
+
 use axum::extract::State;
 use axum::{Extension, Json};
 use serde::Deserialize;
