@@ -31,7 +31,6 @@ pub use self::jobs::{Job, JobProgress, JobState};
 pub use self::limits::{HISTORY_POINTS, SQL_ROWS, SQL_ROWS_MOST};
 pub use self::provider::{Files, Provider, Site};
 pub use self::router::router;
-pub(crate) use crate::protocol::auth::AsUser;
 pub use crate::protocol::failure::{ErrorCode, Failure};
 pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};
 pub use crate::protocol::pin_requests::{
@@ -42,5 +41,4 @@ pub use crate::protocol::released::command::Command;
 pub use crate::protocol::released::pin_requests::RequestCommand;
 pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
 pub use crate::protocol::released::snapshots::SnapshotCommand;
-pub(crate) use crate::protocol::socket::connect_extension;
 pub use crate::protocol::socket::{connect, connect_stream, serve};
