@@ -15,16 +15,16 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
+use super::busy_poll::Solo;
 use super::caller::{keeps_privileges, supplementary_groups};
 use super::decode::{create_options, name, open_options, rename_mode};
-use super::interest::Interest;
 use super::passthrough::Passthrough;
+use super::readdirplus::Interest;
 use super::reply::{
     ABSENT, GENERATION, TTL, attributes, file_type, is_kept, kind_of_mode, send_empty, send_entry,
     send_xattr, set_time, ttl,
 };
 use super::requests::{Job, Requests, timed};
-use super::solo::Solo;
 use crate::metadata::{Created, InodeRecord};
 use crate::runtime::{Held, Step, buffers, failpoint};
 use crate::types::{Acl, FileKind, Ino, acl};

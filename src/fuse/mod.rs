@@ -5,18 +5,18 @@
 //! a CID, a block that is not here) goes on without a thread, and ends with EINTR
 //! when its caller is signalled (decision 0005).
 
+mod busy_poll;
 mod caller;
 mod capabilities;
 mod decode;
-mod direct;
 mod filesystem;
-mod interest;
 mod passthrough;
+mod readdirplus;
 mod reply;
 mod requests;
+mod root_mount;
 mod session;
-mod solo;
-mod workers;
+mod thread_pool;
 
-pub use self::direct::remount;
+pub use self::root_mount::remount;
 pub use self::session::{MountError, MountOptions, Session, clear_dead, mount, unmount};

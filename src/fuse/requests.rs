@@ -7,7 +7,7 @@ use std::time::Instant;
 use fuser::{Errno, Request};
 
 use super::reply::errno;
-use super::workers::Workers;
+use super::thread_pool::Workers;
 use crate::runtime::{Bridge, Callers, Step, Watched};
 use crate::telemetry;
 use crate::vfs::VfsError;

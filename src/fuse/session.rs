@@ -8,11 +8,11 @@ use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, SessionAC
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
+use super::busy_poll::Solo;
 use super::filesystem::CairnFs;
-use super::interest::Interest;
 use super::passthrough::Passthrough;
+use super::readdirplus::Interest;
 use super::requests::Requests;
-use super::solo::Solo;
 use crate::types::Ino;
 use crate::vfs::{KernelCache, Vfs};
 
@@ -196,7 +196,7 @@ pub fn mount(
     };
     let refused = |e| failed(mountpoint, format!("the kernel refuses the mount: {e}"));
     let background = if rustix::process::geteuid().is_root() {
-        let device = super::direct::mount(mountpoint, options).map_err(refused)?;
+        let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
         fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn).map_err(
             |error| {
                 // The device is closed: what is there is dead.
@@ -219,7 +219,7 @@ pub fn mount(
     // The kernel has agreed (INIT) and the threads read: requests are served. No
     // call here may wait for an answer of this mount: killed meanwhile, the process
     // could neither answer nor end, as the kernel waits out what was taken.
-    if let Err(error) = super::direct::read_ahead(mountpoint, READ_AHEAD_KIB) {
+    if let Err(error) = super::root_mount::read_ahead(mountpoint, READ_AHEAD_KIB) {
         tracing::debug!(%error, "the kernel reads ahead as far as it does by itself");
     }
     Ok(Session { background, mountpoint: mountpoint.to_owned() })

@@ -13,46 +13,22 @@
 //! holds several inodes' states, in the order of their numbers. Neither a lock
 //! nor a thread is held while a backend is waited for: `near` and `steps`.
 
-mod absent;
-mod accessed;
-mod ahead;
-mod attr;
-mod behind;
 mod block_index;
-mod bringing;
-mod commit;
-mod commit_timer;
-mod dir;
-mod directory_cid;
+mod cache;
 mod error;
-mod file;
-mod last_read;
-mod linger;
-mod making;
-mod near;
 mod node;
-mod orphans;
-mod outgoing;
-mod pending;
-mod policy;
-mod quota;
+mod ops;
 mod read;
-mod references;
-mod retry;
-mod snapshots;
-mod staged;
-mod steps;
-mod sync;
-mod xattr;
+mod write;
 
-pub use self::attr::{SetAttr, StatFs};
 pub use self::block_index::EngineIndex;
-pub(crate) use self::commit_timer::CommitIntervals;
-pub use self::dir::DirEntry;
 pub use self::error::{Errno, VfsError};
-pub use self::file::{HandleId, OpenOptions};
-pub use self::making::Making;
-pub use self::near::Brought;
+pub use self::ops::attr::{SetAttr, StatFs};
+pub use self::ops::dir::DirEntry;
+pub use self::ops::file::{HandleId, OpenOptions};
+pub use self::ops::graft::Making;
+pub use self::read::demand_fetch::Brought;
+pub(crate) use self::write::commit_interval::CommitIntervals;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,17 +38,17 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
-use self::accessed::Accessed;
-use self::behind::Behind;
-use self::bringing::Bringing;
-use self::commit::Committer;
-use self::commit_timer::CommitTimer;
-use self::file::Handle;
-use self::last_read::LastRead;
-use self::making::Makings;
+use self::cache::references::References;
 use self::node::{Node, NodeTable};
-use self::policy::Policies;
-use self::references::References;
+use self::ops::atime::Accessed;
+use self::ops::file::Handle;
+use self::ops::graft::Makings;
+use self::ops::last_read::LastRead;
+use self::ops::policy::Policies;
+use self::write::blocked_commits::Bringing;
+use self::write::commit::Committer;
+use self::write::commit_interval::CommitTimer;
+use self::write::write_behind::Behind;
 use crate::content::{Link, Profile, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
 use crate::replication::{Checkpointer, Policy, Replicator, WriteResult};
@@ -205,7 +181,7 @@ pub struct Vfs {
     may_have_stranded_bytes: AtomicBool,
     /// Changes when a commit is over.
     commits_ended: tokio::sync::watch::Sender<u64>,
-    retries: retry::Retries,
+    retries: write::retry::Retries,
     behind: Behind,
     memory_bytes: AtomicU64,
     /// Changes of staged bytes so far.
@@ -254,7 +230,7 @@ impl Vfs {
             commit_timer: CommitTimer::default(),
             may_have_stranded_bytes: AtomicBool::new(true),
             commits_ended: tokio::sync::watch::Sender::new(0),
-            retries: retry::Retries::default(),
+            retries: write::retry::Retries::default(),
             behind: Behind::default(),
             memory_bytes: AtomicU64::new(0),
             changes: AtomicU64::new(0),
@@ -263,7 +239,7 @@ impl Vfs {
             hashed_bytes: AtomicU64::new(0),
             kernel: RwLock::default(),
             makings: Makings::default(),
-            walks: Arc::new(Semaphore::new(directory_cid::WALKS)),
+            walks: Arc::new(Semaphore::new(ops::directory_cid::WALKS)),
             keepers: Arc::new(Semaphore::new(1)),
             spool,
             bringing: Bringing::default(),

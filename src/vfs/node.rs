@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use super::behind::Hashes;
 use super::error::{Errno, VfsError};
-use super::pending::Pending;
+use super::write::pending::Pending;
+use super::write::write_behind::Hashes;
 use crate::content::LeafSpan;
 use crate::metadata::InodeRecord;
 use crate::store::Staging;

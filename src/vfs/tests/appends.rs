@@ -1,7 +1,7 @@
 //! Appends that are synced lie in the log (decision 0028).
 
 use super::recovery::contents;
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 

@@ -1,6 +1,6 @@
 //! What synced staging files leave on the disk when they are let go of.
 
-use super::world::{Ground, World, wait_until};
+use super::support::volume::{Ground, World, wait_until};
 use crate::store::StoreError;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};

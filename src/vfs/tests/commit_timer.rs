@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::backends::MemoryBackend;
 use crate::metadata::RenameMode;
 use crate::types::{FileKind, Ino, Name, Timestamp};

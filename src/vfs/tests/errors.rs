@@ -1,6 +1,6 @@
 //! Failures of what is written later: who is told, and what is said afterwards.
 
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::metadata::{keys, transact};
 use crate::runtime::Shutdown;
 use crate::types::{FileKind, Ino, Name};

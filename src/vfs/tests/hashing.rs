@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::world::{Ground, SMALL, World, wait_until};
+use super::support::volume::{Ground, SMALL, World, wait_until};
 use crate::backends::MemoryBackend;
 use crate::content::Profile;
 use crate::store::Staging;

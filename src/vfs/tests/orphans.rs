@@ -1,6 +1,6 @@
 //! Kernel references to inodes that lose their name.
 
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::types::{FileKind, Ino, Name};
 
 #[test]

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::metadata::RenameMode;
 use crate::replication::expression;
 use crate::runtime::Shutdown;

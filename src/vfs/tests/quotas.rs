@@ -2,7 +2,7 @@
 
 use rustix::io::Errno;
 
-use super::world::{Ground, World};
+use super::support::volume::{Ground, World};
 use crate::metadata::{QuotaLimits, RenameMode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};

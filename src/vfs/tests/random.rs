@@ -7,9 +7,9 @@ use std::sync::Arc;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::model::{Model, new_node};
-use super::walk::Walk;
-use super::world::{Ground, World};
+use super::support::directory_reader::Walk;
+use super::support::model::{Model, new_node};
+use super::support::volume::{Ground, World};
 use crate::metadata::RenameMode;
 use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name, Timestamp};

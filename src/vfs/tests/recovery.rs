@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use super::model::{Entry, Listing, Model};
 use super::random::{History, Run};
+use super::support::model::{Entry, Listing, Model};
 use crate::content::{DirectoryEntry, Link, build_directory, escape_name, import_file, symlink};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{OpenOptions, Vfs};
 
-use super::world::SMALL;
+use super::support::volume::SMALL;
 
 impl Model {
     /// What `ipfs add` would say; `None` for special nodes.

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 
-use super::world::{Ground, World, wait_until};
+use super::support::volume::{Ground, World, wait_until};
 use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
 use crate::backends::{BackendError, ErrorKind, MemoryBackend};
 use crate::metadata::RenameMode;
 use crate::replication::ReplicationError;
 use crate::runtime::{Shutdown, Step};
 use crate::types::{FileKind, Ino, Name, cid};
-use crate::vfs::near::Brought;
+use crate::vfs::read::demand_fetch::Brought;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
 const WRITE: OpenOptions =
@@ -204,7 +204,7 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
     place.around().0.store(false, Ordering::SeqCst);
     let (start, pace) = (Instant::now(), Shutdown::default());
     while let Err(error) = world.vfs().fsync(id) {
-        assert!(start.elapsed() < super::world::PATIENCE, "{error}");
+        assert!(start.elapsed() < super::support::volume::PATIENCE, "{error}");
         // The pause of the row that failed is the clock's.
         world.clock.advance(Duration::from_secs(1));
         assert!(!pace.wait(Duration::from_millis(1)));

@@ -1,0 +1,129 @@
+//! The kernel's lookup counts, which keep an inode alive after its last name is removed.
+//!
+//! Every reply that carries an inode (lookup, create, link, readdirplus) adds one reference, and
+//! FORGET returns them. Until then the kernel may send any request for the inode: a path walk
+//! that lost a race with `rename`, an `O_PATH` descriptor or a working directory opens no handle.
+//!
+//! The kernel's inode cache bounds the table. Inode numbers are dense, so neighbours share an entry.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+use rustc_hash::{FxHashMap, FxHashSet};
+
+use crate::types::Ino;
+
+const SHARDS: u64 = 64;
+/// Consecutive inode numbers that share one entry.
+const GROUP: u64 = 8;
+/// A shard with a smaller capacity is not worth shrinking.
+const MIN_CAPACITY: usize = 256;
+
+pub(crate) struct References {
+    shards: Vec<Mutex<Shard>>,
+    in_use: AtomicBool,
+}
+
+#[derive(Default)]
+struct Shard {
+    counts: FxHashMap<u64, [u32; GROUP as usize]>,
+    /// Inodes without a name that wait for their count to reach zero.
+    orphans: FxHashSet<Ino>,
+}
+
+impl Default for References {
+    fn default() -> Self {
+        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
+        Self { shards, in_use: AtomicBool::new(false) }
+    }
+}
+
+/// The key of an inode's group, and its index in the group.
+fn slot(ino: Ino) -> (u64, usize) {
+    (ino.0 / GROUP, (ino.0 % GROUP) as usize)
+}
+
+impl References {
+    fn shard(&self, ino: Ino) -> MutexGuard<'_, Shard> {
+        self.shards[(slot(ino).0 % SHARDS) as usize].lock()
+    }
+
+    /// Whether a kernel has ever taken a reference.
+    pub fn in_use(&self) -> bool {
+        self.in_use.load(Ordering::Acquire)
+    }
+
+    pub fn add(&self, ino: Ino) {
+        if !self.in_use() {
+            self.in_use.store(true, Ordering::Release);
+        }
+        let (group, index) = slot(ino);
+        let mut shard = self.shard(ino);
+        let count = &mut shard.counts.entry(group).or_default()[index];
+        *count = count.saturating_add(1);
+    }
+
+    /// Drops references. Returns true if they were the last ones of a retained orphan.
+    pub fn remove(&self, ino: Ino, references: u64) -> bool {
+        let (group, index) = slot(ino);
+        let mut shard = self.shard(ino);
+        let Some(counts) = shard.counts.get_mut(&group) else { return false };
+        counts[index] = counts[index].saturating_sub(references.try_into().unwrap_or(u32::MAX));
+        if counts[index] > 0 {
+            return false;
+        }
+        if counts.iter().all(|count| *count == 0) {
+            shard.counts.remove(&group);
+            let wanted = (shard.counts.len() * 2).max(MIN_CAPACITY);
+            if shard.counts.capacity() > wanted * 4 {
+                shard.counts.shrink_to(wanted);
+            }
+        }
+        shard.orphans.remove(&ino)
+    }
+
+    /// Retains an orphan until its last reference is dropped. Returns false if it has none.
+    pub fn retain_orphan(&self, ino: Ino) -> bool {
+        let (group, index) = slot(ino);
+        let mut shard = self.shard(ino);
+        let referenced = shard.counts.get(&group).is_some_and(|counts| counts[index] > 0);
+        if referenced {
+            shard.orphans.insert(ino);
+        }
+        referenced
+    }
+
+    /// Drops all references, and returns the orphans that were retained.
+    pub fn clear(&self) -> Vec<Ino> {
+        self.shards.iter().flat_map(|shard| std::mem::take(&mut *shard.lock()).orphans).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_reference_releases_an_orphan() {
+        let (table, ino, neighbour) = (References::default(), Ino(16), Ino(17));
+        assert!(!table.retain_orphan(ino));
+        for referenced in [ino, ino, ino, neighbour] {
+            table.add(referenced);
+        }
+        assert!(table.retain_orphan(ino));
+        assert!(!table.remove(neighbour, 1));
+        assert!(!table.remove(ino, 2));
+        assert!(table.remove(ino, 1));
+        assert!(!table.remove(ino, 1));
+    }
+
+    #[test]
+    fn forgotten_inodes_free_their_memory() {
+        let table = References::default();
+        let capacity = || table.shards.iter().map(|s| s.lock().counts.capacity()).sum::<usize>();
+        (0..1 << 21).for_each(|number| table.add(Ino(number)));
+        let full = capacity();
+        (0..1 << 21).for_each(|number| assert!(!table.remove(Ino(number), 1)));
+        assert!(capacity() < full / 4, "{} of {full}", capacity());
+    }
+}

@@ -1,0 +1,50 @@
+//! What an import makes while others look.
+
+use super::support::volume::{Ground, World, directory};
+use crate::metadata::SetAttributes;
+use crate::runtime::Clock;
+use crate::types::{FileKind, Ino, Name};
+
+#[test]
+fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards() {
+    let world = World::new(Ground::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+    let vfs = world.vfs();
+    let name = |name: &str| Name::new(name).unwrap();
+    let made = |name: &Name| {
+        vfs.make(Ino::ROOT, name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
+    };
+    let before = made(&name("before"));
+    assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 2);
+    let asked = vfs.seen();
+    let (first, second) =
+        (vfs.begin_making(Ino::ROOT, &name("new")), vfs.begin_making(before, &name("new")));
+    let node = directory(world.clock.now());
+    let ino =
+        first.graft(Ino::ROOT, &name("new"), &node, &SetAttributes::default(), &[], None).unwrap();
+    assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 3, "the row from before");
+    let seen = vfs.seen();
+    assert!(!vfs.may_keep(ino, seen) && !vfs.may_keep(Ino::ROOT, seen));
+    drop(second);
+    assert!(!vfs.may_keep(ino, seen) && !vfs.may_keep(before, seen), "asked before the end");
+    let seen = vfs.seen();
+    assert!(!vfs.may_keep(ino, seen) && vfs.may_keep(before, seen));
+    drop(first);
+    assert!(!vfs.may_keep(ino, seen), "asked before the end");
+    assert!(!vfs.may_keep(before, asked), "asked before both, answered after");
+    let seen = vfs.seen();
+    assert!(vfs.may_keep(ino, seen) && vfs.may_keep(Ino::ROOT, seen));
+}
+
+#[test]
+fn no_absence_is_leased_across_a_making_in_its_directory() {
+    let world = World::new(Ground::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+    let vfs = world.vfs();
+    let is_leased = |seen| (0..3).any(|_| vfs.lease_absence(Ino::ROOT, b"new", seen).is_some());
+    let before = vfs.seen();
+    let making = vfs.begin_making(Ino::ROOT, &Name::new("new").unwrap());
+    let meanwhile = vfs.seen();
+    assert!(!is_leased(meanwhile));
+    drop(making);
+    assert!(!is_leased(before) && !is_leased(meanwhile), "missed before the end, answered after");
+    assert!(is_leased(vfs.seen()));
+}

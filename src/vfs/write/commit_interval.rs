@@ -1,0 +1,185 @@
+//! The commit interval: bounds the loss of data that no program has synced (decision 0036).
+//!
+//! The kernel does not pass `sync` on to FUSE, so a timer does its work. Each tick
+//!
+//! 1. flushes the staging of every file that has been dirty for most of the interval, as `fsync`
+//!    does at `LOCAL_DURABILITY`. Nothing is hashed;
+//! 2. queues a commit of every file that has been dirty for the longer replication interval. A
+//!    commit hashes the changed leaves only;
+//! 3. flushes the metadata's write-ahead log.
+//!
+//! A tick of an idle volume does no I/O.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+
+use super::pending::Changes;
+use crate::vfs::Vfs;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::Node;
+
+/// Ticks per local interval. A flush starts between the third and the fourth tick after a change,
+/// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.
+const TICKS: u32 = 5;
+const FLUSH_AFTER_TICKS: u32 = 3;
+/// A write holds a file's lock only briefly. A commit holds it longer, and makes it durable itself.
+const LOCK_WAIT: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommitIntervals {
+    /// Every change is durable on the local disk within this time.
+    pub local: Duration,
+    /// A file that stays open is committed and replicated this long after its first change.
+    pub replication: Duration,
+}
+
+/// Changes to files that are not committed yet, and therefore on no backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Uncommitted {
+    pub files: u64,
+    pub bytes: u64,
+    pub oldest: Duration,
+    /// Files that need copies and are still uncommitted long after the replication interval.
+    pub overdue: u64,
+    /// An `fsync` has acknowledged some of the changes.
+    pub acknowledged: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct CommitTimer {
+    intervals: OnceLock<CommitIntervals>,
+    stop: Arc<Stop>,
+}
+
+#[derive(Default)]
+struct Stop {
+    /// Locked during a tick, so that stopping waits for it.
+    requested: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl CommitTimer {
+    pub fn stop(&self) {
+        *self.stop.requested.lock() = true;
+        self.stop.changed.notify_all();
+    }
+}
+
+impl Vfs {
+    /// Starts the timer's thread, which ends when the filesystem is closed or dropped.
+    pub(crate) fn start_commit_timer(
+        self: &Arc<Self>,
+        intervals: CommitIntervals,
+    ) -> std::io::Result<()> {
+        if self.options.read_only || self.commit_timer.intervals.set(intervals).is_err() {
+            return Ok(());
+        }
+        let (weak, stop) = (Arc::downgrade(self), Arc::clone(&self.commit_timer.stop));
+        let run = move || {
+            let (mut stopped, mut failing) = (stop.requested.lock(), false);
+            while !*stopped {
+                stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
+                let Some(vfs) = weak.upgrade().filter(|_| !*stopped) else { return };
+                let result = vfs.commit_tick(intervals, Instant::now());
+                if let (Err(error), false) = (&result, failing) {
+                    tracing::error!(%error, "cannot flush the metadata; a crash loses recent changes");
+                }
+                failing = result.is_err();
+            }
+        };
+        std::thread::Builder::new().name("cairn-interval".into()).spawn(run).map(drop)
+    }
+
+    /// Stops the timer without a last commit.
+    pub(crate) fn stop_commit_timer(&self) {
+        self.commit_timer.stop();
+    }
+
+    /// The failure of one file is latched in that file, and does not stop the others.
+    pub(crate) fn commit_tick(
+        &self,
+        intervals: CommitIntervals,
+        now: Instant,
+    ) -> Result<(), VfsError> {
+        let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
+        let mut persisted = Instant::now();
+        for (node, changes) in self.changed_files() {
+            if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
+                self.flush_timed(&node, &changes);
+            }
+            if changes.age(now) >= intervals.replication
+                && !changes.commit_queued
+                && self.needs_copies(&node)
+            {
+                node.pending.update(|changes| changes.commit_queued = true);
+                self.commit_later(&node);
+            }
+            // Thousands of open files must not delay the metadata.
+            if persisted.elapsed() >= intervals.local / TICKS {
+                self.persist()?;
+                persisted = Instant::now();
+            }
+        }
+        self.persist()
+    }
+
+    /// The dirty files that have a name; a crash deletes the others anyway.
+    fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
+        self.nodes.all().into_iter().filter_map(|node| {
+            let (changes, row) = (node.pending.get()?, node.row());
+            let changes = Changes { written: changes.written.min(row.size), ..changes };
+            (row.nlink > 0).then_some((node, changes))
+        })
+    }
+
+    fn needs_copies(&self, node: &Node) -> bool {
+        // The commit reports a policy that cannot be read.
+        self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
+    }
+
+    fn flush_timed(&self, node: &Node, changes: &Changes) {
+        if node.is_shown() {
+            return;
+        }
+        let Some(mut state) = node.state.try_write_for(LOCK_WAIT) else { return };
+        if !state.dirty || state.record.nlink == 0 {
+            return;
+        }
+        let needs_sync = state.staging.as_ref().is_some_and(|staging| !staging.fits_record());
+        let synced = if needs_sync { self.sync_staging(node, &mut state) } else { Ok(()) };
+        let recorded = synced.and_then(|()| self.record_staged(node, &mut state));
+        self.charge(&mut state);
+        match recorded {
+            Ok(()) => {}
+            Err(_) if changes.flush_failed => {}
+            Err(error) => {
+                tracing::error!(ino = %node.ino, %error, "cannot flush an open file; its bytes are kept");
+                node.failures.lock().add(error.errno(), error.to_string());
+                node.pending.update(|changes| changes.flush_failed = true);
+            }
+        }
+    }
+
+    pub(crate) fn uncommitted(&self) -> Uncommitted {
+        self.uncommitted_at(Instant::now(), self.commit_timer.intervals.get())
+    }
+
+    pub(crate) fn uncommitted_at(
+        &self,
+        now: Instant,
+        intervals: Option<&CommitIntervals>,
+    ) -> Uncommitted {
+        let limit = intervals.map_or(Duration::MAX, |all| (all.replication + all.local) * 2);
+        let mut total = Uncommitted::default();
+        for (node, changes) in self.changed_files() {
+            total.files += 1;
+            total.bytes += changes.written;
+            total.acknowledged |= changes.acknowledged;
+            total.oldest = total.oldest.max(changes.age(now));
+            total.overdue += u64::from(changes.age(now) > limit && self.needs_copies(&node));
+        }
+        total
+    }
+}

@@ -1,0 +1,66 @@
+//! The age and size of a file's uncommitted changes.
+//!
+//! They have a lock of their own, so that the commit timer and `cairn status` can read them while
+//! a commit holds the file's state.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Changed only under the write lock of the file's state, except by the commit timer's flags.
+#[derive(Default)]
+pub(crate) struct Pending(Mutex<Option<Changes>>);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Changes {
+    /// The first change since the last commit.
+    pub uncommitted_since: Instant,
+    /// The first change that is not durable on the local disk.
+    pub unflushed_since: Option<Instant>,
+    /// Bytes written since the last commit; an overwritten byte counts again.
+    pub written: u64,
+    /// An `fsync` has acknowledged some of them.
+    pub acknowledged: bool,
+    /// The timer has queued a commit. If it fails, the committer's own backoff takes over.
+    pub commit_queued: bool,
+    /// A timed flush has failed, and the failure was reported.
+    pub flush_failed: bool,
+}
+
+impl Changes {
+    pub fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.uncommitted_since)
+    }
+}
+
+impl Pending {
+    pub fn get(&self) -> Option<Changes> {
+        *self.0.lock()
+    }
+
+    /// Notes a change of the file's bytes, size or mtime.
+    pub fn changed(&self) {
+        let mut pending = self.0.lock();
+        let changes = pending.get_or_insert_with(|| Changes {
+            uncommitted_since: Instant::now(),
+            unflushed_since: None,
+            written: 0,
+            acknowledged: false,
+            commit_queued: false,
+            flush_failed: false,
+        });
+        changes.unflushed_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Does nothing if the file is clean.
+    pub fn update(&self, change: impl FnOnce(&mut Changes)) {
+        if let Some(changes) = self.0.lock().as_mut() {
+            change(changes);
+        }
+    }
+
+    /// The changes were committed or discarded.
+    pub fn clear(&self) {
+        *self.0.lock() = None;
+    }
+}

@@ -1,0 +1,207 @@
+//! Makes staged bytes durable without hashing them, and adopts them after a crash.
+//!
+//! A staged record in the metadata names the staging file and its valid pages. Small files and
+//! small appends are stored in the record itself (decision 0028).
+
+use std::io::ErrorKind;
+use std::sync::atomic::Ordering;
+
+use crate::metadata::{EventKind, InodeRecord, MetadataError, StagedRecord};
+use crate::runtime::failpoint;
+use crate::store::{StagedPages, Staging, StoreError};
+use crate::vfs::Vfs;
+use crate::vfs::error::VfsError;
+use crate::vfs::node::{Node, NodeState};
+use crate::vfs::ops::file::Handle;
+
+impl Vfs {
+    /// Records staged bytes without hashing them: a small file or append itself, of
+    /// others where they are durable. False when they are in memory and were not synced
+    /// before: most such files are written once, and a commit beside others is cheaper than a
+    /// file of their own.
+    pub(crate) fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
+        let node = &handle.node;
+        let mut state = node.state.write();
+        let again = std::mem::replace(&mut state.synced, true);
+        let is_row = state.staging.as_ref().is_some_and(Staging::is_row);
+        if !state.staging.as_ref().is_some_and(Staging::fits_record) {
+            if state.staging.as_ref().is_none_or(|s| !again && s.is_in_memory()) {
+                return Ok(false);
+            }
+            self.sync_bytes_of(handle, &mut state)?;
+            failpoint::reach("vfs.fsync.staged");
+        }
+        self.record_staged(node, &mut state)?;
+        node.pending.update(|changes| changes.acknowledged = true);
+        failpoint::reach("vfs.fsync.recorded");
+        self.charge(&mut state);
+        drop(state);
+        if is_row && !again {
+            self.commit_later(node);
+        }
+        Ok(true)
+    }
+
+    /// Makes the staging file durable. `stat` and `open` do not wait for it.
+    pub(crate) fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
+        self.show(node, state);
+        let synced = state.staging.as_mut().map_or(Ok(()), Staging::sync);
+        self.conceal(node);
+        self.commits_ended.send_modify(|count| *count += 1);
+        Ok(synced?)
+    }
+
+    /// The same for an `fsync`: a failure is latched for the file's other handles.
+    fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<(), VfsError> {
+        let node = &handle.node;
+        let synced = self.sync_staging(node, state);
+        synced.inspect_err(|error| {
+            let mut failures = node.failures.lock();
+            failures.add(error.errno(), error.to_string());
+            failures.was_told(&handle.seen);
+        })
+    }
+
+    /// Makes all rows durable.
+    ///
+    /// # Errors
+    /// Of the metadata.
+    pub(crate) fn persist(&self) -> Result<(), VfsError> {
+        self.persisting(|| Ok(self.namespace.engine().persist()?))
+    }
+
+    /// Runs `persist`, which makes all rows durable, and removes the staging files
+    /// that they name no more.
+    pub(crate) fn persisting<T>(
+        &self,
+        persist: impl FnOnce() -> Result<T, VfsError>,
+    ) -> Result<T, VfsError> {
+        let mut unnamed = Vec::new();
+        for aside in self.store.take_aside() {
+            let header = self.namespace.staged_page(aside.ino, Staging::HEADER_LEAF);
+            match header {
+                Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
+                    unnamed.push(aside);
+                }
+                _ => self.store.keep_aside(aside),
+            }
+        }
+        let result = persist();
+        for aside in unnamed {
+            if result.is_err() {
+                self.store.keep_aside(aside);
+                continue;
+            }
+            match self.store.remove_aside(aside) {
+                Ok(unlinked) => {
+                    failpoint::reach("store.staging.aside_removed");
+                    // Who syncs does not wait for the blocks of another's file.
+                    unlinked.into_iter().for_each(|file| self.behind.free(file));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a file that is not needed is left to the collection");
+                }
+            }
+        }
+        result
+    }
+
+    /// Puts what is staged on record.
+    pub(crate) fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
+        let ino = node.ino;
+        let Some(staging) = &mut state.staging else { return Ok(()) };
+        let (size, base, mtime) = (staging.len(), state.record.content, state.record.mtime);
+        let base_size = if staging.is_row() { 0 } else { staging.base_size() };
+        let with = |pages| StagedRecord { size, base, base_size, mtime, pages };
+        staging.record(|pages| match pages {
+            StagedPages::All(pages) => self.namespace.put_staged(ino, &with(pages)),
+            StagedPages::Changed(pages) => self.namespace.put_staged_pages(ino, &with(pages)),
+        })?;
+        state.recorded = true;
+        node.pending.update(|changes| changes.unflushed_since = None);
+        Ok(())
+    }
+
+    /// Whether a crash has left staged bytes that this mount could not adopt: it is read-only,
+    /// or their row or staging file is damaged.
+    pub(crate) fn has_stranded_bytes(&self) -> Result<bool, VfsError> {
+        // The scan is skipped once it has found none, since only a crash makes more.
+        if !self.may_have_stranded_bytes.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
+        let found = self.namespace.staged()?.iter().any(|(ino, _)| !is_adopted(*ino));
+        self.may_have_stranded_bytes.store(found, Ordering::Relaxed);
+        Ok(found)
+    }
+
+    /// Takes up staged bytes that a crash left.
+    pub(crate) fn adopt_staged(&self) -> Result<(), VfsError> {
+        let mut kept = Vec::new();
+        for (ino, staged) in self.namespace.staged()? {
+            let record: InodeRecord = match self.namespace.inode(ino) {
+                Ok(record) if record.content == staged.base && record.nlink > 0 => record,
+                Ok(_) | Err(MetadataError::NotFound) => {
+                    self.namespace.delete_staged(ino)?;
+                    continue;
+                }
+                Err(error @ MetadataError::Damaged { .. }) => {
+                    // Not the bytes' fault: they wait for the row's repair.
+                    let id = Staging::id_in(&staged.pages);
+                    if id.is_none() && !Staging::has_bytes(&staged.pages) {
+                        return Err(error.into());
+                    }
+                    tracing::error!(%ino, %error, "bytes that were synced wait for the row of their file");
+                    kept.extend(id);
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let sizes = (staged.size, staged.base_size, record.size);
+            let found = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
+            let mut staging = match found {
+                // One file's bytes keep no other from its reader. The record stays: with
+                // the file back in its place, the next mount takes it up.
+                Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
+                    let (subject, path) = (self.subject(ino), path.display());
+                    tracing::error!(file = subject, %path, "what a sync had acknowledged is gone");
+                    let detail = format!(
+                        "{path} is gone: put it back and mount again, or write the file anew"
+                    );
+                    self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
+                    continue;
+                }
+                found => found?,
+            };
+            if !staging.is_in_memory() {
+                // It may be a copy of what a segment has become.
+                staging.sync()?;
+                kept.push(staging.id());
+            }
+            let node = self.node(ino)?;
+            let mut state = node.state.write();
+            // What was cut after the record stays cut.
+            state.record.size = staging.len();
+            state.record.mtime = staged.mtime;
+            state.record.ctime = state.record.ctime.max(staged.mtime);
+            state.staging = Some(staging);
+            state.dirty = true;
+            node.pending.changed();
+            node.pending.update(|changes| {
+                (changes.acknowledged, changes.written) = (true, staged.size);
+            });
+            self.count_growth(ino, &state, state.record.size, true)?;
+            // What is found now is found again after the next crash.
+            self.record_staged(&node, &mut state)?;
+            failpoint::reach("vfs.adopt.adopted");
+            drop(state);
+            self.commit_later(&node);
+        }
+        if !kept.is_empty() {
+            self.namespace.engine().persist()?;
+            failpoint::reach("vfs.adopt.persisted");
+        }
+        self.store.discard_staging_except(&kept)?;
+        Ok(())
+    }
+}

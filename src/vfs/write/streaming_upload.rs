@@ -1,0 +1,86 @@
+//! Leaves of a stream that go to backends before their file is committed (decision 0034).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::backends::{BackendError, ErrorKind, Leaves, Source};
+use crate::store::LeafReader;
+use crate::types::Cid;
+
+/// Leaves that share their syncs at a backend.
+pub(crate) const RUN: usize = 32;
+
+/// A leaf in a staging file, where a writer may change it at any time.
+pub(crate) struct Staged {
+    reader: LeafReader,
+    /// Of the bytes that were hashed: to hash them again for each backend would cost more
+    /// than to send them.
+    checksum: u64,
+}
+
+impl Staged {
+    pub fn new(reader: LeafReader, hashed: &[u8]) -> Self {
+        Self { reader, checksum: xxh3_64(hashed) }
+    }
+}
+
+#[derive(Default)]
+struct Run {
+    rows: Vec<(Cid, u64)>,
+    staged: HashMap<Cid, Staged>,
+}
+
+impl Source for Run {
+    fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
+        let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {why}"));
+        let leaf = self.staged.get(id).ok_or_else(|| invalid("not of this run".into()))?;
+        let bytes = leaf.reader.read().map_err(|error| invalid(error.to_string()))?;
+        let same = xxh3_64(&bytes) == leaf.checksum;
+        same.then_some(bytes).ok_or_else(|| invalid("changed since it was hashed".into()))
+    }
+}
+
+/// A run that was handed to the replicator.
+struct Begun {
+    leaves: Arc<Leaves>,
+    run: Arc<Run>,
+    /// No backend is going to read it later.
+    to_all: bool,
+}
+
+/// Of one staging. When it is dropped, what is not on its way yet is left to the commit.
+#[derive(Default)]
+pub(crate) struct Outgoing {
+    next: Run,
+    begun: Vec<Begun>,
+}
+
+impl Outgoing {
+    /// Adds a leaf; a run that is full goes to `send`, as [`crate::replication::Replicator::send_early`].
+    /// Gives leaves that nobody is going to read any more.
+    pub fn add(
+        &mut self,
+        row: (Cid, u64),
+        leaf: Staged,
+        send: impl FnOnce(&Arc<Leaves>) -> bool,
+    ) -> Vec<LeafReader> {
+        if self.next.staged.insert(row.0, leaf).is_none() {
+            self.next.rows.push(row);
+        }
+        if self.next.rows.len() == RUN {
+            let run = Arc::new(std::mem::take(&mut self.next));
+            let leaves = Arc::new(Leaves::new(run.rows.clone(), Arc::clone(&run) as _));
+            self.begun.push(Begun { to_all: send(&leaves), leaves, run });
+        }
+        let mut spent = Vec::new();
+        for ended in self.begun.extract_if(.., |begun| Arc::weak_count(&begun.leaves) == 0) {
+            if ended.to_all {
+                spent.extend(ended.run.staged.values().map(|leaf| leaf.reader.clone()));
+            }
+        }
+        spent
+    }
+}
