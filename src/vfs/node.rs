@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::{Errno, VfsError};
+use super::write::leaf_hashes::Hashes;
 use super::write::pending::Pending;
-use super::write::write_behind::Hashes;
 use crate::content::LeafSpan;
 use crate::metadata::InodeRecord;
 use crate::store::Staging;
@@ -16,7 +16,7 @@ use crate::types::Ino;
 const SHARDS: usize = 64;
 
 /// An inode that is open or dirty.
-pub(super) struct Node {
+pub(crate) struct Node {
     pub ino: Ino,
     pub state: RwLock<NodeState>,
     /// Open handles.
@@ -76,7 +76,7 @@ impl Node {
 /// Failures of commits. As Linux has it (`errseq_t`), each handle that was open
 /// at a failure is told of it once; when none was told, the next one is.
 #[derive(Default)]
-pub(super) struct Failures {
+pub(crate) struct Failures {
     count: u64,
     last: Option<(Errno, String)>,
     told: bool,
@@ -121,7 +121,7 @@ impl Failures {
 }
 
 /// What changes while it is open.
-pub(super) struct NodeState {
+pub(crate) struct NodeState {
     /// The row as readers see it: sizes and times of staged bytes are in it.
     pub record: InodeRecord,
     /// Size in the stored row: the difference is what quotas have as staged.
@@ -169,7 +169,7 @@ impl NodeState {
 }
 
 /// The inodes that are open or dirty.
-pub(super) struct NodeTable {
+pub(crate) struct NodeTable {
     shards: Vec<Mutex<HashMap<Ino, Arc<Node>>>>,
 }
 

@@ -1,11 +1,11 @@
 use std::sync::atomic::Ordering;
 
-use super::atime::lay_over;
-use super::file::HandleId;
 use crate::metadata::{InodeRecord, MetadataError};
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::Vfs;
+use crate::vfs::cache::pending_atimes::lay_over;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::HandleId;
 
 const SETUID: u32 = 0o4000;
 const SETGID: u32 = 0o2000;
@@ -155,7 +155,7 @@ impl Vfs {
             inode.ctime = now;
             Ok(())
         })?;
-        self.forget_record(ino);
+        self.inodes.invalidate(ino);
         if let (Some(node), Some(mut state)) = (&node, state.take()) {
             state.take_row(row);
             if let Some(mtime) = mtime {

@@ -2,8 +2,8 @@ use std::sync::atomic::Ordering;
 
 use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, RenameMode};
 use crate::types::{FileKind, Ino, Name};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
@@ -45,16 +45,16 @@ impl Vfs {
         self.refuse_read_only(&[parent])?;
         let _stripe = self.stripe(parent);
         let ino = self.namespace.next_ino()?;
-        let [seen, unborn] = [parent, ino].map(|ino| *self.changes_of(ino));
+        let [seen, unborn] = [parent, ino].map(|ino| self.inodes.version(ino));
         let created = self.namespace.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             // It is opened next.
-            self.keep_record(ino, created.inode.clone(), unborn);
+            self.inodes.insert(ino, created.inode.clone(), unborn);
         }
         match &created.directory {
             // The kernel asks for the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {
-                self.replace_record(parent, row.clone(), seen);
+                self.inodes.replace(parent, row.clone(), seen);
             }
             _ => self.reload(&[parent])?,
         }
@@ -150,13 +150,12 @@ impl Vfs {
         let mut held = None;
         let unused = &mut |ino| {
             held = None;
-            held = Some(self.changes_of(ino));
+            held = Some(self.inodes.lock(ino));
             self.nodes.get(ino).is_none() && !self.references.in_use()
         };
         let unlinked = self.namespace.unlink_unused(parent, name, self.now(), unused);
-        if let (Some(mut changes), Ok((removed, _))) = (held, &unlinked) {
-            *changes += 1;
-            self.records.remove(&removed.ino);
+        if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
+            guard.invalidate(removed.ino);
         }
         let (removed, reaped) = unlinked?;
         self.reload(&[parent])?;
@@ -177,7 +176,7 @@ impl Vfs {
         let removed = self.namespace.rmdir(parent, name, self.now())?;
         self.reload(&[parent])?;
         self.changed_below(parent)?;
-        self.directories.remove(&removed.ino);
+        self.directory_cids.remove(removed.ino);
         self.lost_name(removed)
     }
 

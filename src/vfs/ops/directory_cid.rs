@@ -1,7 +1,6 @@
 //! The CID of what is written now, of files and of whole directories.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -10,16 +9,13 @@ use crate::content::{DirectoryEntry, Link, build_directory, escape_name, leaf, s
 use crate::metadata::{DentryRecord, MetadataError};
 use crate::runtime::Step;
 use crate::types::{Block, FileKind, Ino, Name};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 
 /// Entries read at a time.
 const PAGE: usize = 1024;
 /// Entries of one step.
 const STEP_ENTRIES: usize = 1024;
-/// Trees that are walked at a time, each with the names of the directories that it
-/// is in. Who else asks waits without a thread, and often for the same answer.
-pub(crate) const WALKS: usize = 2;
 
 /// What was removed since its name was read is passed over.
 fn is_gone(error: VfsError) -> Result<(), VfsError> {
@@ -62,7 +58,7 @@ impl Vfs {
         ino: Ino,
     ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
         let vfs = Arc::clone(self);
-        let turn = Arc::new(Mutex::new(None));
+        let walk_permit = Arc::new(Mutex::new(None));
         let (mut committed, mut walk) = (self.options.read_only, None);
         move || {
             if let Some(walk) = &mut walk {
@@ -72,7 +68,7 @@ impl Vfs {
             if !committed {
                 committed = true;
                 if is_directory
-                    && let Some(link) = vfs.directories.get(&ino)
+                    && let Some(link) = vfs.directory_cids.get(ino)
                     && vfs.nodes.dirty_count() == 0
                 {
                     return Ok(Step::Done(link));
@@ -89,21 +85,22 @@ impl Vfs {
                 let link = vfs.leaf_link(ino)?;
                 return link.map(Step::Done).ok_or_else(|| Errno::INVAL.into());
             }
-            if let Some(link) = vfs.directories.get(&ino) {
+            if let Some(link) = vfs.directory_cids.get(ino) {
                 return Ok(Step::Done(link));
             }
-            if turn.lock().is_none() {
-                let (turns, turn) = (Arc::clone(&vfs.walks), Arc::clone(&turn));
+            if walk_permit.lock().is_none() {
+                let (acquire, walk_permit) =
+                    (vfs.directory_cids.walk_permit(), Arc::clone(&walk_permit));
                 return Ok(Step::wait(async move {
-                    let permit = turns.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
-                    *turn.lock() = Some(permit);
+                    let permit = acquire.await.map_err(|_| Errno::SHUTDOWN)?;
+                    *walk_permit.lock() = Some(permit);
                     Ok(())
                 }));
             }
             if !vfs.options.read_only {
                 vfs.persist()?;
             }
-            let version = vfs.tree_version.load(Ordering::Acquire);
+            let version = vfs.directory_cids.version();
             let stack = vec![vfs.frame(ino, String::new())?];
             vfs.walk_on(walk.insert(Walk { version, stack }))
         }
@@ -167,7 +164,7 @@ impl Vfs {
         if let Some((name, dentry)) = frame.children.next() {
             let name = escape_name(name.as_bytes());
             if dentry.kind == FileKind::Directory {
-                match self.directories.get(&dentry.ino) {
+                match self.directory_cids.get(dentry.ino) {
                     Some(link) => frame.built.push(DirectoryEntry { name, link }),
                     None => match self.frame(dentry.ino, name) {
                         Ok(frame) => stack.push(frame),
@@ -189,11 +186,7 @@ impl Vfs {
             Ok(())
         })?;
         self.store.append(&nodes)?;
-        // A change raises the version before it removes what is kept.
-        self.directories.insert(done.ino, link);
-        if self.tree_version.load(Ordering::Acquire) != *version {
-            self.directories.remove(&done.ino);
-        }
+        self.directory_cids.insert(done.ino, link, *version);
         Ok(match stack.last_mut() {
             Some(parent) => {
                 parent.built.push(DirectoryEntry { name: done.name, link });

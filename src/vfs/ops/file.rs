@@ -1,92 +1,26 @@
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::io::Errno;
 
-use super::last_read::Said;
 use crate::content::Link;
 use crate::metadata::{ContentCommit, ContentRecord};
 use crate::replication::{Policy, WaitOn};
 use crate::store::{Staging, StagingOptions};
 use crate::types::{FileKind, Ino};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::{Handle, HandleId, OpenOptions};
 use crate::vfs::node::{Node, NodeState};
-use crate::vfs::read::readahead::{Ahead, Reading};
+use crate::vfs::read::content::Base;
+use crate::vfs::read::prefetch::Reading;
 
 /// Bytes that a copy between files holds.
 const COPY_BYTES: usize = 1 << 20;
 /// Bytes of one request to copy: its caller cannot be interrupted meanwhile, and
 /// asks again for what is left.
 const COPY_MOST: u64 = 32 << 20;
-
-/// Names an open file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct HandleId(pub u64);
-
-/// How a file is opened.
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag of open(2)")]
-#[derive(Debug, Clone, Copy, Default)]
-pub struct OpenOptions {
-    /// For writing.
-    pub write: bool,
-    /// Cut to nothing first.
-    pub truncate: bool,
-    /// Every write goes to the end.
-    pub append: bool,
-    /// Reading moves no time (`O_NOATIME`).
-    pub no_access_time: bool,
-}
-
-pub(crate) struct Handle {
-    pub node: Arc<Node>,
-    options: OpenOptions,
-    /// Changes that were made through it.
-    changes: AtomicU64,
-    /// So many of them a close has seen through to its end. One that is under way counts for
-    /// nothing: a fork closes the same descriptor beside its parent, and both have to wait.
-    flushed: AtomicU64,
-    /// A wait on it was cut off by a signal.
-    pub cut: AtomicBool,
-    /// Failures of the file that this handle was told of.
-    pub seen: AtomicU64,
-    ahead: Ahead,
-    said: Said,
-}
-
-impl Handle {
-    /// What it changed is for its close.
-    pub fn wrote(&self) {
-        self.changed();
-        self.cut.store(false, Ordering::Release);
-    }
-
-    /// Its next close has something to do.
-    pub fn changed(&self) {
-        self.changes.fetch_add(1, Ordering::AcqRel);
-    }
-
-    /// What a close that begins now tells [`Handle::was_flushed`]; `None` when it has nothing to do.
-    pub fn unflushed(&self) -> Option<u64> {
-        let changes = self.changes.load(Ordering::Acquire);
-        (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
-    }
-
-    pub fn was_flushed(&self, changes: u64) {
-        self.flushed.fetch_max(changes, Ordering::AcqRel);
-    }
-
-    /// A failure of an earlier commit that this handle was not told of.
-    pub fn deliver(&self) -> Result<(), VfsError> {
-        self.node.failures.lock().deliver(Some(&self.seen))
-    }
-
-    /// It was told of all failures until now.
-    pub fn was_told(&self) {
-        self.node.failures.lock().was_told(&self.seen);
-    }
-}
 
 impl Vfs {
     pub(crate) fn handle(&self, id: HandleId) -> Result<Arc<Handle>, VfsError> {
@@ -108,9 +42,7 @@ impl Vfs {
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
         let id = HandleId(self.next_handle.fetch_add(1, Ordering::Relaxed));
-        let seen = AtomicU64::new(node.failures.lock().seen_at_open());
-        let (changes, flushed, cut, ahead, said) = Default::default();
-        let handle = Arc::new(Handle { node, options, changes, flushed, cut, seen, ahead, said });
+        let handle = Arc::new(Handle::new(node, options));
         self.handles.write().insert(id.0, Arc::clone(&handle));
         if options.truncate {
             let cut = self.truncate_node(&handle.node, 0, Some(&handle.seen));
@@ -274,10 +206,7 @@ impl Vfs {
         node: &Arc<Node>,
         state: &mut NodeState,
         len: u64,
-        apply: impl FnOnce(
-            &mut Staging,
-            &crate::vfs::read::content::Base<'_>,
-        ) -> Result<(), crate::store::StoreError>,
+        apply: impl FnOnce(&mut Staging, &Base<'_>) -> Result<(), crate::store::StoreError>,
     ) -> Result<(), VfsError> {
         if state.record.kind != FileKind::File {
             return Err(Errno::INVAL.into());
@@ -515,7 +444,7 @@ impl Vfs {
         }
         state.take_row(self.namespace.inode(target.ino)?);
         drop(state);
-        self.forget_record(target.ino);
+        self.inodes.invalidate(target.ino);
         if enqueued {
             self.replicator.submit(&[root]);
         }

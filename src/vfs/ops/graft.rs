@@ -4,48 +4,40 @@
 //! finds none), and comes to be with the attributes from before.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::RwLock;
-
+use crate::content::Link;
 use crate::metadata::{Created, InodeRecord, NewNode, SNAPSHOTS_FOLDER, SetAttributes};
 use crate::types::{FileKind, Ino, Name};
-use crate::vfs::cache::negative_dentries::Absences;
+use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::error::VfsError;
-use crate::vfs::{GraftContent, Vfs};
+use crate::vfs::filesystem::Vfs;
 
-/// What is being made now.
-#[derive(Default)]
-pub(crate) struct Makings {
-    /// Begun and ended ones, ever.
-    changes: AtomicU64,
-    /// How many are in the list: who looks up takes no lock while there is none.
-    count: AtomicU64,
-    /// The directory in which each makes a name, and a number below which it makes
-    /// no inode.
-    under_way: RwLock<Vec<(Ino, Ino)>>,
-    absences: Absences,
+/// A content that an import has put into the store.
+#[derive(Debug, Clone)]
+pub struct GraftContent {
+    /// Root, size, tsize.
+    pub link: Link,
+    /// Blocks in the DAG.
+    pub blocks: u64,
+    /// Profile name (empty: the volume's).
+    pub profile: String,
 }
+
+/// What an import makes has a name that begins so until it is whole. No kernel
+/// keeps such a name: it goes behind its back.
+pub const HIDDEN: &str = ".cairn-import-";
 
 /// Something is made behind the kernel's back until this is dropped.
 pub struct Making {
     pub(crate) vfs: Arc<Vfs>,
-    place: (Ino, Ino),
+    scope: CreateScope,
 }
 
 impl Drop for Making {
     fn drop(&mut self) {
-        let makings = &self.vfs.makings;
-        // First: who misses the entry below sees this.
-        makings.changes.fetch_add(1, Ordering::SeqCst);
-        let mut under_way = makings.under_way.write();
-        if let Some(at) = under_way.iter().position(|place| *place == self.place) {
-            under_way.swap_remove(at);
-            makings.count.fetch_sub(1, Ordering::SeqCst);
-        }
-        drop(under_way);
-        self.vfs.names_changed_behind(self.place.0);
+        self.vfs.makings.end(self.scope);
+        self.vfs.names_changed_behind(self.scope.parent);
     }
 }
 
@@ -83,9 +75,7 @@ impl Making {
         vfs.changed_below(parent)?;
         Ok(created.ino)
     }
-}
 
-impl Making {
     /// Gives what was just made the owner, mode and xattrs of what it is to replace.
     ///
     /// # Errors
@@ -116,31 +106,19 @@ impl Vfs {
         reason = "a lease ends by the kernel's clock, without a word"
     )]
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
-        let place = (parent, self.namespace.numbers_from());
-        let mut under_way = self.makings.under_way.write();
-        under_way.push(place);
-        self.makings.count.fetch_add(1, Ordering::SeqCst);
-        drop(under_way);
-        self.makings.changes.fetch_add(1, Ordering::SeqCst);
-        std::thread::sleep(self.makings.absences.left(parent, name.as_bytes(), Instant::now()));
-        Making { vfs: Arc::clone(self), place }
+        let scope = CreateScope { parent, first_ino: self.namespace.numbers_from() };
+        std::thread::sleep(self.makings.begin(scope, name.as_bytes()));
+        Making { vfs: Arc::clone(self), scope }
     }
 
     /// To be taken before attributes are read that the kernel may keep.
     pub fn seen(&self) -> u64 {
-        self.makings.changes.load(Ordering::SeqCst)
+        self.makings.version()
     }
 
     /// Whether the kernel may keep attributes that were read after `seen`.
     pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
-        let makings = &self.makings;
-        let made = makings.count.load(Ordering::SeqCst) > 0
-            && makings
-                .under_way
-                .read()
-                .iter()
-                .any(|(parent, first)| ino == *parent || ino >= *first);
-        !made && makings.changes.load(Ordering::SeqCst) == seen
+        self.makings.may_cache(ino, seen)
     }
 
     /// For how long the kernel may keep that a name was not found after `seen`, if at all.
@@ -149,9 +127,7 @@ impl Vfs {
         if directory == Ino::ROOT && name == SNAPSHOTS_FOLDER {
             return None;
         }
-        // In this order: a making that begins meanwhile finds the lease, or is found here.
-        let lease = self.makings.absences.miss(directory, name, Instant::now());
-        lease.filter(|_| self.may_keep(directory, seen))
+        self.makings.negative_lease(directory, name, seen)
     }
 
     fn fill_graft(

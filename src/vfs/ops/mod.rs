@@ -1,14 +1,14 @@
 //! The filesystem operations: the methods of `Vfs` that FUSE and the admin layer call.
 
-pub(super) mod atime;
+mod atime;
 pub(super) mod attr;
 pub(super) mod dir;
-pub(super) mod directory_cid;
-pub(super) mod file;
+mod directory_cid;
+mod file;
 pub(super) mod graft;
-pub(super) mod last_read;
+mod last_read;
 mod orphans;
-pub(super) mod policy;
+mod policy;
 mod quota;
 mod snapshots;
 mod steps;

@@ -5,12 +5,12 @@
 
 use std::sync::atomic::Ordering;
 
-use super::file::{HandleId, OpenOptions};
 use crate::metadata::{InodeRecord, MetadataError, NewNode, Removed};
 use crate::runtime::failpoint;
 use crate::types::{FileKind, Ino, Name};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::{HandleId, OpenOptions};
 
 /// How often a lookup restarts because the name was replaced while it ran.
 const LOOKUP_ATTEMPTS: usize = 64;
@@ -133,7 +133,7 @@ impl Vfs {
             node.pending.clear();
         }
         self.namespace.reap(ino)?;
-        self.forget_record(ino);
+        self.inodes.invalidate(ino);
         if node.is_some() {
             failpoint::reach("vfs.orphan.reaped");
             self.nodes.remove(ino);

@@ -8,17 +8,14 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex, RwLock};
 use rustix::io::Errno;
 
 use crate::metadata::{EventKind, InodeRecord, MetadataError, merge_policies};
 use crate::replication::{Assignment, Policy, ReplicationError, expression, split_rule};
 use crate::types::{Cid, FileKind, Ino, printable_path};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 
 /// Contents of one transaction.
 const BATCH: usize = 512;
@@ -27,99 +24,6 @@ const REMEMBERED: usize = 1 << 20;
 /// Names that are looked at for the path of one that is set by an attribute: in a large
 /// directory it would take longer than the change itself.
 const NAMED_WITHIN: u64 = 4096;
-/// After a walk failed.
-const AGAIN: Duration = Duration::from_mins(1);
-
-#[derive(Default)]
-struct Wake {
-    asked: bool,
-    stopped: bool,
-}
-
-#[derive(Default)]
-struct Shared {
-    wake: Mutex<Wake>,
-    changed: Condvar,
-}
-
-/// Walks that follow changes of policies.
-#[derive(Default)]
-pub(crate) struct Policies {
-    shared: Arc<Shared>,
-    /// Held over the walks that are due.
-    walking: Mutex<()>,
-    /// Some inode may have a policy of its own.
-    ruled: AtomicBool,
-    /// Rises when the policy of an inode may have become another.
-    changes: AtomicU64,
-    /// Names that inodes use and nobody defines.
-    undefined: RwLock<BTreeSet<String>>,
-}
-
-impl Drop for Policies {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-impl Policies {
-    pub fn stop(&self) {
-        self.shared.wake.lock().stopped = true;
-        self.shared.changed.notify_all();
-    }
-
-    fn wake(&self) {
-        self.shared.wake.lock().asked = true;
-        self.shared.changed.notify_all();
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.shared.wake.lock().stopped
-    }
-
-    /// Starts the thread; it takes up what was due before.
-    pub fn start(vfs: &Arc<Vfs>) -> Result<(), VfsError> {
-        let due = !vfs.namespace.walks_due()?.is_empty();
-        vfs.policies.ruled.store(due, Ordering::Release);
-        vfs.policies.shared.wake.lock().asked = true;
-        let (shared, weak) = (Arc::clone(&vfs.policies.shared), Arc::downgrade(vfs));
-        let work = move || {
-            let mut pause = None;
-            loop {
-                {
-                    let mut wake = shared.wake.lock();
-                    while !wake.asked && !wake.stopped {
-                        match pause {
-                            Some(pause)
-                                if shared.changed.wait_for(&mut wake, pause).timed_out() =>
-                            {
-                                break;
-                            }
-                            Some(_) => {}
-                            None => shared.changed.wait(&mut wake),
-                        }
-                    }
-                    if wake.stopped {
-                        return;
-                    }
-                    wake.asked = false;
-                }
-                let Some(vfs) = weak.upgrade() else { return };
-                let walked = vfs.walk_due();
-                if shared.wake.lock().stopped {
-                    return;
-                }
-                pause = walked.err().map(|error| {
-                    tracing::warn!(%error, "contents do not follow their policies yet; it is tried again");
-                    AGAIN
-                });
-            }
-        };
-        let started = std::thread::Builder::new().name("cairn-policy".into()).spawn(work);
-        started.map_err(|e| VfsError::Replication(e.into()))?;
-        Ok(())
-    }
-}
 
 /// Digests are uniform: their first bytes tell contents apart. A clash would
 /// keep a policy too many, never one too few.
@@ -167,6 +71,14 @@ impl Walk<'_> {
 }
 
 impl Vfs {
+    /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
+    pub(crate) fn start_policy_walker(self: &Arc<Self>) -> Result<(), VfsError> {
+        let due = !self.namespace.walks_due()?.is_empty();
+        let weak = Arc::downgrade(self);
+        let started = self.policies.start(due, move || Some(weak.upgrade()?.walk_due()));
+        started.map_err(|e| VfsError::Replication(e.into()))
+    }
+
     /// The volume's policy for what is written from now on, with this mount's
     /// options over it.
     pub fn set_policy(&self, policy: Policy) {
@@ -176,12 +88,12 @@ impl Vfs {
 
     /// Commits that are under way look at their policy again.
     fn policy_changed(&self) {
-        self.policies.changes.fetch_add(1, Ordering::AcqRel);
+        self.policies.note_change();
     }
 
     /// What [`Vfs::policy_changed`] counts.
     pub(crate) fn policy_changes(&self) -> u64 {
-        self.policies.changes.load(Ordering::Acquire)
+        self.policies.version()
     }
 
     /// Definitions changed: names are looked for again.
@@ -193,7 +105,7 @@ impl Vfs {
     /// Names of policies that files and directories use and nobody defines.
     pub fn undefined_policies(&self) -> Vec<String> {
         let candidates = self.replicator.policies().undefined();
-        self.policies.undefined.read().intersection(&candidates).cloned().collect()
+        self.policies.undefined_among(&candidates)
     }
 
     /// The policy that holds for an inode: the volume's, and over it what is set at
@@ -272,7 +184,7 @@ impl Vfs {
     }
 
     fn has_rules(&self) -> bool {
-        self.policies.ruled.load(Ordering::Acquire) || !self.replicator.policies().is_plain()
+        self.policies.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
     /// The number of rules; 0 when there is none left for them.
@@ -430,7 +342,7 @@ impl Vfs {
             self.walk_due()?;
         }
         self.policies.stop();
-        let _alone = self.policies.walking.lock();
+        let _alone = self.policies.lock_walks();
         self.replicator.plan_recovered()?;
         for (ino, token) in self.namespace.walks_due()? {
             self.namespace.walk_done(ino, token)?;
@@ -439,7 +351,7 @@ impl Vfs {
     }
 
     fn walk_due(&self) -> Result<(), VfsError> {
-        let _alone = self.policies.walking.lock();
+        let _alone = self.policies.lock_walks();
         loop {
             let due = self.namespace.walks_due()?;
             if due.is_empty() {
@@ -469,7 +381,7 @@ impl Vfs {
         for name in &used {
             tracing::warn!(name, "files use a policy that is not defined: what they inherit holds");
         }
-        *self.policies.undefined.write() = used;
+        self.policies.set_undefined(used);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 use crate::metadata::{MetadataError, QuotaLimits, QuotaUsage};
 use crate::types::Ino;
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 
 impl Vfs {
     /// Sets a directory's quota; returns when it holds, what is written and not

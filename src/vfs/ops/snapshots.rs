@@ -3,8 +3,8 @@ use rustix::io::Errno;
 use super::graft::Making;
 use crate::metadata::{MetadataError, SnapshotNote, TreeCounts};
 use crate::types::{Ino, Name, printable_path};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 
 /// Told how far it is; an error ends it.
 type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
@@ -46,16 +46,16 @@ impl Vfs {
             return Err(Errno::BUSY.into());
         }
         let removed = self.namespace.remove_snapshot(name, self.now());
-        self.records.retain(|ino, _| !is_of_it(ino));
-        self.directories.retain(|ino, _| !is_of_it(ino));
+        self.inodes.remove_matching(is_of_it);
+        self.directory_cids.remove_matching(is_of_it);
         self.snapshots_changed();
         removed?;
         Ok(self.namespace.engine().persist()?)
     }
 
     fn snapshots_changed(&self) {
-        self.forget_record(Ino::SNAPSHOTS);
-        self.directories.remove(&Ino::SNAPSHOTS);
+        self.inodes.invalidate(Ino::SNAPSHOTS);
+        self.directory_cids.remove(Ino::SNAPSHOTS);
         self.names_changed_behind(Ino::SNAPSHOTS);
     }
 }

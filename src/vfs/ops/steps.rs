@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use super::file::HandleId;
 use crate::replication::Policy;
 use crate::runtime::{Bridge, Step};
 use crate::types::Ino;
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
-use crate::vfs::read::demand_fetch::Brought;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::HandleId;
+use crate::vfs::read::fetched_blocks::Brought;
 
 /// What is next.
 enum Stage {

@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 
 use rustix::io::Errno;
 
-use super::file::{Handle, HandleId};
 use crate::replication::{Level, OnDegraded, Policy, ReplicationError, WaitOn};
 use crate::runtime::{Step, failpoint};
 use crate::types::Cid;
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::{Handle, HandleId};
 
 /// How often who syncs waits for a content that is replaced by another meanwhile.
 const ROUNDS: u32 = 64;

@@ -1,11 +1,12 @@
 use std::sync::Arc;
 
+use rustix::io::Errno;
+
 use crate::metadata::{PinState, Principal, TreeCheck};
 use crate::runtime::{Step, User};
 use crate::types::{Acl, FileKind, Ino, acl};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
-use rustix::io::Errno;
+use crate::vfs::filesystem::Vfs;
 
 const PREFIX: &[u8] = b"user.cairn.";
 /// What a name may begin with.

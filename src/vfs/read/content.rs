@@ -7,8 +7,8 @@ use crate::content::{ContentError, LeafSpan, Link, Node as DagNode, Run, parse_n
 use crate::metadata::InodeRecord;
 use crate::store::{BaseReader, SealedLeaf, StoreError};
 use crate::types::{Cid, Ino, cid};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::NodeState;
 
 /// Files up to this many leaves keep their list while they are open (80 bytes

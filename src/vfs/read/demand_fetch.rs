@@ -7,63 +7,24 @@
 //! scope is the thread's: a read deep below a staging finds it there.
 
 use std::cell::RefCell;
-use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use parking_lot::{Mutex, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use rustix::io::Errno;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 
+use super::fetched_blocks::Brought;
 use crate::content::ContentError;
 use crate::replication::{Wanted, Whereabouts};
 use crate::runtime::{Held, Step};
 use crate::store::StoreError;
 use crate::types::{Cid, Ino, Name};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
-
-/// Bytes of blocks that a request keeps when the store has no place for them; one
-/// request at a time does.
-const KEPT_BYTES: usize = 8 << 20;
-
-/// What a request has brought from elsewhere, for its next try: the store has it,
-/// or it is kept here.
-#[derive(Clone, Default)]
-pub struct Brought(Arc<Mutex<Blocks>>);
-
-#[derive(Default)]
-struct Blocks {
-    kept: VecDeque<(Cid, Bytes)>,
-    bytes: usize,
-    seen: HashSet<Cid>,
-    /// The turn to keep blocks.
-    turn: Option<OwnedSemaphorePermit>,
-}
-
-impl Brought {
-    fn get(&self, id: &Cid) -> Option<Bytes> {
-        let blocks = self.0.lock();
-        blocks.kept.iter().find(|(kept, _)| kept == id).map(|(_, data)| data.clone())
-    }
-
-    fn keeps(&self) -> bool {
-        self.0.lock().turn.is_some()
-    }
-
-    fn put(&self, id: Cid, data: Bytes) {
-        let mut blocks = self.0.lock();
-        blocks.bytes += data.len();
-        blocks.kept.push_back((id, data));
-        while blocks.bytes > KEPT_BYTES && blocks.kept.len() > 1 {
-            let gone = blocks.kept.pop_front().map_or(0, |(_, data)| data.len());
-            blocks.bytes -= gone;
-        }
-    }
-}
 
 struct Scope {
     brought: Brought,
@@ -122,11 +83,7 @@ impl Vfs {
                 }));
             }
         };
-        let again = {
-            let mut blocks = brought.0.lock();
-            let new = lacking.iter().filter(|wanted| blocks.seen.insert(wanted.cid)).count();
-            new < lacking.len()
-        };
+        let again = brought.note_missing(&lacking);
         if again && brought.keeps() {
             return Err(StoreError::NoSpace.into());
         }
@@ -150,7 +107,7 @@ impl Vfs {
                     }
                 }
                 let turn = turns.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
-                brought.0.lock().turn = Some(turn);
+                brought.set_permit(turn);
             }
             for wanted in lacking {
                 let id = wanted.cid;

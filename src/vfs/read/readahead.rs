@@ -7,15 +7,12 @@
 //! Nothing here waits: where memory has no room the reader asks for less ahead. A file
 //! that is here costs a look at three numbers a read.
 
-use std::ops::{ControlFlow, Range};
-use std::slice::from_ref;
+use std::ops::Range;
 
 use parking_lot::Mutex;
 
-use crate::content::{ContentError, LeafSpan, Link, Run, runs};
-use crate::replication::{Wanted, Whereabouts};
+use crate::replication::Whereabouts;
 use crate::types::Cid;
-use crate::vfs::Vfs;
 
 /// Bytes that are asked for at a time at most: with those that the reader is in, twice
 /// as much is on its way.
@@ -31,6 +28,33 @@ pub(crate) struct Ahead {
     stream: Mutex<Stream>,
     /// Of the content with this root.
     whereabouts: Mutex<Option<(Cid, Whereabouts)>>,
+}
+
+impl Ahead {
+    /// Records a read, and returns the range to prefetch, if any. See [`Stream::read`].
+    pub fn next_batch(
+        &self,
+        at: &Range<u64>,
+        size: u64,
+        leaf: u64,
+        lacked: bool,
+    ) -> Option<Range<u64>> {
+        self.stream.lock().read(at, size, leaf, lacked)
+    }
+
+    /// Records how much of a batch was requested. See [`Stream::asked_for`].
+    pub fn asked_for(&self, batch: &Range<u64>, until: u64, sent: bool) {
+        self.stream.lock().asked_for(batch, until, sent);
+    }
+
+    /// The replica locations of a content. `find` runs only when the root has changed.
+    pub fn locations(&self, root: Cid, find: impl FnOnce() -> Whereabouts) -> Whereabouts {
+        let mut known = self.whereabouts.lock();
+        if known.as_ref().is_none_or(|(cached, _)| *cached != root) {
+            *known = Some((root, find()));
+        }
+        known.as_ref().map(|(_, whereabouts)| whereabouts.clone()).unwrap_or_default()
+    }
 }
 
 /// Reads in order.
@@ -95,105 +119,6 @@ impl Stream {
                 (self.cold, self.here) = (false, 0);
             }
         }
-    }
-}
-
-/// A file's content, for who reads ahead in it.
-pub(crate) struct Reading<'r> {
-    pub root: Cid,
-    pub size: u64,
-    /// Its leaves, where they are listed.
-    pub leaves: Option<&'r [LeafSpan]>,
-}
-
-impl Vfs {
-    /// A read of `at` was tried; sends for what its reader will want next.
-    pub(crate) fn read_ahead(
-        &self,
-        ahead: &Ahead,
-        reading: &Reading<'_>,
-        at: &Range<u64>,
-        lacked: bool,
-    ) {
-        let leaf = u64::from(self.options.profile.chunk_size);
-        let batch = ahead.stream.lock().read(at, reading.size, leaf, lacked);
-        let Some(batch) = batch else { return };
-        let whereabouts = {
-            let mut known = ahead.whereabouts.lock();
-            if known.as_ref().is_none_or(|(root, _)| *root != reading.root) {
-                *known = Some((reading.root, self.whereabouts_of(&reading.root)));
-            }
-            known.as_ref().map(|(_, whereabouts)| whereabouts.clone()).unwrap_or_default()
-        };
-        let (until, sent) = self.send_ahead(reading, &batch, &whereabouts);
-        ahead.stream.lock().asked_for(&batch, until, sent);
-    }
-
-    /// Where a content lies, as far as that is known.
-    pub(crate) fn whereabouts_of(&self, root: &Cid) -> Whereabouts {
-        self.replicator.whereabouts(root).unwrap_or_else(|error| {
-            tracing::debug!(%error, cid = %root, "where a content lies is not known");
-            Whereabouts::default()
-        })
-    }
-
-    /// Sends for the leaves that begin in `batch` and are not here. Up to where, and
-    /// whether any was not.
-    fn send_ahead(
-        &self,
-        reading: &Reading<'_>,
-        batch: &Range<u64>,
-        whereabouts: &Whereabouts,
-    ) -> (u64, bool) {
-        let mut sent = false;
-        let mut send = |wanted: Wanted| {
-            // A disk that fails to answer is the reader's to tell.
-            if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
-                return true;
-            }
-            sent = true;
-            self.replicator.ahead(&wanted, false)
-        };
-        let wanted = |cid: Cid| Wanted { whereabouts: whereabouts.clone(), ..Wanted::new(cid) };
-        let mut until = batch.end;
-        let mut span = |span: &LeafSpan| {
-            let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
-            if span.offset < batch.start || send(wanted) {
-                return ControlFlow::Continue(());
-            }
-            until = span.offset;
-            ControlFlow::Break(())
-        };
-        if let Some(leaves) = reading.leaves {
-            let first = leaves.partition_point(|span| span.offset < batch.start);
-            for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
-                if span(leaf).is_break() {
-                    break;
-                }
-            }
-            return (until, sent);
-        }
-        let link = Link { cid: reading.root, size: reading.size, tsize: 0 };
-        let mut node = None;
-        let mut load = |id: &Cid| {
-            if let Ok(Some(data)) = self.replicator.here(id) {
-                return Ok(data);
-            }
-            node = Some(*id);
-            Err(ContentError::Missing(*id))
-        };
-        let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
-            Ok(match run {
-                Run::Leaf(leaf) => span(&leaf),
-                Run::Hole(_) => ControlFlow::Continue(()),
-            })
-        });
-        if let (Err(_), Some(node)) = (walked, node) {
-            // What is below it is known once it is here.
-            send(wanted(node));
-            until = batch.start;
-        }
-        (until, sent)
     }
 }
 

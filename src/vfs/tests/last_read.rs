@@ -71,7 +71,7 @@ fn where_no_tier_counts_from_reads_none_is_recorded() {
 
 #[test]
 fn very_many_contents_wait_in_bounded_memory() {
-    let waiting = crate::vfs::ops::last_read::LastRead::default();
+    let waiting = crate::vfs::cache::pending_reads::LastRead::default();
     for n in 0..20_000u32 {
         waiting.put(crate::types::cid::of_raw(&n.to_le_bytes()), 1000);
     }

@@ -13,7 +13,7 @@ use crate::metadata::{CopyRecord, CopyState};
 use crate::runtime::{Shutdown, Step};
 use crate::store::IndexChange;
 use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::vfs::read::demand_fetch::Brought;
+use crate::vfs::read::fetched_blocks::Brought;
 use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 const LEAF: usize = 16_384;

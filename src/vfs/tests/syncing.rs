@@ -13,7 +13,7 @@ use crate::metadata::RenameMode;
 use crate::replication::ReplicationError;
 use crate::runtime::{Shutdown, Step};
 use crate::types::{FileKind, Ino, Name, cid};
-use crate::vfs::read::demand_fetch::Brought;
+use crate::vfs::read::fetched_blocks::Brought;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
 const WRITE: OpenOptions =

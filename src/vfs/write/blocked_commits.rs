@@ -4,14 +4,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::commit::{Done, Request, tell};
+use super::committer::Done;
 use crate::types::Ino;
-use crate::vfs::Vfs;
-use crate::vfs::error::VfsError;
 
 /// Files whose blocks are on their way at a time; the others wait for their turn.
 const AT_ONCE: usize = 256;
@@ -28,33 +25,29 @@ impl Default for Bringing {
     }
 }
 
-impl Vfs {
-    /// A file needs a block that is not here: it is brought while others are
-    /// committed, and then the file is tried again.
-    pub(crate) fn commit_after(
-        self: &Arc<Self>,
-        wait: BoxFuture<'static, Result<(), VfsError>>,
-        mut request: Request,
-    ) {
-        let ino = request.node.ino;
-        let mut files = self.bringing.files.lock();
-        match files.entry(ino) {
-            Entry::Occupied(mut others) => return others.get_mut().append(&mut request.dones),
-            Entry::Vacant(none) => drop(none.insert(std::mem::take(&mut request.dones))),
+impl Bringing {
+    /// Registers the waiters of a blocked commit. Returns false if the file's blocks are already
+    /// being fetched; that fetch then notifies these waiters too.
+    pub fn register(&self, ino: Ino, waiters: &mut Vec<Done>) -> bool {
+        match self.files.lock().entry(ino) {
+            Entry::Occupied(mut others) => {
+                others.get_mut().append(waiters);
+                false
+            }
+            Entry::Vacant(none) => {
+                none.insert(std::mem::take(waiters));
+                true
+            }
         }
-        drop(files);
-        let (vfs, turns) = (Arc::downgrade(self), Arc::clone(&self.bringing.turns));
-        self.replicator.bridge().spawn(async move {
-            // It is never closed.
-            let turn = turns.acquire().await;
-            let brought = wait.await;
-            drop(turn);
-            // Who waits is told by its end that the volume is gone.
-            let Some(vfs) = vfs.upgrade() else { return };
-            request.dones = vfs.bringing.files.lock().remove(&ino).unwrap_or_default();
-            let Err(error) = brought else { return vfs.committer.push_request(request) };
-            vfs.commit_failed(&request.node, &error);
-            tell(request.dones, &Err((error.errno(), error.to_string())));
-        });
+    }
+
+    /// Returns the waiters that were registered for a file whose fetch has ended.
+    pub fn take_waiters(&self, ino: Ino) -> Vec<Done> {
+        self.files.lock().remove(&ino).unwrap_or_default()
+    }
+
+    /// The semaphore that limits concurrent fetches. It is never closed.
+    pub fn permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.turns)
     }
 }

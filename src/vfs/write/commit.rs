@@ -6,19 +6,18 @@
 //! waits, and none is lost. A failure stays with the file, which keeps its
 //! staged bytes and is tried again.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLockWriteGuard};
+use parking_lot::RwLockWriteGuard;
 use tokio::sync::oneshot;
 
-use super::batch_delay::Linger;
-use super::write_behind::Hashes;
+use super::committer::{Committer, Request, tell};
+use super::leaf_hashes::Hashes;
 use crate::content::{Changed, ContentError, Link, holes, rebuild};
 use crate::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, VerifyMethod,
@@ -28,59 +27,9 @@ use crate::store::{PackTicket, SealedLeaf, StagedLeaves, Staging};
 use crate::telemetry;
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Timestamp};
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
-use crate::vfs::read::demand_fetch::Brought;
-use crate::vfs::{GraftContent, Vfs};
-
-/// Files of one batch.
-const BATCH_FILES: usize = 256;
-/// A file above this many bytes is a batch of its own.
-const LARGE_BYTES: u64 = 16 << 20;
-/// Threads that commit.
-const THREADS: usize = 2;
-/// Files that wait before who adds one more waits, too, and how long.
-const WAITING: usize = 8192;
-/// With so many none lingers.
-const CROWDED: usize = WAITING - 4 * BATCH_FILES;
-const FULL_WAIT: Duration = Duration::from_secs(2);
-
-/// How a commit ended, for who waits for it.
-pub(crate) type Outcome = Result<(), (crate::vfs::error::Errno, String)>;
-pub(crate) type Done = oneshot::Sender<Outcome>;
-
-pub(crate) struct Request {
-    pub node: Arc<Node>,
-    pub dones: Vec<Done>,
-    /// Blocks of what is below it that were not here at an earlier try.
-    brought: Brought,
-}
-
-#[derive(Default)]
-struct Queue {
-    waiting: VecDeque<Request>,
-    linger: Linger,
-    /// Somebody waits for one, or memory is short: no lingering.
-    hurried: bool,
-    started: bool,
-    stopped: bool,
-}
-
-impl Queue {
-    /// How long to linger; `None` when it is time.
-    fn linger(&self) -> Option<Duration> {
-        let is_due = self.hurried || self.stopped || self.waiting.len() >= CROWDED;
-        self.linger.left(Instant::now()).filter(|_| !is_due)
-    }
-}
-
-/// The queue of files to commit.
-#[derive(Default)]
-pub(crate) struct Committer {
-    queue: Mutex<Queue>,
-    wake: Condvar,
-    /// The queue became shorter.
-    room: Condvar,
-}
+use crate::vfs::ops::graft::GraftContent;
 
 /// What hashing a file gave.
 struct Hashed {
@@ -93,123 +42,6 @@ struct Hashed {
     appended: PackTicket,
 }
 
-impl Committer {
-    /// Starts the threads; they end when the vfs is gone or closed.
-    pub fn start(vfs: &Arc<Vfs>) -> Result<(), VfsError> {
-        for _ in 0..THREADS {
-            let weak = Arc::downgrade(vfs);
-            let started =
-                std::thread::Builder::new().name("cairn-commit".into()).spawn(move || work(&weak));
-            started.map_err(|e| VfsError::Replication(e.into()))?;
-        }
-        vfs.committer.queue.lock().started = true;
-        Ok(())
-    }
-
-    pub fn stop(&self) {
-        self.queue.lock().stopped = true;
-        self.wake.notify_all();
-        self.room.notify_all();
-    }
-
-    /// Forgets what waits, as a crash does.
-    #[cfg(test)]
-    pub fn abandon(&self) {
-        let mut queue = self.queue.lock();
-        queue.stopped = true;
-        queue.waiting.clear();
-        self.wake.notify_all();
-    }
-
-    fn push(&self, node: &Arc<Node>, done: Option<Done>) {
-        if done.is_none() && node.queued.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        if done.is_none() {
-            self.wait_for_room();
-        }
-        let dones = done.into_iter().collect();
-        self.push_request(Request { node: Arc::clone(node), dones, brought: Brought::default() });
-    }
-
-    /// Who adds to a queue that is full waits, for so long that the disk gets on
-    /// with it, and no longer: it may be stuck.
-    fn wait_for_room(&self) {
-        let mut queue = self.queue.lock();
-        let until = Instant::now() + FULL_WAIT;
-        // Nobody takes from it before the threads have begun.
-        while queue.waiting.len() >= WAITING && queue.started && !queue.stopped {
-            if self.room.wait_until(&mut queue, until).timed_out() {
-                return;
-            }
-        }
-    }
-
-    pub fn push_request(&self, request: Request) {
-        let in_memory =
-            |state: &NodeState| state.staging.as_ref().is_none_or(Staging::is_in_memory);
-        let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
-        let mut queue = self.queue.lock();
-        queue.hurried |= !request.dones.is_empty();
-        queue.linger.note(Instant::now(), is_small);
-        queue.waiting.push_back(request);
-        // Who lingers looks again by itself.
-        if queue.waiting.len() == 1 || queue.linger().is_none() {
-            self.wake.notify_one();
-        }
-    }
-
-    /// Memory is short.
-    fn hurry(&self) {
-        self.queue.lock().hurried = true;
-        self.wake.notify_one();
-    }
-
-    /// The next batch, of so many bytes in memory; `None` to look whether the vfs
-    /// still lives.
-    fn take(&self, most_bytes: u64) -> Option<Vec<Request>> {
-        let mut queue = self.queue.lock();
-        if queue.waiting.is_empty() && !queue.stopped {
-            self.wake.wait_for(&mut queue, Duration::from_millis(500));
-        }
-        while !queue.waiting.is_empty()
-            && let Some(left) = queue.linger()
-        {
-            self.wake.wait_for(&mut queue, left);
-        }
-        let (mut batch, mut bytes): (Vec<Request>, u64) = (Vec::new(), 0);
-        while let Some(request) = queue.waiting.pop_front() {
-            let known = request.node.state.try_read().map(|s| (s.record.size, s.charged));
-            let large = known.is_none_or(|(size, _)| size > LARGE_BYTES);
-            bytes += known.map_or(0, |(_, held)| held);
-            if (large || bytes > most_bytes) && !batch.is_empty() {
-                queue.waiting.push_front(request);
-                break;
-            }
-            batch.push(request);
-            if large || batch.len() == BATCH_FILES {
-                break;
-            }
-        }
-        if queue.waiting.is_empty() {
-            (queue.linger, queue.hurried) = (Linger::default(), false);
-        } else {
-            self.wake.notify_one();
-        }
-        self.room.notify_all();
-        (!batch.is_empty()).then_some(batch)
-    }
-}
-
-/// Tells who waits. A failure that all of them have stopped waiting for stays
-/// with the file.
-pub(crate) fn tell(dones: Vec<Done>, outcome: &Outcome) {
-    for done in dones {
-        // Who does not wait any more finds it with the file's failures.
-        drop(done.send(outcome.clone()));
-    }
-}
-
 fn work(weak: &Weak<Vfs>) {
     loop {
         let Some(vfs) = weak.upgrade() else { return };
@@ -217,16 +49,21 @@ fn work(weak: &Weak<Vfs>) {
         vfs.write_due_reads();
         vfs.retry_due();
         vfs.sweep_due();
-        // Half of it: blocks are held once here, and once on their way to the pack.
-        match vfs.committer.take(vfs.options.commit_bytes / 2 / THREADS as u64) {
+        match vfs.committer.take(Committer::batch_bytes(vfs.options.commit_bytes)) {
             Some(batch) => vfs.commit_batch(batch),
-            None if vfs.committer.queue.lock().stopped => return,
+            None if vfs.committer.is_stopped() => return,
             None => {}
         }
     }
 }
 
 impl Vfs {
+    /// Starts the commit threads, which end when the filesystem is closed or dropped.
+    pub(crate) fn start_committer(self: &Arc<Self>) -> Result<(), VfsError> {
+        let weak = Arc::downgrade(self);
+        self.committer.start(move || work(&weak)).map_err(|e| VfsError::Replication(e.into()))
+    }
+
     /// Hands a file to the committer and goes on.
     pub(crate) fn commit_later(&self, node: &Arc<Node>) {
         self.committer.push(node, None);
@@ -379,7 +216,7 @@ impl Vfs {
         for ino in hashed.keys() {
             if let Err(error) = self.content_changed(*ino) {
                 tracing::warn!(%error, %ino, "directory CIDs above a file are not forgotten");
-                self.directories.clear();
+                self.directory_cids.clear();
             }
         }
         for (node, _) in &locked {
@@ -485,7 +322,7 @@ impl Vfs {
         *state.unlisted.get_mut() = 0;
         state.dirty = false;
         state.recorded = false;
-        self.forget_record(commit.ino);
+        self.inodes.invalidate(commit.ino);
         if kept {
             state.record.content = commit.root;
             state.record.profile.clone_from(&commit.record.profile);
@@ -567,7 +404,7 @@ impl Vfs {
         let mut appended = PackTicket::default();
         // Leaves that do not stay in the file go to the pack by and by: a file of
         // any size passes through this much memory.
-        let together = (self.options.commit_bytes / 2 / THREADS as u64 / leaf_size).max(1);
+        let together = (Committer::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
         let together = if in_file { dirty.len() } else { together as usize };
         for part in dirty.chunks(together.max(1)) {
             if !blocks.is_empty() {

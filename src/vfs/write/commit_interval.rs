@@ -10,30 +10,20 @@
 //!
 //! A tick of an idle volume does no I/O.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
-
+use super::commit_timer::{CommitIntervals, TICKS};
 use super::pending::Changes;
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::Node;
 
-/// Ticks per local interval. A flush starts between the third and the fourth tick after a change,
+/// A flush starts between the third and the fourth tick after a change,
 /// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.
-const TICKS: u32 = 5;
 const FLUSH_AFTER_TICKS: u32 = 3;
 /// A write holds a file's lock only briefly. A commit holds it longer, and makes it durable itself.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct CommitIntervals {
-    /// Every change is durable on the local disk within this time.
-    pub local: Duration,
-    /// A file that stays open is committed and replicated this long after its first change.
-    pub replication: Duration,
-}
 
 /// Changes to files that are not committed yet, and therefore on no backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,49 +37,18 @@ pub(crate) struct Uncommitted {
     pub acknowledged: bool,
 }
 
-#[derive(Default)]
-pub(crate) struct CommitTimer {
-    intervals: OnceLock<CommitIntervals>,
-    stop: Arc<Stop>,
-}
-
-#[derive(Default)]
-struct Stop {
-    /// Locked during a tick, so that stopping waits for it.
-    requested: Mutex<bool>,
-    changed: Condvar,
-}
-
-impl CommitTimer {
-    pub fn stop(&self) {
-        *self.stop.requested.lock() = true;
-        self.stop.changed.notify_all();
-    }
-}
-
 impl Vfs {
     /// Starts the timer's thread, which ends when the filesystem is closed or dropped.
     pub(crate) fn start_commit_timer(
         self: &Arc<Self>,
         intervals: CommitIntervals,
     ) -> std::io::Result<()> {
-        if self.options.read_only || self.commit_timer.intervals.set(intervals).is_err() {
+        if self.options.read_only {
             return Ok(());
         }
-        let (weak, stop) = (Arc::downgrade(self), Arc::clone(&self.commit_timer.stop));
-        let run = move || {
-            let (mut stopped, mut failing) = (stop.requested.lock(), false);
-            while !*stopped {
-                stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
-                let Some(vfs) = weak.upgrade().filter(|_| !*stopped) else { return };
-                let result = vfs.commit_tick(intervals, Instant::now());
-                if let (Err(error), false) = (&result, failing) {
-                    tracing::error!(%error, "cannot flush the metadata; a crash loses recent changes");
-                }
-                failing = result.is_err();
-            }
-        };
-        std::thread::Builder::new().name("cairn-interval".into()).spawn(run).map(drop)
+        let weak = Arc::downgrade(self);
+        let tick = move || Some(weak.upgrade()?.commit_tick(intervals, Instant::now()));
+        self.commit_timer.start(intervals, tick)
     }
 
     /// Stops the timer without a last commit.
@@ -163,7 +122,7 @@ impl Vfs {
     }
 
     pub(crate) fn uncommitted(&self) -> Uncommitted {
-        self.uncommitted_at(Instant::now(), self.commit_timer.intervals.get())
+        self.uncommitted_at(Instant::now(), self.commit_timer.intervals())
     }
 
     pub(crate) fn uncommitted_at(

@@ -2,10 +2,15 @@
 
 mod batch_delay;
 pub(super) mod blocked_commits;
-pub(super) mod commit;
-pub(super) mod commit_interval;
+mod commit;
+mod commit_interval;
+pub(super) mod commit_timer;
+pub(super) mod committer;
+pub(super) mod hash_queue;
+pub(super) mod leaf_hashes;
 pub(super) mod pending;
-pub(super) mod retry;
+mod retry;
+pub(super) mod retry_schedule;
 mod staged;
 pub(super) mod streaming_upload;
-pub(super) mod write_behind;
+mod write_behind;

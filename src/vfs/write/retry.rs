@@ -1,78 +1,19 @@
 //! Files whose commit failed: tried again by and by, and put on record at the
 //! end, so that the next opening takes their bytes up.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use futures_util::future::BoxFuture;
 
-use crate::types::Ino;
-use crate::vfs::Vfs;
+use super::committer::{Request, tell};
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::Node;
-
-/// The first pause; it doubles up to the longest.
-const FIRST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_mins(1);
-/// How often the table of nodes is swept.
-const SWEEP: Duration = Duration::from_secs(5);
-
-/// Files that are to be tried again; at most the dirty ones.
-#[derive(Default)]
-pub(crate) struct Retries {
-    files: Mutex<BTreeMap<Ino, Retry>>,
-    count: AtomicUsize,
-    swept: Mutex<Option<Instant>>,
-}
-
-struct Retry {
-    due: Instant,
-    pause: Duration,
-}
-
-impl Retries {
-    pub fn failed(&self, ino: Ino) {
-        let mut files = self.files.lock();
-        let pause = files.get(&ino).map_or(FIRST, |retry| (retry.pause * 2).min(LONGEST));
-        files.insert(ino, Retry { due: Instant::now() + pause, pause });
-        self.count.store(files.len(), Ordering::Release);
-    }
-
-    pub fn ended(&self, ino: Ino) {
-        if self.count.load(Ordering::Acquire) > 0 {
-            let mut files = self.files.lock();
-            files.remove(&ino);
-            self.count.store(files.len(), Ordering::Release);
-        }
-    }
-
-    /// Those that are due; each is due again after its pause.
-    fn due(&self) -> Vec<Ino> {
-        if self.count.load(Ordering::Acquire) == 0 {
-            return Vec::new();
-        }
-        let now = Instant::now();
-        let mut files = self.files.lock();
-        let due = files.iter_mut().filter(|(_, retry)| retry.due <= now);
-        due.map(|(ino, retry)| {
-            retry.due = now + retry.pause;
-            *ino
-        })
-        .collect()
-    }
-}
 
 impl Vfs {
     /// Drops nodes that nobody needs, now and then.
     pub(crate) fn sweep_due(&self) {
-        if let Some(mut swept) = self.retries.swept.try_lock()
-            && swept.is_none_or(|at| at.elapsed() >= SWEEP)
-        {
-            *swept = Some(Instant::now());
-            self.nodes.sweep();
-        }
+        self.retries.sweep_if_due(|| self.nodes.sweep());
     }
 
     /// Who waits is told at once; other handles have the file open, too.
@@ -117,5 +58,30 @@ impl Vfs {
         self.record_staged(node, &mut state)?;
         tracing::warn!(ino = %node.ino, "a file could not be committed: the next mount goes on with it");
         Ok(())
+    }
+
+    /// Fetches the blocks that a file's commit is missing, then queues the commit again. Other
+    /// files are committed meanwhile.
+    pub(super) fn commit_after(
+        self: &Arc<Self>,
+        wait: BoxFuture<'static, Result<(), VfsError>>,
+        mut request: Request,
+    ) {
+        let ino = request.node.ino;
+        if !self.bringing.register(ino, &mut request.dones) {
+            return;
+        }
+        let (vfs, permits) = (Arc::downgrade(self), self.bringing.permits());
+        self.replicator.bridge().spawn(async move {
+            let permit = permits.acquire().await;
+            let fetched = wait.await;
+            drop(permit);
+            // If the volume is gone, the waiters see their channels close.
+            let Some(vfs) = vfs.upgrade() else { return };
+            request.dones = vfs.bringing.take_waiters(ino);
+            let Err(error) = fetched else { return vfs.committer.push_request(request) };
+            vfs.commit_failed(&request.node, &error);
+            tell(request.dones, &Err((error.errno(), error.to_string())));
+        });
     }
 }

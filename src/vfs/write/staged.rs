@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering;
 use crate::metadata::{EventKind, InodeRecord, MetadataError, StagedRecord};
 use crate::runtime::failpoint;
 use crate::store::{StagedPages, Staging, StoreError};
-use crate::vfs::Vfs;
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
+use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
-use crate::vfs::ops::file::Handle;
 
 impl Vfs {
     /// Records staged bytes without hashing them: a small file or append itself, of

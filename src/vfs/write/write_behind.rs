@@ -7,133 +7,34 @@
 //!
 //! The same threads free the large files that a sync finds unneeded.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex};
 
-use super::streaming_upload::{Outgoing, Staged};
+use super::streaming_upload::Staged;
 use crate::content::{Link, Profile, leaf};
 use crate::replication::{Level, Policy, WaitOn};
-use crate::store::{LeafReader, Staging, Unlinked};
-use crate::types::SegmentId;
-use crate::vfs::Vfs;
+use crate::store::{LeafReader, Staging};
 use crate::vfs::error::VfsError;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
 
-/// Leaves that wait. A writer that is faster than that leaves some to the commit.
-const QUEUED: usize = 64;
 /// So many leaves in a row are a long stream; so far behind its end the disk has them.
 const STREAM_LEAVES: u64 = 64;
-/// Threads at most; a commit may use more.
-const THREADS: usize = 4;
-
-/// Hashes of one staging's leaves.
-#[derive(Default)]
-pub(crate) struct Hashes {
-    staging: Option<SegmentId>,
-    /// By leaf: the generation that was hashed, and the link to it.
-    leaves: BTreeMap<u64, (u64, Link)>,
-    /// What the last writes wrote without a gap.
-    run: Range<u64>,
-    outgoing: Outgoing,
-}
-
-impl Hashes {
-    /// What is known of this staging's leaves.
-    pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, (u64, Link)> {
-        if self.staging.replace(staging) != Some(staging) {
-            self.leaves.clear();
-            self.outgoing = Outgoing::default();
-        }
-        &mut self.leaves
-    }
-}
-
-enum Job {
-    Hash(Weak<Node>, u64),
-    Free(Unlinked),
-}
-
-#[derive(Default)]
-struct Queue {
-    leaves: VecDeque<(Weak<Node>, u64)>,
-    /// One at most: more would take the disk faster than it frees them.
-    unlinked: Option<Unlinked>,
-    stopped: bool,
-}
-
-#[derive(Default)]
-struct Shared {
-    queue: Mutex<Queue>,
-    wake: Condvar,
-}
-
-impl Shared {
-    /// `None` at the end.
-    fn next(&self) -> Option<Job> {
-        let mut queue = self.queue.lock();
-        loop {
-            if queue.stopped {
-                return None;
-            }
-            if let Some(file) = queue.unlinked.take() {
-                return Some(Job::Free(file));
-            }
-            if let Some((node, index)) = queue.leaves.pop_front() {
-                return Some(Job::Hash(node, index));
-            }
-            self.wake.wait(&mut queue);
-        }
-    }
-}
-
-/// The threads end when it is dropped.
-#[derive(Default)]
-pub(crate) struct Behind {
-    shared: Arc<Shared>,
-}
-
-impl Drop for Behind {
-    fn drop(&mut self) {
-        self.shared.queue.lock().stopped = true;
-        self.shared.wake.notify_all();
-    }
-}
-
-impl Behind {
-    /// Frees the blocks of a file on one of the threads; one that still waits for that, here.
-    pub fn free(&self, file: Unlinked) {
-        let earlier = self.shared.queue.lock().unlinked.replace(file);
-        self.shared.wake.notify_one();
-        drop(earlier);
-    }
-
-    pub fn start(vfs: &Arc<Vfs>) -> Result<(), VfsError> {
-        for _ in 0..vfs.options.hash_threads.clamp(1, THREADS) {
-            let (shared, weak) = (Arc::clone(&vfs.behind.shared), Arc::downgrade(vfs));
-            let work = move || {
-                while let Some(job) = shared.next() {
-                    match job {
-                        Job::Hash(node, index) => {
-                            if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
-                                vfs.hash_behind(&node, index);
-                            }
-                        }
-                        Job::Free(file) => drop(file),
-                    }
-                }
-            };
-            let started = std::thread::Builder::new().name("cairn-hash".into()).spawn(work);
-            started.map_err(|e| VfsError::Replication(e.into()))?;
-        }
-        Ok(())
-    }
-}
 
 impl Vfs {
+    /// Starts the hashing threads, which end when the filesystem is dropped.
+    pub(crate) fn start_write_behind(self: &Arc<Self>) -> Result<(), VfsError> {
+        let weak = Arc::downgrade(self);
+        let started = self.behind.start(self.options.hash_threads, move |node, index| {
+            if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
+                vfs.hash_behind(&node, index);
+            }
+        });
+        started.map_err(|e| VfsError::Replication(e.into()))
+    }
+
     /// After a write: the leaves that it filled are handed on, if somebody is
     /// going to wait for their hashes, or they are of a long stream.
     pub(crate) fn note_written(
@@ -157,13 +58,7 @@ impl Vfs {
         if !waits && start - first < STREAM_LEAVES * size {
             return;
         }
-        let mut queue = self.behind.shared.queue.lock();
-        for index in filled {
-            if queue.leaves.len() < QUEUED {
-                queue.leaves.push_back((Arc::downgrade(node), index));
-                self.behind.shared.wake.notify_one();
-            }
-        }
+        self.behind.push(node, filled);
     }
 
     fn hash_behind(&self, node: &Arc<Node>, index: u64) {

@@ -1,0 +1,71 @@
+//! Names that are being created without a kernel request, as imports and restores do.
+//!
+//! While one is in progress, the kernel may cache neither the attributes of its directory nor those
+//! of the new inodes.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::RwLock;
+
+use super::negative_dentries::Absences;
+use crate::types::Ino;
+
+/// The inodes that one creation may change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct CreateScope {
+    /// The directory that gets the new name.
+    pub parent: Ino,
+    /// A lower bound of the inode numbers that it allocates.
+    pub first_ino: Ino,
+}
+
+#[derive(Default)]
+pub(crate) struct Makings {
+    /// Rises when a creation begins and when it ends.
+    version: AtomicU64,
+    /// The length of `active`, so that lookups take no lock while it is empty.
+    count: AtomicU64,
+    active: RwLock<Vec<CreateScope>>,
+    absences: Absences,
+}
+
+impl Makings {
+    /// Registers a creation. Returns how long the kernel may still deny that `name` exists.
+    pub fn begin(&self, scope: CreateScope, name: &[u8]) -> Duration {
+        let mut active = self.active.write();
+        active.push(scope);
+        self.count.fetch_add(1, Ordering::SeqCst);
+        drop(active);
+        self.version.fetch_add(1, Ordering::SeqCst);
+        self.absences.left(scope.parent, name, Instant::now())
+    }
+
+    pub fn end(&self, scope: CreateScope) {
+        // The version rises first, so that a lookup that misses the entry sees the new version.
+        self.version.fetch_add(1, Ordering::SeqCst);
+        let mut active = self.active.write();
+        if let Some(at) = active.iter().position(|other| *other == scope) {
+            active.swap_remove(at);
+            self.count.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// Whether the kernel may cache attributes that were read at version `seen`.
+    pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
+        let affected = self.count.load(Ordering::SeqCst) > 0
+            && self.active.read().iter().any(|scope| ino == scope.parent || ino >= scope.first_ino);
+        !affected && self.version() == seen
+    }
+
+    /// How long the kernel may cache a lookup that failed at version `seen`, if at all.
+    pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+        // In this order, a concurrent creation either finds the lease or is found here.
+        let lease = self.absences.miss(directory, name, Instant::now());
+        lease.filter(|_| self.may_cache(directory, seen))
+    }
+}

@@ -1,0 +1,81 @@
+//! Last-read times that wait in memory to be written to their content records.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::types::{Cid, Timestamp};
+
+/// Contents that wait, at most; what is read beyond them waits for the next reading.
+pub(crate) const MAX_PENDING_READS: usize = 16_384;
+/// Rows of one transaction.
+pub(crate) const READ_BATCH_ROWS: usize = 512;
+/// A time waits this long, in seconds.
+const WAIT_S: i64 = 300;
+/// A record follows when it is this much older, in seconds.
+pub(crate) const READ_RESOLUTION_S: i64 = 60 * 60;
+
+/// The times that wait.
+#[derive(Default)]
+pub(crate) struct LastRead {
+    waiting: Mutex<HashMap<Cid, i64>>,
+    /// When the first of them came.
+    since: Mutex<Option<i64>>,
+}
+
+/// When a handle last said so, in seconds; most of its reads need not lock.
+#[derive(Default)]
+pub(crate) struct Said(AtomicI64);
+
+impl LastRead {
+    pub fn put(&self, root: Cid, now_s: i64) {
+        let mut waiting = self.waiting.lock();
+        if waiting.len() < MAX_PENDING_READS || waiting.contains_key(&root) {
+            waiting.insert(root, now_s);
+            self.since.lock().get_or_insert(now_s);
+        }
+    }
+
+    pub fn is_due(&self, now: Timestamp) -> bool {
+        let since = *self.since.lock();
+        // Also when the clock was set back, or no more can wait.
+        since.is_some_and(|since| {
+            !(0..WAIT_S).contains(&now.seconds.saturating_sub(since))
+                || self.waiting.lock().len() >= MAX_PENDING_READS
+        })
+    }
+
+    pub fn some(&self) -> Vec<(Cid, i64)> {
+        self.waiting.lock().iter().take(READ_BATCH_ROWS).map(|(root, at)| (*root, *at)).collect()
+    }
+
+    pub fn written(&self, page: &[(Cid, i64)]) {
+        let mut waiting = self.waiting.lock();
+        for (root, at) in page {
+            if waiting.get(root) == Some(at) {
+                waiting.remove(root);
+            }
+        }
+        if waiting.is_empty() {
+            *self.since.lock() = None;
+        }
+    }
+
+    /// Restarts the delay after a failed write.
+    pub fn postpone(&self, now: Timestamp) {
+        *self.since.lock() = Some(now.seconds);
+    }
+}
+
+impl Said {
+    /// Whether a read at `now_s` is to be reported. If so, it becomes the last reported one.
+    pub fn should_report(&self, now_s: i64) -> bool {
+        let before = self.0.load(Ordering::Relaxed);
+        if (0..READ_RESOLUTION_S).contains(&now_s.saturating_sub(before)) {
+            return false;
+        }
+        self.0.store(now_s, Ordering::Relaxed);
+        true
+    }
+}

@@ -1,0 +1,102 @@
+//! Starts the background fetches for the ranges that `readahead` chooses.
+
+use std::ops::{ControlFlow, Range};
+use std::slice::from_ref;
+
+use super::readahead::Ahead;
+use crate::content::{ContentError, LeafSpan, Link, Run, runs};
+use crate::replication::{Wanted, Whereabouts};
+use crate::types::Cid;
+use crate::vfs::filesystem::Vfs;
+
+/// A file's content, for who reads ahead in it.
+pub(crate) struct Reading<'r> {
+    pub root: Cid,
+    pub size: u64,
+    /// Its leaves, where they are listed.
+    pub leaves: Option<&'r [LeafSpan]>,
+}
+
+impl Vfs {
+    /// A read of `at` was tried; sends for what its reader will want next.
+    pub(crate) fn read_ahead(
+        &self,
+        ahead: &Ahead,
+        reading: &Reading<'_>,
+        at: &Range<u64>,
+        lacked: bool,
+    ) {
+        let leaf = u64::from(self.options.profile.chunk_size);
+        let Some(batch) = ahead.next_batch(at, reading.size, leaf, lacked) else { return };
+        let whereabouts = ahead.locations(reading.root, || self.whereabouts_of(&reading.root));
+        let (until, sent) = self.send_ahead(reading, &batch, &whereabouts);
+        ahead.asked_for(&batch, until, sent);
+    }
+
+    /// Where a content lies, as far as that is known.
+    pub(crate) fn whereabouts_of(&self, root: &Cid) -> Whereabouts {
+        self.replicator.whereabouts(root).unwrap_or_else(|error| {
+            tracing::debug!(%error, cid = %root, "where a content lies is not known");
+            Whereabouts::default()
+        })
+    }
+
+    /// Sends for the leaves that begin in `batch` and are not here. Up to where, and
+    /// whether any was not.
+    fn send_ahead(
+        &self,
+        reading: &Reading<'_>,
+        batch: &Range<u64>,
+        whereabouts: &Whereabouts,
+    ) -> (u64, bool) {
+        let mut sent = false;
+        let mut send = |wanted: Wanted| {
+            // A disk that fails to answer is the reader's to tell.
+            if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
+                return true;
+            }
+            sent = true;
+            self.replicator.ahead(&wanted, false)
+        };
+        let wanted = |cid: Cid| Wanted { whereabouts: whereabouts.clone(), ..Wanted::new(cid) };
+        let mut until = batch.end;
+        let mut span = |span: &LeafSpan| {
+            let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
+            if span.offset < batch.start || send(wanted) {
+                return ControlFlow::Continue(());
+            }
+            until = span.offset;
+            ControlFlow::Break(())
+        };
+        if let Some(leaves) = reading.leaves {
+            let first = leaves.partition_point(|span| span.offset < batch.start);
+            for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
+                if span(leaf).is_break() {
+                    break;
+                }
+            }
+            return (until, sent);
+        }
+        let link = Link { cid: reading.root, size: reading.size, tsize: 0 };
+        let mut node = None;
+        let mut load = |id: &Cid| {
+            if let Ok(Some(data)) = self.replicator.here(id) {
+                return Ok(data);
+            }
+            node = Some(*id);
+            Err(ContentError::Missing(*id))
+        };
+        let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
+            Ok(match run {
+                Run::Leaf(leaf) => span(&leaf),
+                Run::Hole(_) => ControlFlow::Continue(()),
+            })
+        });
+        if let (Err(_), Some(node)) = (walked, node) {
+            // What is below it is known once it is here.
+            send(wanted(node));
+            until = batch.start;
+        }
+        (until, sent)
+    }
+}

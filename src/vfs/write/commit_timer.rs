@@ -1,0 +1,72 @@
+//! The thread that ticks several times per commit interval; `commit_interval` has the work of a
+//! tick.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::vfs::error::VfsError;
+
+/// Ticks per local interval.
+pub(crate) const TICKS: u32 = 5;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CommitIntervals {
+    /// Every change is durable on the local disk within this time.
+    pub local: Duration,
+    /// A file that stays open is committed and replicated this long after its first change.
+    pub replication: Duration,
+}
+
+#[derive(Default)]
+pub(crate) struct CommitTimer {
+    intervals: OnceLock<CommitIntervals>,
+    stop: Arc<Stop>,
+}
+
+#[derive(Default)]
+struct Stop {
+    /// Locked during a tick, so that stopping waits for it.
+    requested: Mutex<bool>,
+    changed: Condvar,
+}
+
+impl CommitTimer {
+    /// Starts the thread, unless it was started before. It ends when `tick` returns `None`.
+    pub fn start(
+        &self,
+        intervals: CommitIntervals,
+        tick: impl Fn() -> Option<Result<(), VfsError>> + Send + 'static,
+    ) -> std::io::Result<()> {
+        if self.intervals.set(intervals).is_err() {
+            return Ok(());
+        }
+        let stop = Arc::clone(&self.stop);
+        let run = move || {
+            let (mut stopped, mut failing) = (stop.requested.lock(), false);
+            while !*stopped {
+                stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
+                if *stopped {
+                    return;
+                }
+                let Some(result) = tick() else { return };
+                if let (Err(error), false) = (&result, failing) {
+                    tracing::error!(%error, "cannot flush the metadata; a crash loses recent changes");
+                }
+                failing = result.is_err();
+            }
+        };
+        std::thread::Builder::new().name("cairn-interval".into()).spawn(run).map(drop)
+    }
+
+    /// `None` until the timer is started.
+    pub fn intervals(&self) -> Option<&CommitIntervals> {
+        self.intervals.get()
+    }
+
+    pub fn stop(&self) {
+        *self.stop.requested.lock() = true;
+        self.stop.changed.notify_all();
+    }
+}

@@ -1,0 +1,107 @@
+//! The queue and threads of write-behind: they hash full leaves and free large unlinked files.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Condvar, Mutex};
+
+use crate::store::Unlinked;
+use crate::vfs::node::Node;
+
+/// Leaves that wait. A writer that is faster than that leaves some to the commit.
+const QUEUED: usize = 64;
+/// Threads at most; a commit may use more.
+const THREADS: usize = 4;
+
+enum Job {
+    Hash(Weak<Node>, u64),
+    Free(Unlinked),
+}
+
+#[derive(Default)]
+struct Queue {
+    leaves: VecDeque<(Weak<Node>, u64)>,
+    /// One at most: more would take the disk faster than it frees them.
+    unlinked: Option<Unlinked>,
+    stopped: bool,
+}
+
+#[derive(Default)]
+struct Shared {
+    queue: Mutex<Queue>,
+    wake: Condvar,
+}
+
+impl Shared {
+    /// `None` at the end.
+    fn next(&self) -> Option<Job> {
+        let mut queue = self.queue.lock();
+        loop {
+            if queue.stopped {
+                return None;
+            }
+            if let Some(file) = queue.unlinked.take() {
+                return Some(Job::Free(file));
+            }
+            if let Some((node, index)) = queue.leaves.pop_front() {
+                return Some(Job::Hash(node, index));
+            }
+            self.wake.wait(&mut queue);
+        }
+    }
+}
+
+/// The threads end when it is dropped.
+#[derive(Default)]
+pub(crate) struct Behind {
+    shared: Arc<Shared>,
+}
+
+impl Drop for Behind {
+    fn drop(&mut self) {
+        self.shared.queue.lock().stopped = true;
+        self.shared.wake.notify_all();
+    }
+}
+
+impl Behind {
+    /// Frees the blocks of a file on one of the threads; one that still waits for that, here.
+    pub fn free(&self, file: Unlinked) {
+        let earlier = self.shared.queue.lock().unlinked.replace(file);
+        self.shared.wake.notify_one();
+        drop(earlier);
+    }
+
+    /// Queues leaves for hashing. Those that do not fit in the queue are left to the commit.
+    pub fn push(&self, node: &Arc<Node>, leaves: Range<u64>) {
+        let mut queue = self.shared.queue.lock();
+        for index in leaves {
+            if queue.leaves.len() < QUEUED {
+                queue.leaves.push_back((Arc::downgrade(node), index));
+                self.shared.wake.notify_one();
+            }
+        }
+    }
+
+    /// Starts up to `threads` threads, which call `hash` with each queued leaf.
+    pub fn start(
+        &self,
+        threads: usize,
+        hash: impl Fn(&Weak<Node>, u64) + Clone + Send + 'static,
+    ) -> std::io::Result<()> {
+        for _ in 0..threads.clamp(1, THREADS) {
+            let (shared, hash) = (Arc::clone(&self.shared), hash.clone());
+            let work = move || {
+                while let Some(job) = shared.next() {
+                    match job {
+                        Job::Hash(node, index) => hash(&node, index),
+                        Job::Free(file) => drop(file),
+                    }
+                }
+            };
+            std::thread::Builder::new().name("cairn-hash".into()).spawn(work)?;
+        }
+        Ok(())
+    }
+}
