@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use crate::runtime::Worker;
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Threads; as many syncs of the disk share a group commit.
@@ -28,7 +30,7 @@ impl Workers {
         let workers = Self(Arc::default());
         for _ in 0..THREADS {
             let queue = Arc::clone(&workers.0);
-            std::thread::Builder::new().name("cairn-wait".into()).spawn(move || work(&queue))?;
+            Worker::new("cairn-wait").run(move || work(&queue))?;
         }
         Ok(workers)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use super::error::VfsError;
+use crate::runtime::Worker;
 
 /// After a walk failed.
 const AGAIN: Duration = Duration::from_mins(1);
@@ -101,7 +102,7 @@ impl Policies {
                 });
             }
         };
-        std::thread::Builder::new().name("cairn-policy".into()).spawn(work).map(drop)
+        Worker::new("cairn-policy").run(work)
     }
 
     /// Excludes other runs of the walks that are due.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::runtime::Worker;
 use crate::vfs::error::VfsError;
 
 /// Ticks per local interval.
@@ -57,7 +58,7 @@ impl CommitTimer {
                 failing = result.is_err();
             }
         };
-        std::thread::Builder::new().name("cairn-interval".into()).spawn(run).map(drop)
+        Worker::new("cairn-interval").run(run)
     }
 
     /// `None` until the timer is started.

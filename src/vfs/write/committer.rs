@@ -13,6 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::batch_delay::Linger;
+use crate::runtime::Worker;
 use crate::store::Staging;
 use crate::vfs::error::Errno;
 use crate::vfs::node::{Node, NodeState};
@@ -72,7 +73,7 @@ impl Committer {
     /// Starts the commit threads. Each calls `run`, which drains the queue with [`Self::take`].
     pub fn start(&self, run: impl Fn() + Clone + Send + 'static) -> std::io::Result<()> {
         for _ in 0..THREADS {
-            std::thread::Builder::new().name("cairn-commit".into()).spawn(run.clone())?;
+            Worker::new("cairn-commit").run(run.clone())?;
         }
         self.queue.lock().started = true;
         Ok(())

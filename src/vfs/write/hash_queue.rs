@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::runtime::Worker;
 use crate::store::Unlinked;
 use crate::vfs::node::Node;
 
@@ -100,7 +101,7 @@ impl Behind {
                     }
                 }
             };
-            std::thread::Builder::new().name("cairn-hash".into()).spawn(work)?;
+            Worker::new("cairn-hash").run(work)?;
         }
         Ok(())
     }
