@@ -14,17 +14,17 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Requests in a row after which a caller counts as the only one.
-const STREAK: u64 = 16;
+const MIN_STREAK: u64 = 16;
 /// Without a request for so long the others go back. Twice this is the most that a second caller
 /// waits behind a request that is held up.
-const PATIENCE: Duration = Duration::from_millis(2);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
 /// Looks in vain, in a row, that still double the requests without one.
-const MOST_MISSES: u32 = 7;
+const MAX_MISSES: u32 = 7;
 
 /// Who asks, and which thread serves.
-pub(super) struct Solo {
+pub(super) struct BusyPoll {
     /// How long a look lasts; zero: all threads always sleep in the kernel.
-    look: Duration,
+    poll_time: Duration,
     device: OnceLock<OwnedFd>,
     state: Mutex<State>,
     ended: Condvar,
@@ -38,19 +38,19 @@ struct State {
     streak: u64,
     serving: Option<ThreadId>,
     /// Threads that wait here.
-    aside: usize,
+    parked: usize,
     misses: u32,
     /// Requests until the next look.
     skipped: u32,
 }
 
 /// A request in hand. Dropped after its answer, it returns when the thread is to read the next.
-pub(super) struct Turn<'s>(&'s Solo);
+pub(super) struct RequestGuard<'s>(&'s BusyPoll);
 
-impl Solo {
-    pub fn new(look: Duration) -> Self {
+impl BusyPoll {
+    pub fn new(poll_time: Duration) -> Self {
         let (state, flushing) = Default::default();
-        Self { look, device: OnceLock::new(), state, ended: Condvar::new(), flushing }
+        Self { poll_time, device: OnceLock::new(), state, ended: Condvar::new(), flushing }
     }
 
     /// Requests come from there.
@@ -59,7 +59,7 @@ impl Solo {
     }
 
     /// A request of this thread of a program; 0 is the kernel itself, as after a close.
-    pub fn turn(&self, caller: u32) -> Turn<'_> {
+    pub fn enter(&self, caller: u32) -> RequestGuard<'_> {
         let mut state = self.state.lock();
         if caller != 0 {
             if caller != state.caller {
@@ -68,7 +68,7 @@ impl Solo {
             state.caller = caller;
             state.streak += 1;
         }
-        Turn(self)
+        RequestGuard(self)
     }
 
     fn end(&self, state: &mut State) {
@@ -76,23 +76,23 @@ impl Solo {
         self.ended.notify_all();
     }
 
-    fn stand_aside(&self, mut state: MutexGuard<'_, State>) {
-        state.aside += 1;
+    fn park(&self, mut state: MutexGuard<'_, State>) {
+        state.parked += 1;
         while state.serving.is_some() {
             let before = state.streak;
-            if self.ended.wait_for(&mut state, PATIENCE).timed_out() && state.streak == before {
+            if self.ended.wait_for(&mut state, IDLE_TIMEOUT).timed_out() && state.streak == before {
                 self.end(&mut state);
             }
         }
-        state.aside -= 1;
+        state.parked -= 1;
     }
 
     /// Whether a request came in time. An error of the device is for the read to tell.
-    fn look_out(&self) -> bool {
+    fn poll_device(&self) -> bool {
         let Some(device) = self.device.get() else { return false };
         let start = Instant::now();
         while poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) == Ok(0) {
-            if start.elapsed() > self.look {
+            if start.elapsed() > self.poll_time {
                 return false;
             }
             std::thread::yield_now();
@@ -101,37 +101,37 @@ impl Solo {
     }
 }
 
-impl Turn<'_> {
+impl RequestGuard<'_> {
     /// Several requests of this caller come at a time: all threads are needed.
-    pub fn share(&self) {
+    pub fn wake_all(&self) {
         self.0.end(&mut self.0.state.lock());
     }
 
     /// Leave to wait for the disk on this thread, while others are there to take over.
-    pub fn may_flush(&self) -> Option<MutexGuard<'_, ()>> {
-        let spare = self.0.state.lock().aside > 0;
+    pub fn try_flush_permit(&self) -> Option<MutexGuard<'_, ()>> {
+        let spare = self.0.state.lock().parked > 0;
         spare.then(|| self.0.flushing.try_lock()).flatten()
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        let solo = self.0;
-        let mut state = solo.state.lock();
-        if state.streak < STREAK || solo.look.is_zero() {
+        let busy_poll = self.0;
+        let mut state = busy_poll.state.lock();
+        if state.streak < MIN_STREAK || busy_poll.poll_time.is_zero() {
             return;
         }
         let me = std::thread::current().id();
         if *state.serving.get_or_insert(me) != me {
-            solo.stand_aside(state);
+            busy_poll.park(state);
         } else if state.skipped > 0 {
             state.skipped -= 1;
-        } else if MutexGuard::unlocked(&mut state, || solo.look_out()) {
+        } else if MutexGuard::unlocked(&mut state, || busy_poll.poll_device()) {
             state.misses = 0;
         } else {
             // The caller computes, or waits for the very processor that looks.
             state.skipped = (1 << state.misses) - 1;
-            state.misses = (state.misses + 1).min(MOST_MISSES);
+            state.misses = (state.misses + 1).min(MAX_MISSES);
         }
     }
 }
@@ -141,48 +141,48 @@ mod tests {
     use super::*;
 
     /// This thread serves caller 7.
-    fn serving(look: Duration) -> Solo {
-        let solo = Solo::new(look);
-        (0..STREAK).for_each(|_| drop(solo.turn(7)));
-        solo
+    fn serving(poll_time: Duration) -> BusyPoll {
+        let busy_poll = BusyPoll::new(poll_time);
+        (0..MIN_STREAK).for_each(|_| drop(busy_poll.enter(7)));
+        busy_poll
     }
 
     #[test]
     fn another_caller_and_reading_ahead_bring_all_threads_back_and_a_close_does_not() {
-        let is_solo_after = |look, request: fn(&Solo)| {
-            let solo = serving(Duration::from_micros(look));
-            request(&solo);
-            solo.state.into_inner().serving.is_some()
+        let is_solo_after = |poll_time, request: fn(&BusyPoll)| {
+            let busy_poll = serving(Duration::from_micros(poll_time));
+            request(&busy_poll);
+            busy_poll.state.into_inner().serving.is_some()
         };
-        assert!(is_solo_after(2, |solo| drop(solo.turn(0))));
-        assert!(!is_solo_after(2, |solo| drop(solo.turn(8))));
-        assert!(!is_solo_after(2, |solo| solo.turn(7).share()));
-        assert!(!is_solo_after(0, |solo| drop(solo.turn(7))), "it is turned off");
+        assert!(is_solo_after(2, |busy_poll| drop(busy_poll.enter(0))));
+        assert!(!is_solo_after(2, |busy_poll| drop(busy_poll.enter(8))));
+        assert!(!is_solo_after(2, |busy_poll| busy_poll.enter(7).wake_all()));
+        assert!(!is_solo_after(0, |busy_poll| drop(busy_poll.enter(7))), "it is turned off");
     }
 
     #[test]
     fn a_thread_that_is_held_up_keeps_no_other_from_the_kernel() {
-        let solo = serving(Duration::from_micros(2));
-        let held_up = solo.turn(7);
-        std::thread::scope(|scope| drop(scope.spawn(|| drop(solo.turn(7)))));
-        assert_eq!(solo.state.lock().serving, None);
-        assert!(held_up.may_flush().is_none(), "nobody is there to take over");
+        let busy_poll = serving(Duration::from_micros(2));
+        let held_up = busy_poll.enter(7);
+        std::thread::scope(|scope| drop(scope.spawn(|| drop(busy_poll.enter(7)))));
+        assert_eq!(busy_poll.state.lock().serving, None);
+        assert!(held_up.try_flush_permit().is_none(), "nobody is there to take over");
     }
 
     #[test]
     fn looks_that_find_nothing_become_rare_and_one_that_finds_a_request_brings_them_back() {
-        let solo = serving(Duration::from_micros(2));
+        let busy_poll = serving(Duration::from_micros(2));
         let (device, mut kernel) = std::io::pipe().unwrap();
-        solo.watch(device.into());
-        let looks = || {
-            let looked = |_: &u32| {
-                let _turn = solo.turn(7);
-                solo.state.lock().skipped == 0
+        busy_poll.watch(device.into());
+        let polls = || {
+            let polled = |_: &u32| {
+                let _guard = busy_poll.enter(7);
+                busy_poll.state.lock().skipped == 0
             };
-            (0..1000).filter(looked).count()
+            (0..1000).filter(polled).count()
         };
-        assert!(looks() < 20);
+        assert!(polls() < 20);
         std::io::Write::write_all(&mut kernel, b"request").unwrap();
-        assert!(looks() > 850);
+        assert!(polls() > 850);
     }
 }

@@ -15,14 +15,14 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use super::busy_poll::Solo;
+use super::busy_poll::BusyPoll;
 use super::caller::{keeps_privileges, supplementary_groups};
 use super::decode::{create_options, name, open_options, rename_mode};
 use super::passthrough::Passthrough;
-use super::readdirplus::Interest;
+use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
-    ABSENT, GENERATION, TTL, attributes, file_type, is_kept, kind_of_mode, send_empty, send_entry,
-    send_xattr, set_time, ttl,
+    GENERATION, NEGATIVE_ENTRY, TTL, attributes, file_type, is_cacheable, kind_of_mode, send_empty,
+    send_entry, send_xattr, set_time, ttl,
 };
 use super::requests::{Job, Requests, timed};
 use crate::metadata::{Created, InodeRecord};
@@ -36,8 +36,8 @@ const READ_AHEAD: u32 = 128 << 10;
 pub(super) struct CairnFs {
     pub vfs: Arc<Vfs>,
     pub requests: Arc<Requests>,
-    pub solo: Arc<Solo>,
-    pub interest: Interest,
+    pub busy_poll: Arc<BusyPoll>,
+    pub readdirplus: ReaddirplusHeuristic,
     pub passthrough: Option<Passthrough>,
 }
 
@@ -120,7 +120,7 @@ impl CairnFs {
 impl Filesystem for CairnFs {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         super::capabilities::negotiate(config);
-        self.passthrough.take_if(|_| !Passthrough::agree(config));
+        self.passthrough.take_if(|_| !Passthrough::negotiate(config));
         Ok(())
     }
 
@@ -129,17 +129,17 @@ impl Filesystem for CairnFs {
     }
 
     fn forget(&self, _: &Request, ino: INodeNo, references: u64) {
-        let _turn = self.solo.turn(0);
+        let _guard = self.busy_poll.enter(0);
         self.vfs.forget(Ino(ino.0), references);
     }
 
     fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
-        let _turn = self.solo.turn(0);
+        let _guard = self.busy_poll.enter(0);
         inodes.iter().for_each(|one| self.vfs.forget(Ino(one.ino().0), one.nlookup()));
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (ino, seen) = (Ino(parent.0), self.vfs.seen());
         let found = match wanted.as_bytes() {
             b"." => timed("lookup", || self.lookup_number(ino)),
@@ -148,20 +148,20 @@ impl Filesystem for CairnFs {
                 .and_then(|wanted| timed("lookup", || self.vfs.lookup_referenced(ino, &wanted))),
         };
         if found.as_ref().is_err_and(|error| *error == Errno::ENOENT)
-            && is_kept(ino, wanted.as_bytes())
+            && is_cacheable(ino, wanted.as_bytes())
             && let Some(lease) = self.vfs.lease_absence(ino, wanted.as_bytes(), seen)
         {
-            return reply.entry(&lease, &ABSENT, GENERATION);
+            return reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION);
         }
         if found.as_ref().is_ok_and(|(_, row)| row.kind != FileKind::Directory) {
-            self.interest.shown();
+            self.readdirplus.note_lookup();
         }
         let keep = found.as_ref().is_ok_and(|(ino, _)| self.vfs.may_keep(*ino, seen));
-        send_entry(reply, ttl(keep && is_kept(Ino(parent.0), wanted.as_bytes())), found);
+        send_entry(reply, ttl(keep && is_cacheable(Ino(parent.0), wanted.as_bytes())), found);
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         match self.stat(ino) {
             Ok((ttl, attr)) => reply.attr(ttl, &attr),
             Err(error) => reply.error(error),
@@ -177,7 +177,7 @@ impl Filesystem for CairnFs {
         _: StatxMask,
         reply: ReplyStatx,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         match self.stat(ino) {
             Ok((ttl, attr)) => {
                 let mut extended = StatxAttr::from(attr);
@@ -207,7 +207,7 @@ impl Filesystem for CairnFs {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (atime, mtime) = (set_time(atime), set_time(mtime));
         let handle = handle.map(|handle| HandleId(handle.0));
         let (ino, seen) = (Ino(ino.0), self.vfs.seen());
@@ -230,7 +230,7 @@ impl Filesystem for CairnFs {
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         match timed("readlink", || self.vfs.read_link(Ino(ino.0))) {
             Ok(target) => reply.data(&target),
             Err(error) => reply.error(error),
@@ -248,7 +248,7 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let made = kind_of_mode(mode)
             .ok_or(Errno::EINVAL)
             .and_then(|kind| self.make(owner, parent, wanted, kind, (mode, umask, rdev, &[])));
@@ -265,7 +265,7 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         send_entry(
             reply,
             &TTL,
@@ -282,7 +282,7 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let target = target.as_os_str().as_bytes();
         send_entry(
             reply,
@@ -292,7 +292,7 @@ impl Filesystem for CairnFs {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let wanted = match name(wanted) {
             Ok(wanted) => wanted,
             Err(error) => return reply.error(error),
@@ -302,7 +302,7 @@ impl Filesystem for CairnFs {
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let done = name(wanted).and_then(|wanted| {
             timed("rmdir", || self.vfs.remove_directory(Ino(parent.0), &wanted))
         });
@@ -320,7 +320,7 @@ impl Filesystem for CairnFs {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (old, new, mode) = match (name(old), name(new), rename_mode(flags, owner)) {
             (Ok(old), Ok(new), Ok(mode)) => (old, new, mode),
             (.., Err(error)) | (Err(error), ..) | (_, Err(error), _) => return reply.error(error),
@@ -338,7 +338,7 @@ impl Filesystem for CairnFs {
         wanted: &OsStr,
         reply: ReplyEntry,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (ino, parent, seen) = (Ino(ino.0), Ino(parent.0), self.vfs.seen());
         let wanted = match name(wanted) {
             Ok(wanted) => wanted,
@@ -356,7 +356,7 @@ impl Filesystem for CairnFs {
     }
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         match timed("open", || self.vfs.open_file(Ino(ino.0), open_options(flags))) {
             Ok(id) => match &self.passthrough {
                 Some(files) => files.open(&self.vfs, (Ino(ino.0), id), self.open_flags(id), reply),
@@ -378,7 +378,7 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let made = self.make(owner, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
         let opened = made.and_then(|(ino, row)| {
             // No request of its own: counted only when it fails.
@@ -402,7 +402,7 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (owner, options) = ((owner.uid, owner.gid), create_options(flags));
         let linkable = flags & libc::O_EXCL == 0;
         let open = || self.vfs.open_unnamed(Ino(parent.0), (mode, umask), owner, options, linkable);
@@ -420,9 +420,9 @@ impl Filesystem for CairnFs {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let turn = self.solo.turn(request.pid());
+        let guard = self.busy_poll.enter(request.pid());
         if size >= READ_AHEAD {
-            turn.share();
+            guard.wake_all();
         }
         let work = move |vfs: &Vfs| {
             let mut n = 0;
@@ -450,7 +450,7 @@ impl Filesystem for CairnFs {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let start = Instant::now();
         let (vfs, brought, id) = (Arc::clone(&self.vfs), Brought::default(), HandleId(handle.0));
         let mapped = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
@@ -480,7 +480,7 @@ impl Filesystem for CairnFs {
             let bytes = bytes.map_err(|error| VfsError::Replication(error.into()))?;
             vfs.near(&brought, || write(&vfs, &bytes))
         };
-        self.requests.go_on(Job::new("write", request, step, send).since(start), first);
+        self.requests.resume(Job::new("write", request, step, send).since(start), first);
     }
 
     fn flush(
@@ -491,11 +491,11 @@ impl Filesystem for CairnFs {
         _: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
         let waits = vfs.flush_waits(id);
         let job = Job::new("flush", request, vfs.flush_steps(id), |done| send_empty(reply, done))
-            .when_cut(move || vfs.interrupted(id));
+            .on_interrupt(move || vfs.interrupted(id));
         // Without a wait it only hands the file on.
         if waits { self.requests.begin(job) } else { self.requests.run(job) }
     }
@@ -510,7 +510,7 @@ impl Filesystem for CairnFs {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         if let Some(files) = &self.passthrough {
             files.release(Ino(ino.0), HandleId(handle.0));
         }
@@ -518,18 +518,18 @@ impl Filesystem for CairnFs {
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        let turn = self.solo.turn(request.pid());
+        let guard = self.busy_poll.enter(request.pid());
         let (vfs, id) = (Arc::clone(&self.vfs), HandleId(handle.0));
         let job = Job::new("fsync", request, vfs.fsync_steps(id), |done| send_empty(reply, done));
-        let job = job.when_cut(move || vfs.interrupted(id));
-        match turn.may_flush() {
-            Some(_leave) => self.requests.run(job),
+        let job = job.on_interrupt(move || vfs.interrupted(id));
+        match guard.try_flush_permit() {
+            Some(_permit) => self.requests.run(job),
             None => self.requests.begin(job),
         }
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let steps = self.vfs.sync_directory_steps(Ino(ino.0));
         self.requests.begin(Job::new("fsyncdir", request, steps, |done| send_empty(reply, done)));
     }
@@ -547,7 +547,7 @@ impl Filesystem for CairnFs {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let add = |entry: DirEntry| {
             let wanted = OsStr::from_bytes(&entry.name);
             reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
@@ -566,12 +566,14 @@ impl Filesystem for CairnFs {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         // An answer without an entry would end the listing.
         let mut may_end = false;
         let mut referenced = Vec::new();
         let add = |entry: DirEntry| {
-            if may_end && entry.kind != FileKind::Directory && !self.interest.grants(request.pid())
+            if may_end
+                && entry.kind != FileKind::Directory
+                && !self.readdirplus.grants(request.pid())
             {
                 return true;
             }
@@ -586,7 +588,8 @@ impl Filesystem for CairnFs {
             // Removed since the page was read: the next lookup says so.
             let Ok(Some(row)) = row else { return false };
             let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
-            let ttl = ttl(is_kept(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen));
+            let ttl =
+                ttl(is_cacheable(Ino(ino.0), &entry.name) && self.vfs.may_keep(entry.ino, seen));
             may_end = offset == 0;
             let full =
                 reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
@@ -608,7 +611,7 @@ impl Filesystem for CairnFs {
 
     fn statfs(&self, request: &Request, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         match timed("statfs", || self.vfs.stat_fs(Ino(ino.0))) {
             Ok(stat) => {
                 reply.statfs(
@@ -636,7 +639,7 @@ impl Filesystem for CairnFs {
         _: u32,
         reply: ReplyEmpty,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         let modes = (flags & libc::XATTR_CREATE != 0, flags & libc::XATTR_REPLACE != 0);
         let (uid, gid, pid) = (request.uid(), request.gid(), request.pid());
@@ -656,7 +659,7 @@ impl Filesystem for CairnFs {
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, key: &OsStr, size: u32, reply: ReplyXattr) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let (ino, key) = (Ino(ino.0), key.as_bytes());
         if !key.starts_with(b"user.cairn.") {
             let value = timed("getxattr", || self.vfs.get_xattr(ino, key));
@@ -673,7 +676,7 @@ impl Filesystem for CairnFs {
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let listed = timed("listxattr", || self.vfs.list_xattrs(Ino(ino.0))).map(|names| {
             names
                 .into_iter()
@@ -687,7 +690,7 @@ impl Filesystem for CairnFs {
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, key: &OsStr, reply: ReplyEmpty) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let key = key.as_bytes().to_vec();
         let work = move |vfs: &Vfs| vfs.remove_xattr(Ino(ino.0), &key);
         self.serve("removexattr", request, work, |done| send_empty(reply, done));
@@ -708,7 +711,7 @@ impl Filesystem for CairnFs {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let range = offset..offset.saturating_add(length);
         let revoked = Some(Ino(ino.0)).filter(|ino| self.revokes(request, *ino));
         let work = move |vfs: &Vfs| {
@@ -727,7 +730,7 @@ impl Filesystem for CairnFs {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         let hole = match whence {
             libc::SEEK_DATA => false,
             libc::SEEK_HOLE => true,
@@ -754,7 +757,7 @@ impl Filesystem for CairnFs {
         _: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let _turn = self.solo.turn(request.pid());
+        let _guard = self.busy_poll.enter(request.pid());
         // The answer has 32 bits; the caller asks for the rest again.
         let len = len.min(u64::from(u32::MAX));
         let (from, to) = ((HandleId(from.0), from_offset), (HandleId(to.0), to_offset));

@@ -16,14 +16,14 @@ use crate::types::Ino;
 use crate::vfs::{HandleId, Vfs};
 
 #[derive(Default)]
-struct Opened {
+struct OpenInode {
     handles: HashSet<HandleId>,
     /// `None`: by requests. Found outside the table's lock: each leaf is looked up for it.
     backing: Arc<OnceLock<Option<BackingId>>>,
 }
 
 pub(super) struct Passthrough {
-    opened: Mutex<HashMap<Ino, Opened>>,
+    opened: Mutex<HashMap<Ino, OpenInode>>,
     warned: Once,
 }
 
@@ -33,7 +33,7 @@ impl Passthrough {
     }
 
     /// Whether the kernel has it (Documentation/filesystems/fuse-passthrough.rst).
-    pub fn agree(config: &mut KernelConfig) -> bool {
+    pub fn negotiate(config: &mut KernelConfig) -> bool {
         // Of two levels, one is left for an overlay above us.
         let agreed = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
@@ -51,7 +51,7 @@ impl Passthrough {
             opened.handles.insert(id);
             Arc::clone(&opened.backing)
         };
-        match backing.get_or_init(|| self.back(vfs, ino, &reply)) {
+        match backing.get_or_init(|| self.open_backing(vfs, ino, &reply)) {
             Some(backing) => {
                 telemetry::metrics().fuse_passthrough_opens.inc();
                 reply.opened_passthrough(FileHandle(id.0), FopenFlags::FOPEN_NOFLUSH, backing);
@@ -61,7 +61,7 @@ impl Passthrough {
     }
 
     /// No failure here is the reader's: requests find another copy, or say what is wrong.
-    fn back(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
+    fn open_backing(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
             self.warned.call_once(|| tracing::warn!(
                 %ino, %error,

@@ -12,21 +12,21 @@ const CREDIT: u32 = 4096;
 
 /// A guess: being wrong, as in a race, costs time only.
 #[derive(Default)]
-pub(super) struct Interest {
+pub(super) struct ReaddirplusHeuristic {
     lister: AtomicU32,
     credit: AtomicU32,
 }
 
-impl Interest {
+impl ReaddirplusHeuristic {
     /// A file was looked up and found.
-    pub fn shown(&self) {
+    pub fn note_lookup(&self) {
         self.credit.store(CREDIT, Relaxed);
     }
 
     /// Whether this thread of a program gets the attributes of one more file.
     pub fn grants(&self, lister: u32) -> bool {
         if self.lister.swap(lister, Relaxed) != lister {
-            self.shown();
+            self.note_lookup();
         }
         self.credit.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
     }

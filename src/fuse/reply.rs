@@ -16,7 +16,7 @@ pub(super) const TTL: Duration = Duration::from_hours(1);
 pub(super) const GENERATION: Generation = Generation(0);
 
 /// An entry with the number 0 is ENOENT with a time to live (`fuse_lookup_name`, fs/fuse/dir.c).
-pub(super) const ABSENT: FileAttr = FileAttr {
+pub(super) const NEGATIVE_ENTRY: FileAttr = FileAttr {
     ino: INodeNo(0),
     size: 0,
     blocks: 0,
@@ -103,7 +103,7 @@ pub(super) fn ttl(keep: bool) -> &'static Duration {
 }
 
 /// Whether the kernel may cache a name. Imports and snapshots are removed without its knowledge.
-pub(super) fn is_kept(directory: Ino, name: &[u8]) -> bool {
+pub(super) fn is_cacheable(directory: Ino, name: &[u8]) -> bool {
     directory != Ino::SNAPSHOTS && !name.starts_with(HIDDEN.as_bytes())
 }
 

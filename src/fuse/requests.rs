@@ -7,16 +7,16 @@ use std::time::Instant;
 use fuser::{Errno, Request};
 
 use super::reply::errno;
-use super::thread_pool::Workers;
+use super::thread_pool::ThreadPool;
 use crate::runtime::{Bridge, Callers, Step, Watched};
 use crate::telemetry;
 use crate::vfs::VfsError;
 
 /// What a step of a request gives.
-pub(super) type Stepped<T> = Result<Step<T, VfsError>, VfsError>;
+pub(super) type StepResult<T> = Result<Step<T, VfsError>, VfsError>;
 
 /// Counts how a request ended, after so long.
-pub(super) fn ended<T>(
+pub(super) fn record_outcome<T>(
     operation: &'static str,
     start: Instant,
     result: Result<T, VfsError>,
@@ -39,12 +39,12 @@ pub(super) fn timed<T>(
     work: impl FnOnce() -> Result<T, VfsError>,
 ) -> Result<T, Errno> {
     let start = Instant::now();
-    ended(operation, start, work())
+    record_outcome(operation, start, work())
 }
 
 /// Runs requests to their answers.
 pub(super) struct Requests {
-    workers: Workers,
+    pool: ThreadPool,
     callers: Callers,
     bridge: Bridge,
 }
@@ -58,14 +58,22 @@ pub(super) struct Job<S, R> {
     step: S,
     reply: R,
     /// Told when a signal ended the wait.
-    cut: Option<Box<dyn FnOnce() + Send>>,
+    on_interrupt: Option<Box<dyn FnOnce() + Send>>,
     watched: Option<Watched>,
 }
 
 impl<S, R> Job<S, R> {
     pub fn new(operation: &'static str, request: &Request, step: S, reply: R) -> Self {
         let tid = request.pid();
-        Self { operation, start: Instant::now(), tid, step, reply, cut: None, watched: None }
+        Self {
+            operation,
+            start: Instant::now(),
+            tid,
+            step,
+            reply,
+            on_interrupt: None,
+            watched: None,
+        }
     }
 
     /// It began before it was put together.
@@ -74,28 +82,28 @@ impl<S, R> Job<S, R> {
         self
     }
 
-    pub fn when_cut(mut self, cut: impl FnOnce() + Send + 'static) -> Self {
-        self.cut = Some(Box::new(cut));
+    pub fn on_interrupt(mut self, on_interrupt: impl FnOnce() + Send + 'static) -> Self {
+        self.on_interrupt = Some(Box::new(on_interrupt));
         self
     }
 }
 
 impl Requests {
     pub fn start(bridge: Bridge) -> std::io::Result<Arc<Self>> {
-        Ok(Arc::new(Self { workers: Workers::start()?, callers: Callers::start()?, bridge }))
+        Ok(Arc::new(Self { pool: ThreadPool::start()?, callers: Callers::start()?, bridge }))
     }
 
     /// Begins on a worker.
     pub fn begin<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
     where
         T: Send + 'static,
-        S: FnMut() -> Stepped<T> + Send + 'static,
+        S: FnMut() -> StepResult<T> + Send + 'static,
         R: FnOnce(Result<T, Errno>) + Send + 'static,
     {
         let this = Arc::clone(self);
-        self.workers.run(move || {
-            let stepped = (job.step)();
-            this.go_on(job, stepped);
+        self.pool.run(move || {
+            let step_result = (job.step)();
+            this.resume(job, step_result);
         });
     }
 
@@ -103,30 +111,30 @@ impl Requests {
     pub fn run<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
     where
         T: Send + 'static,
-        S: FnMut() -> Stepped<T> + Send + 'static,
+        S: FnMut() -> StepResult<T> + Send + 'static,
         R: FnOnce(Result<T, Errno>) + Send + 'static,
     {
-        let stepped = (job.step)();
-        self.go_on(job, stepped);
+        let step_result = (job.step)();
+        self.resume(job, step_result);
     }
 
     /// Goes on after a step.
-    pub fn go_on<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>, stepped: Stepped<T>)
+    pub fn resume<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>, step_result: StepResult<T>)
     where
         T: Send + 'static,
-        S: FnMut() -> Stepped<T> + Send + 'static,
+        S: FnMut() -> StepResult<T> + Send + 'static,
         R: FnOnce(Result<T, Errno>) + Send + 'static,
     {
-        let wait = match stepped {
-            Ok(Step::Done(value)) => return job.answer(Ok(value)),
+        let wait = match step_result {
+            Ok(Step::Done(value)) => return job.send_reply(Ok(value)),
             Ok(Step::Wait(wait)) => wait,
-            Err(error) => return job.answer(Err(error)),
+            Err(error) => return job.send_reply(Err(error)),
         };
         if job.watched.is_none() {
             job.watched = self.callers.watch(job.tid);
         }
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
-            return job.answer(Err(rustix::io::Errno::NOMEM.into()));
+            return job.send_reply(Err(rustix::io::Errno::NOMEM.into()));
         };
         let this = Arc::clone(self);
         self.bridge.spawn(async move {
@@ -134,25 +142,25 @@ impl Requests {
                 biased;
                 waited = wait => waited,
                 () = cancel.cancelled() => {
-                    if let Some(cut) = job.cut.take() {
-                        cut();
+                    if let Some(on_interrupt) = job.on_interrupt.take() {
+                        on_interrupt();
                     }
                     Err(rustix::io::Errno::INTR.into())
                 }
             };
             match waited {
                 Ok(()) => this.begin(job),
-                Err(error) => job.answer(Err(error)),
+                Err(error) => job.send_reply(Err(error)),
             }
         });
     }
 }
 
 impl<S, R> Job<S, R> {
-    fn answer<T>(self, result: Result<T, VfsError>)
+    fn send_reply<T>(self, result: Result<T, VfsError>)
     where
         R: FnOnce(Result<T, Errno>),
     {
-        (self.reply)(ended(self.operation, self.start, result));
+        (self.reply)(record_outcome(self.operation, self.start, result));
     }
 }

@@ -8,10 +8,10 @@ use fuser::{BackgroundSession, Config, INodeNo, MountOption, Notifier, SessionAC
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::busy_poll::Solo;
+use super::busy_poll::BusyPoll;
 use super::filesystem::CairnFs;
 use super::passthrough::Passthrough;
-use super::readdirplus::Interest;
+use super::readdirplus::ReaddirplusHeuristic;
 use super::requests::Requests;
 use crate::types::Ino;
 use crate::vfs::{KernelCache, Vfs};
@@ -182,16 +182,16 @@ pub fn mount(
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
     // On one processor the caller cannot ask while a thread looks out for it.
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
-    let solo = Arc::new(Solo::new(if several { options.poll } else { Duration::ZERO }));
+    let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
     let filesystem = CairnFs {
         vfs: Arc::clone(vfs),
         requests,
-        solo: Arc::clone(&solo),
-        interest: Interest::default(),
+        busy_poll: Arc::clone(&busy_poll),
+        readdirplus: ReaddirplusHeuristic::default(),
         passthrough: options.passthrough.then(Passthrough::new),
     };
     let spawn = move |session: fuser::Session<CairnFs>| {
-        solo.watch(session.as_fd().try_clone_to_owned()?);
+        busy_poll.watch(session.as_fd().try_clone_to_owned()?);
         session.spawn()
     };
     let refused = |e| failed(mountpoint, format!("the kernel refuses the mount: {e}"));

@@ -15,7 +15,7 @@ const THREADS: usize = 32;
 
 /// Jobs that wait for a thread are as many as the kernel has requests: each is a
 /// thread of a program that waits for its answer.
-pub(super) struct Workers(Arc<Mutex<Queue>>);
+pub(super) struct ThreadPool(Arc<Mutex<Queue>>);
 
 #[derive(Default)]
 struct Queue {
@@ -25,14 +25,14 @@ struct Queue {
     closed: bool,
 }
 
-impl Workers {
+impl ThreadPool {
     pub fn start() -> std::io::Result<Self> {
-        let workers = Self(Arc::default());
+        let pool = Self(Arc::default());
         for _ in 0..THREADS {
-            let queue = Arc::clone(&workers.0);
+            let queue = Arc::clone(&pool.0);
             Worker::new("cairn-wait").run(move || work(&queue))?;
         }
-        Ok(workers)
+        Ok(pool)
     }
 
     /// Runs a job on one of the threads. Never waits.
@@ -45,7 +45,7 @@ impl Workers {
     }
 }
 
-impl Drop for Workers {
+impl Drop for ThreadPool {
     fn drop(&mut self) {
         let mut queue = self.0.lock();
         queue.closed = true;

@@ -9,22 +9,22 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Semaphore;
 
 use super::cache::directory_cids::DirectoryCidCache;
-use super::cache::external_creates::Makings;
+use super::cache::external_creates::ExternalCreates;
 use super::cache::inodes::InodeCache;
 use super::cache::kernel::KernelCache;
-use super::cache::pending_atimes::Accessed;
-use super::cache::pending_reads::LastRead;
+use super::cache::pending_atimes::PendingAtimes;
+use super::cache::pending_reads::PendingReads;
 use super::cache::references::References;
 use super::error::VfsError;
 use super::handle::Handle;
 use super::node::{Node, NodeTable};
 use super::options::{VfsOptions, VfsParts};
-use super::policy_walker::Policies;
-use super::write::blocked_commits::Bringing;
+use super::policy_walker::PolicyWalker;
+use super::write::blocked_commits::BlockedCommits;
 use super::write::commit_timer::CommitTimer;
 use super::write::committer::Committer;
-use super::write::hash_queue::Behind;
-use super::write::retry_schedule::Retries;
+use super::write::hash_queue::HashQueue;
+use super::write::retry_schedule::RetrySchedule;
 use crate::content::{Link, Zeros};
 use crate::metadata::{ContentRecord, InodeRecord, MetadataError, Namespace, SetAttributes};
 use crate::replication::{Checkpointer, Policy, Replicator, WriteResult};
@@ -60,39 +60,36 @@ pub struct Vfs {
     pub(super) options: VfsOptions,
     pub(super) zeros: Zeros,
     pub(super) policy: RwLock<Policy>,
-    pub(super) policies: Policies,
+    pub(super) policy_walker: PolicyWalker,
     pub(super) nodes: NodeTable,
     pub(super) handles: RwLock<HashMap<u64, Arc<Handle>>>,
     pub(super) next_handle: AtomicU64,
     pub(super) inodes: InodeCache,
-    pub(super) accessed: Accessed,
-    pub(super) last_read: LastRead,
-
+    pub(super) pending_atimes: PendingAtimes,
+    pub(super) pending_reads: PendingReads,
     /// Files that are being committed or synced.
-    pub(super) shown: AtomicUsize,
+    pub(super) busy_nodes: AtomicUsize,
     pub(super) directory_cids: DirectoryCidCache,
     pub(super) references: References,
-
     stripes: Vec<Mutex<()>>,
     pub(super) committer: Committer,
     pub(super) commit_timer: CommitTimer,
     pub(super) may_have_stranded_bytes: AtomicBool,
     /// Changes when a commit is over.
     pub(super) commits_ended: tokio::sync::watch::Sender<u64>,
-    pub(super) retries: Retries,
-    pub(super) behind: Behind,
+    pub(super) retries: RetrySchedule,
+    pub(super) hash_queue: HashQueue,
     pub(super) memory_bytes: AtomicU64,
     /// Changes of staged bytes so far.
     pub(super) changes: AtomicU64,
     pub(super) owed_bytes: AtomicU64,
     pub(super) hashed_bytes: AtomicU64,
     kernel: RwLock<Option<Arc<dyn KernelCache>>>,
-    pub(super) makings: Makings,
-
+    pub(super) external_creates: ExternalCreates,
     /// The turn to keep blocks that the store has no place for.
-    pub(super) keepers: Arc<Semaphore>,
+    pub(super) keep_blocks_permit: Arc<Semaphore>,
     pub(super) spool: Arc<Spool>,
-    pub(super) bringing: Bringing,
+    pub(super) blocked_commits: BlockedCommits,
 }
 
 impl Vfs {
@@ -109,37 +106,34 @@ impl Vfs {
             checkpointer: parts.checkpointer,
             clock: parts.clock,
             policy: RwLock::new(parts.options.policy.clone()),
-            policies: Policies::default(),
+            policy_walker: PolicyWalker::default(),
             zeros: Zeros::new(&parts.options.profile),
             nodes: NodeTable::default(),
             handles: RwLock::default(),
             next_handle: AtomicU64::new(1),
             inodes: InodeCache::new(parts.options.cached_rows),
-            accessed: Accessed::new(parts.options.access_times),
-            last_read: LastRead::default(),
-            shown: AtomicUsize::new(0),
-
+            pending_atimes: PendingAtimes::new(parts.options.access_times),
+            pending_reads: PendingReads::default(),
+            busy_nodes: AtomicUsize::new(0),
             directory_cids: DirectoryCidCache::new(parts.options.cached_directories),
             references: References::default(),
-
             stripes: (0..STRIPES).map(|_| Mutex::new(())).collect(),
             committer: Committer::default(),
             commit_timer: CommitTimer::default(),
             may_have_stranded_bytes: AtomicBool::new(true),
             commits_ended: tokio::sync::watch::Sender::new(0),
-            retries: Retries::default(),
-            behind: Behind::default(),
+            retries: RetrySchedule::default(),
+            hash_queue: HashQueue::default(),
             memory_bytes: AtomicU64::new(0),
             changes: AtomicU64::new(0),
             owed_bytes: AtomicU64::new(0),
             options: parts.options,
             hashed_bytes: AtomicU64::new(0),
             kernel: RwLock::default(),
-            makings: Makings::default(),
-
-            keepers: Arc::new(Semaphore::new(1)),
+            external_creates: ExternalCreates::default(),
+            keep_blocks_permit: Arc::new(Semaphore::new(1)),
             spool,
-            bringing: Bringing::default(),
+            blocked_commits: BlockedCommits::default(),
         });
         if !vfs.options.read_only {
             vfs.adopt_staged()?;
@@ -354,7 +348,7 @@ impl Vfs {
         self.forget_all();
         let committed = self.commit_all();
         self.committer.stop();
-        self.policies.stop();
+        self.policy_walker.stop();
         let kept = if committed.is_err() { self.record_uncommitted() } else { Ok(()) };
         let result = committed.and(kept);
         // More than can wait, so that none is left.
@@ -368,7 +362,7 @@ impl Vfs {
     pub(crate) fn abandon(&self) {
         self.commit_timer.stop();
         self.committer.abandon();
-        self.policies.stop();
+        self.policy_walker.stop();
     }
 
     pub(super) fn node(&self, ino: Ino) -> Result<Arc<Node>, VfsError> {
@@ -409,7 +403,7 @@ impl Vfs {
             if let Some(node) = self.nodes.get(*ino) {
                 let mut state = node.state.write();
                 match self.namespace.inode(*ino) {
-                    Ok(row) => state.take_row(row),
+                    Ok(row) => state.apply_stored_record(row),
                     Err(MetadataError::NotFound) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -419,7 +413,7 @@ impl Vfs {
     }
 
     /// Invalidates the CIDs of a directory and its ancestors.
-    pub(super) fn changed_below(&self, directory: Ino) -> Result<(), VfsError> {
+    pub(super) fn invalidate_directory_cids(&self, directory: Ino) -> Result<(), VfsError> {
         self.directory_cids.invalidate_path(directory, |at| Ok(self.record(at)?.parent))
     }
 
@@ -433,7 +427,7 @@ impl Vfs {
     pub(super) fn content_changed(&self, ino: Ino) -> Result<(), VfsError> {
         if self.directory_cids.note_change() {
             for parent in self.namespace.parents(ino)? {
-                self.changed_below(parent)?;
+                self.invalidate_directory_cids(parent)?;
             }
         }
         Ok(())

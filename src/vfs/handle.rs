@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::cache::pending_reads::Said;
+use super::cache::pending_reads::ReadThrottle;
 use super::error::VfsError;
 use super::node::Node;
-use super::read::readahead::Ahead;
+use super::read::readahead::Readahead;
 
 /// Names an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -35,24 +35,33 @@ pub(crate) struct Handle {
     /// nothing: a fork closes the same descriptor beside its parent, and both have to wait.
     flushed: AtomicU64,
     /// A wait on it was cut off by a signal.
-    pub cut: AtomicBool,
+    pub interrupted: AtomicBool,
     /// Failures of the file that this handle was told of.
-    pub seen: AtomicU64,
-    pub ahead: Ahead,
-    pub said: Said,
+    pub failures_seen: AtomicU64,
+    pub readahead: Readahead,
+    pub read_throttle: ReadThrottle,
 }
 
 impl Handle {
     pub fn new(node: Arc<Node>, options: OpenOptions) -> Self {
-        let seen = AtomicU64::new(node.failures.lock().seen_at_open());
-        let (changes, flushed, cut, ahead, said) = Default::default();
-        Self { node, options, changes, flushed, cut, seen, ahead, said }
+        let failures_seen = AtomicU64::new(node.failures.lock().seen_at_open());
+        let (changes, flushed, interrupted, readahead, read_throttle) = Default::default();
+        Self {
+            node,
+            options,
+            changes,
+            flushed,
+            interrupted,
+            failures_seen,
+            readahead,
+            read_throttle,
+        }
     }
 
     /// What it changed is for its close.
-    pub fn wrote(&self) {
+    pub fn note_write(&self) {
         self.changed();
-        self.cut.store(false, Ordering::Release);
+        self.interrupted.store(false, Ordering::Release);
     }
 
     /// Its next close has something to do.
@@ -60,23 +69,23 @@ impl Handle {
         self.changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// What a close that begins now tells [`Handle::was_flushed`]; `None` when it has nothing to do.
+    /// What a close that begins now tells [`Handle::mark_flushed`]; `None` when it has nothing to do.
     pub fn unflushed(&self) -> Option<u64> {
         let changes = self.changes.load(Ordering::Acquire);
         (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
     }
 
-    pub fn was_flushed(&self, changes: u64) {
+    pub fn mark_flushed(&self, changes: u64) {
         self.flushed.fetch_max(changes, Ordering::AcqRel);
     }
 
     /// A failure of an earlier commit that this handle was not told of.
     pub fn deliver(&self) -> Result<(), VfsError> {
-        self.node.failures.lock().deliver(Some(&self.seen))
+        self.node.failures.lock().deliver(Some(&self.failures_seen))
     }
 
     /// It was told of all failures until now.
-    pub fn was_told(&self) {
-        self.node.failures.lock().was_told(&self.seen);
+    pub fn mark_reported(&self) {
+        self.node.failures.lock().mark_reported(&self.failures_seen);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::error::{Errno, VfsError};
-use super::write::leaf_hashes::Hashes;
+use super::write::leaf_hashes::LeafHashes;
 use super::write::pending::Pending;
 use crate::content::LeafSpan;
 use crate::metadata::InodeRecord;
@@ -27,49 +27,49 @@ pub(crate) struct Node {
     pub linkable: AtomicBool,
     pub pending: Pending,
     /// Bytes of holes that were told while it was dirty; `u64::MAX`: none were.
-    pub told_holes: AtomicU64,
+    pub reported_holes: AtomicU64,
     /// Taken alone, or below the state's lock.
     pub failures: Mutex<Failures>,
     /// The row while the state is locked for as long as a disk takes. Taken alone,
     /// or below the state's lock.
-    shown: Mutex<Option<InodeRecord>>,
+    snapshot: Mutex<Option<InodeRecord>>,
 }
 
 impl Node {
     /// The state is locked from here on by who only commits or syncs it: what
     /// readers see stays the same, and they need not wait.
-    pub fn show(&self, state: &NodeState) {
+    pub fn mark_busy(&self, state: &NodeState) {
         let mut record = state.record.clone();
         if let Some(staging) = &state.staging
             && let Ok(data) = staging.data_bytes(record.holes)
         {
             record.holes = record.size.saturating_sub(data);
         }
-        *self.shown.lock() = Some(record);
+        *self.snapshot.lock() = Some(record);
     }
 
     /// Before the state is unlocked.
-    pub fn conceal(&self) {
-        *self.shown.lock() = None;
+    pub fn clear_busy(&self) {
+        *self.snapshot.lock() = None;
     }
 
     /// Whether it is being committed or synced.
-    pub fn is_shown(&self) -> bool {
-        self.shown.lock().is_some()
+    pub fn is_busy(&self) -> bool {
+        self.snapshot.lock().is_some()
     }
 
     /// The state to be read, or the row of one that is locked for long.
-    pub fn look(&self) -> Result<RwLockReadGuard<'_, NodeState>, InodeRecord> {
+    pub fn read_or_snapshot(&self) -> Result<RwLockReadGuard<'_, NodeState>, InodeRecord> {
         if let Some(state) = self.state.try_read() {
             return Ok(state);
         }
-        let shown = self.shown.lock().clone();
-        shown.map_or_else(|| Ok(self.state.read()), Err)
+        let snapshot = self.snapshot.lock().clone();
+        snapshot.map_or_else(|| Ok(self.state.read()), Err)
     }
 
     /// The row as readers see it.
     pub fn row(&self) -> InodeRecord {
-        self.look().map_or_else(|shown| shown, |state| state.record.clone())
+        self.read_or_snapshot().map_or_else(|snapshot| snapshot, |state| state.record.clone())
     }
 }
 
@@ -79,30 +79,30 @@ impl Node {
 pub(crate) struct Failures {
     count: u64,
     last: Option<(Errno, String)>,
-    told: bool,
+    reported: bool,
 }
 
 impl Failures {
     pub fn add(&mut self, errno: Errno, text: String) {
         self.count += 1;
         self.last = Some((errno, text));
-        self.told = false;
+        self.reported = false;
     }
 
     /// What a handle that is opened now has seen.
     pub fn seen_at_open(&self) -> u64 {
-        if self.told { self.count } else { self.count.saturating_sub(1) }
+        if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 
     /// Tells a handle what it has not seen; without a handle, what nobody has.
     pub fn deliver(&mut self, seen: Option<&AtomicU64>) -> Result<(), VfsError> {
-        let news = match seen {
+        let is_new = match seen {
             Some(seen) => seen.swap(self.count, Ordering::AcqRel) < self.count,
-            None => self.is_untold(),
+            None => self.is_unreported(),
         };
         match &self.last {
-            Some((errno, text)) if news => {
-                self.told = true;
+            Some((errno, text)) if is_new => {
+                self.reported = true;
                 Err(VfsError::Latched(*errno, text.clone()))
             }
             _ => Ok(()),
@@ -110,13 +110,13 @@ impl Failures {
     }
 
     /// The handle was told by other means.
-    pub fn was_told(&mut self, seen: &AtomicU64) {
+    pub fn mark_reported(&mut self, seen: &AtomicU64) {
         seen.store(self.count, Ordering::Release);
-        self.told = true;
+        self.reported = true;
     }
 
-    pub fn is_untold(&self) -> bool {
-        self.last.is_some() && !self.told
+    pub fn is_unreported(&self) -> bool {
+        self.last.is_some() && !self.reported
     }
 }
 
@@ -135,7 +135,7 @@ pub(crate) struct NodeState {
     /// It was synced since it was opened: who syncs again will sync often.
     pub synced: bool,
     /// Hashes made behind the writer.
-    pub hashes: Hashes,
+    pub hashes: LeafHashes,
     /// Size, mtime or ctime differ from the stored row.
     pub dirty: bool,
     /// Staged bytes are recorded in the engine.
@@ -143,7 +143,7 @@ pub(crate) struct NodeState {
     /// The leaves of the committed content, once a read needed them.
     pub leaves: Option<Arc<Vec<LeafSpan>>>,
     /// Reads that met no such list.
-    pub unlisted: AtomicU32,
+    pub unlisted_reads: AtomicU32,
 }
 
 impl NodeState {
@@ -152,11 +152,11 @@ impl NodeState {
     pub fn may_list(&self) -> bool {
         self.staging.is_none()
             && self.leaves.is_none()
-            && self.unlisted.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
+            && self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
     }
 
     /// The stored row changed; what is staged stays on top.
-    pub fn take_row(&mut self, row: InodeRecord) {
+    pub fn apply_stored_record(&mut self, row: InodeRecord) {
         self.stored_size = row.size;
         if self.dirty {
             let (size, mtime) = (self.record.size, self.record.mtime);
@@ -203,12 +203,12 @@ impl NodeTable {
             staging: None,
             charged: 0,
             owed: 0,
-            hashes: Hashes::default(),
+            hashes: LeafHashes::default(),
             synced: false,
             dirty: false,
             recorded: false,
             leaves: None,
-            unlisted: AtomicU32::new(0),
+            unlisted_reads: AtomicU32::new(0),
         };
         let fresh = Arc::new(Node {
             ino,
@@ -217,9 +217,9 @@ impl NodeTable {
             queued: AtomicBool::new(false),
             linkable: AtomicBool::new(false),
             pending: Pending::default(),
-            told_holes: AtomicU64::new(u64::MAX),
+            reported_holes: AtomicU64::new(u64::MAX),
             failures: Mutex::default(),
-            shown: Mutex::default(),
+            snapshot: Mutex::default(),
         });
         Ok(Arc::clone(self.shard(ino).lock().entry(ino).or_insert(fresh)))
     }
@@ -231,7 +231,7 @@ impl NodeTable {
         // The table and the caller hold it, nobody else.
         if idle && Arc::strong_count(node) <= 2 {
             let clean = node.state.try_read().is_some_and(|state| !state.dirty);
-            if clean && !node.failures.lock().is_untold() {
+            if clean && !node.failures.lock().is_unreported() {
                 shard.remove(&node.ino);
             }
         }
@@ -246,7 +246,7 @@ impl NodeTable {
                     && Arc::strong_count(node) == 1;
                 !idle
                     || node.state.try_read().is_none_or(|state| state.dirty)
-                    || node.failures.lock().is_untold()
+                    || node.failures.lock().is_unreported()
             });
         }
     }

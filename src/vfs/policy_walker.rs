@@ -12,11 +12,11 @@ use super::error::VfsError;
 use crate::runtime::Worker;
 
 /// After a walk failed.
-const AGAIN: Duration = Duration::from_mins(1);
+const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 struct Wake {
-    asked: bool,
+    requested: bool,
     stopped: bool,
 }
 
@@ -28,32 +28,32 @@ struct Shared {
 
 /// Walks that follow changes of policies.
 #[derive(Default)]
-pub(super) struct Policies {
+pub(super) struct PolicyWalker {
     shared: Arc<Shared>,
     /// Held over the walks that are due.
     walking: Mutex<()>,
     /// Some inode may have a policy of its own.
-    ruled: AtomicBool,
+    may_have_rules: AtomicBool,
     /// Rises when the policy of an inode may have become another.
-    changes: AtomicU64,
+    version: AtomicU64,
     /// Names that inodes use and nobody defines.
     undefined: RwLock<BTreeSet<String>>,
 }
 
-impl Drop for Policies {
+impl Drop for PolicyWalker {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
-impl Policies {
+impl PolicyWalker {
     pub fn stop(&self) {
         self.shared.wake.lock().stopped = true;
         self.shared.changed.notify_all();
     }
 
     pub fn wake(&self) {
-        self.shared.wake.lock().asked = true;
+        self.shared.wake.lock().requested = true;
         self.shared.changed.notify_all();
     }
 
@@ -68,15 +68,15 @@ impl Policies {
         due: bool,
         walk: impl Fn() -> Option<Result<(), VfsError>> + Send + 'static,
     ) -> std::io::Result<()> {
-        self.ruled.store(due, Ordering::Release);
-        self.shared.wake.lock().asked = true;
+        self.may_have_rules.store(due, Ordering::Release);
+        self.shared.wake.lock().requested = true;
         let shared = Arc::clone(&self.shared);
         let work = move || {
             let mut pause = None;
             loop {
                 {
                     let mut wake = shared.wake.lock();
-                    while !wake.asked && !wake.stopped {
+                    while !wake.requested && !wake.stopped {
                         match pause {
                             Some(pause)
                                 if shared.changed.wait_for(&mut wake, pause).timed_out() =>
@@ -90,7 +90,7 @@ impl Policies {
                     if wake.stopped {
                         return;
                     }
-                    wake.asked = false;
+                    wake.requested = false;
                 }
                 let Some(walked) = walk() else { return };
                 if shared.wake.lock().stopped {
@@ -98,7 +98,7 @@ impl Policies {
                 }
                 pause = walked.err().map(|error| {
                     tracing::warn!(%error, "contents do not follow their policies yet; it is tried again");
-                    AGAIN
+                    RETRY_DELAY
                 });
             }
         };
@@ -112,16 +112,16 @@ impl Policies {
 
     /// Whether walks were due at the start, so that an inode may have a policy of its own.
     pub fn may_have_rules(&self) -> bool {
-        self.ruled.load(Ordering::Acquire)
+        self.may_have_rules.load(Ordering::Acquire)
     }
 
     /// Rises whenever the policy of an inode may have changed.
     pub fn version(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+        self.version.load(Ordering::Acquire)
     }
 
     pub fn note_change(&self) {
-        self.changes.fetch_add(1, Ordering::AcqRel);
+        self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// The `candidates` that the last walk found in use without a definition.

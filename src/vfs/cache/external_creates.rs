@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-use super::negative_dentries::Absences;
+use super::negative_dentries::NegativeDentries;
 use crate::types::Ino;
 
 /// The inodes that one creation may change.
@@ -21,16 +21,16 @@ pub(crate) struct CreateScope {
 }
 
 #[derive(Default)]
-pub(crate) struct Makings {
+pub(crate) struct ExternalCreates {
     /// Rises when a creation begins and when it ends.
     version: AtomicU64,
     /// The length of `active`, so that lookups take no lock while it is empty.
     count: AtomicU64,
     active: RwLock<Vec<CreateScope>>,
-    absences: Absences,
+    negative_dentries: NegativeDentries,
 }
 
-impl Makings {
+impl ExternalCreates {
     /// Registers a creation. Returns how long the kernel may still deny that `name` exists.
     pub fn begin(&self, scope: CreateScope, name: &[u8]) -> Duration {
         let mut active = self.active.write();
@@ -38,7 +38,7 @@ impl Makings {
         self.count.fetch_add(1, Ordering::SeqCst);
         drop(active);
         self.version.fetch_add(1, Ordering::SeqCst);
-        self.absences.left(scope.parent, name, Instant::now())
+        self.negative_dentries.left(scope.parent, name, Instant::now())
     }
 
     pub fn end(&self, scope: CreateScope) {
@@ -65,7 +65,7 @@ impl Makings {
     /// How long the kernel may cache a lookup that failed at version `seen`, if at all.
     pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
         // In this order, a concurrent creation either finds the lease or is found here.
-        let lease = self.absences.miss(directory, name, Instant::now());
+        let lease = self.negative_dentries.miss(directory, name, Instant::now());
         lease.filter(|_| self.may_cache(directory, seen))
     }
 }

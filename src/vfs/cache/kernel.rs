@@ -5,7 +5,8 @@ use crate::types::Ino;
 /// Tells the kernel what changed behind its back (imports).
 ///
 /// Names get no word: it would wait for the directory's lock (`fuse_reverse_inval_entry`),
-/// which a program holds that waits for us. New ones are made by [`begin_making`](crate::vfs::Vfs::begin_making).
+/// which a program holds that waits for us. New ones are made by
+/// [`begin_making`](crate::vfs::Vfs::begin_making).
 pub trait KernelCache: Send + Sync {
     /// Attributes changed, and no byte.
     fn invalidate_attributes(&self, ino: Ino);

@@ -25,18 +25,18 @@ struct Slot {
 }
 
 /// Names that were looked for in vain.
-pub(crate) struct Absences {
+pub(crate) struct NegativeDentries {
     hasher: RandomState,
     slots: Vec<Mutex<Slot>>,
 }
 
-impl Default for Absences {
+impl Default for NegativeDentries {
     fn default() -> Self {
         Self { hasher: RandomState::new(), slots: (0..SLOTS).map(|_| Mutex::default()).collect() }
     }
 }
 
-impl Absences {
+impl NegativeDentries {
     fn slot(&self, directory: Ino, name: &[u8]) -> (MutexGuard<'_, Slot>, u64) {
         let hash = self.hasher.hash_one((directory, name));
         (self.slots[hash as usize % SLOTS].lock(), hash)
@@ -64,15 +64,15 @@ mod tests {
 
     #[test]
     fn a_lease_comes_with_the_second_miss_and_ends_by_time_alone() {
-        let (absences, now) = (Absences::default(), Instant::now());
-        assert_eq!(absences.miss(Ino::ROOT, b"a", now), None);
-        assert_eq!(absences.left(Ino::ROOT, b"a", now), Duration::ZERO);
-        assert_eq!(absences.miss(Ino::ROOT, b"a", now), Some(LEASE));
+        let (negative_dentries, now) = (NegativeDentries::default(), Instant::now());
+        assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
+        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);
+        assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), Some(LEASE));
         // Others come to its slot.
         for other in 0..20 * SLOTS {
-            assert_eq!(absences.miss(Ino::ROOT, &other.to_le_bytes(), now), None);
+            assert_eq!(negative_dentries.miss(Ino::ROOT, &other.to_le_bytes(), now), None);
         }
-        assert_eq!(absences.left(Ino::ROOT, b"a", now + LEASE), GRACE);
-        assert_eq!(absences.left(Ino::ROOT, b"a", now + LEASE * 2), Duration::ZERO);
+        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now + LEASE), GRACE);
+        assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now + LEASE * 2), Duration::ZERO);
     }
 }

@@ -12,27 +12,27 @@ pub(crate) const MAX_PENDING_READS: usize = 16_384;
 /// Rows of one transaction.
 pub(crate) const READ_BATCH_ROWS: usize = 512;
 /// A time waits this long, in seconds.
-const WAIT_S: i64 = 300;
+const WRITE_DELAY_S: i64 = 300;
 /// A record follows when it is this much older, in seconds.
 pub(crate) const READ_RESOLUTION_S: i64 = 60 * 60;
 
 /// The times that wait.
 #[derive(Default)]
-pub(crate) struct LastRead {
-    waiting: Mutex<HashMap<Cid, i64>>,
+pub(crate) struct PendingReads {
+    pending: Mutex<HashMap<Cid, i64>>,
     /// When the first of them came.
     since: Mutex<Option<i64>>,
 }
 
 /// When a handle last said so, in seconds; most of its reads need not lock.
 #[derive(Default)]
-pub(crate) struct Said(AtomicI64);
+pub(crate) struct ReadThrottle(AtomicI64);
 
-impl LastRead {
+impl PendingReads {
     pub fn put(&self, root: Cid, now_s: i64) {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() < MAX_PENDING_READS || waiting.contains_key(&root) {
-            waiting.insert(root, now_s);
+        let mut pending = self.pending.lock();
+        if pending.len() < MAX_PENDING_READS || pending.contains_key(&root) {
+            pending.insert(root, now_s);
             self.since.lock().get_or_insert(now_s);
         }
     }
@@ -41,23 +41,23 @@ impl LastRead {
         let since = *self.since.lock();
         // Also when the clock was set back, or no more can wait.
         since.is_some_and(|since| {
-            !(0..WAIT_S).contains(&now.seconds.saturating_sub(since))
-                || self.waiting.lock().len() >= MAX_PENDING_READS
+            !(0..WRITE_DELAY_S).contains(&now.seconds.saturating_sub(since))
+                || self.pending.lock().len() >= MAX_PENDING_READS
         })
     }
 
-    pub fn some(&self) -> Vec<(Cid, i64)> {
-        self.waiting.lock().iter().take(READ_BATCH_ROWS).map(|(root, at)| (*root, *at)).collect()
+    pub fn next_batch(&self) -> Vec<(Cid, i64)> {
+        self.pending.lock().iter().take(READ_BATCH_ROWS).map(|(root, at)| (*root, *at)).collect()
     }
 
-    pub fn written(&self, page: &[(Cid, i64)]) {
-        let mut waiting = self.waiting.lock();
+    pub fn remove_written(&self, page: &[(Cid, i64)]) {
+        let mut pending = self.pending.lock();
         for (root, at) in page {
-            if waiting.get(root) == Some(at) {
-                waiting.remove(root);
+            if pending.get(root) == Some(at) {
+                pending.remove(root);
             }
         }
-        if waiting.is_empty() {
+        if pending.is_empty() {
             *self.since.lock() = None;
         }
     }
@@ -68,7 +68,7 @@ impl LastRead {
     }
 }
 
-impl Said {
+impl ReadThrottle {
     /// Whether a read at `now_s` is to be reported. If so, it becomes the last reported one.
     pub fn should_report(&self, now_s: i64) -> bool {
         let before = self.0.load(Ordering::Relaxed);

@@ -12,7 +12,7 @@
 
 use crate::metadata::InodeRecord;
 use crate::types::{AccessTimes, Ino, Timestamp};
-use crate::vfs::cache::pending_atimes::{ATIME_BATCH_ROWS, Access, MAX_PENDING_ATIMES};
+use crate::vfs::cache::pending_atimes::{ATIME_BATCH_ROWS, MAX_PENDING_ATIMES, PendingAtime};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
@@ -20,7 +20,7 @@ use crate::vfs::filesystem::Vfs;
 const DAY_S: i64 = 24 * 60 * 60;
 
 /// The kernel's `relatime_need_update` (fs/inode.c), for a row that shows `atime`.
-fn moves(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool {
+fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool {
     atime <= record.mtime
         || atime <= record.ctime
         || now.seconds.saturating_sub(atime.seconds) >= DAY_S
@@ -28,23 +28,26 @@ fn moves(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool {
 
 impl Vfs {
     /// Another wish of who mounts, from now on.
-    pub fn set_access_times(&self, moving: AccessTimes) {
-        self.accessed.set_mode(moving);
+    pub fn set_access_times(&self, mode: AccessTimes) {
+        self.pending_atimes.set_mode(mode);
     }
 
     /// A read of what has this row (as it is stored, or open): moves the time of
     /// access where relatime does. True when it moved.
-    pub(crate) fn accessed(&self, ino: Ino, record: &InodeRecord) -> bool {
-        if self.options.read_only || ino.is_frozen() || !self.accessed.is_moved_of(record.kind) {
+    pub(crate) fn note_access(&self, ino: Ino, record: &InodeRecord) -> bool {
+        if self.options.read_only
+            || ino.is_frozen()
+            || !self.pending_atimes.is_enabled_for(record.kind)
+        {
             return false;
         }
         let now = self.now();
-        let waiting = self.accessed.of(ino).filter(|access| access.was == record.atime);
-        if !moves(waiting.map_or(record.atime, |access| access.now), record, now) {
+        let pending = self.pending_atimes.get(ino).filter(|access| access.stored == record.atime);
+        if !needs_update(pending.map_or(record.atime, |access| access.now), record, now) {
             return false;
         }
-        let waiting = self.accessed.put(ino, Access { was: record.atime, now });
-        if waiting >= MAX_PENDING_ATIMES
+        let pending = self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
+        if pending >= MAX_PENDING_ATIMES
             && let Err(error) = self.write_access_times(1)
         {
             tracing::warn!(%error, "times of access are not written");
@@ -54,7 +57,7 @@ impl Vfs {
 
     /// Writes what has waited long.
     pub(crate) fn write_due_access_times(&self) {
-        if self.accessed.is_due(self.now())
+        if self.pending_atimes.is_due(self.now())
             && let Err(error) =
                 self.write_access_times(MAX_PENDING_ATIMES.div_ceil(ATIME_BATCH_ROWS))
         {
@@ -65,11 +68,11 @@ impl Vfs {
     /// Writes times that wait, at most so many pages.
     pub(crate) fn write_access_times(&self, pages: usize) -> Result<(), VfsError> {
         for _ in 0..pages {
-            let page = self.accessed.some();
+            let page = self.pending_atimes.next_batch();
             if page.is_empty() {
                 return Ok(());
             }
-            let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.was, a.now)).collect();
+            let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.stored, a.now)).collect();
             self.namespace.set_access_times(&rows)?;
             let mut done = Vec::with_capacity(page.len());
             for (ino, access) in page {
@@ -77,7 +80,7 @@ impl Vfs {
                 if let Some(node) = self.nodes.get(ino) {
                     // Who holds it is committing it: this one waits on.
                     let Some(mut state) = node.state.try_write() else { continue };
-                    if state.record.atime == access.was {
+                    if state.record.atime == access.stored {
                         state.record.atime = access.now;
                     }
                 }
@@ -86,7 +89,7 @@ impl Vfs {
             if done.is_empty() {
                 return Ok(());
             }
-            self.accessed.written(&done);
+            self.pending_atimes.remove_written(&done);
         }
         Ok(())
     }

@@ -2,7 +2,7 @@ use std::sync::atomic::Ordering;
 
 use crate::metadata::{InodeRecord, MetadataError};
 use crate::types::{FileKind, Ino, Timestamp};
-use crate::vfs::cache::pending_atimes::lay_over;
+use crate::vfs::cache::pending_atimes::overlay_atime;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::HandleId;
@@ -61,29 +61,29 @@ impl Vfs {
     /// `NotFound`.
     pub fn attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
         // Before the row: a time that is written in between is in the row.
-        let waiting = self.accessed.of(ino);
+        let waiting = self.pending_atimes.get(ino);
         if let Some(node) = self.nodes.get(ino) {
-            let mut record = match node.look() {
+            let mut record = match node.read_or_snapshot() {
                 Ok(state) => {
                     let mut record = state.record.clone();
                     if let Some(staging) = &state.staging {
                         // Until the commit counts leaves: what the disk below has.
                         let data = staging.data_bytes(record.holes)?;
                         record.holes = record.size.saturating_sub(data);
-                        node.told_holes.store(record.holes, Ordering::Release);
+                        node.reported_holes.store(record.holes, Ordering::Release);
                     }
                     record
                 }
-                Err(shown) => {
-                    node.told_holes.store(shown.holes, Ordering::Release);
-                    shown
+                Err(snapshot) => {
+                    node.reported_holes.store(snapshot.holes, Ordering::Release);
+                    snapshot
                 }
             };
-            lay_over(waiting, &mut record);
+            overlay_atime(waiting, &mut record);
             return Ok(record);
         }
         let mut record = self.record(ino)?;
-        lay_over(waiting, &mut record);
+        overlay_atime(waiting, &mut record);
         Ok(record)
     }
 
@@ -114,7 +114,7 @@ impl Vfs {
             }
             self.truncate_node(&node, size, None)?;
             if let Some(id) = set.handle {
-                self.handle(id)?.wrote();
+                self.handle(id)?.note_write();
             }
             if node.opens.load(Ordering::Acquire) == 0 {
                 self.commit_later(&node);
@@ -137,7 +137,7 @@ impl Vfs {
         let node = self.nodes.get(ino);
         let mut state = node.as_ref().map(|node| self.write_node(node)).transpose()?;
         if atime.is_some() {
-            self.accessed.forget(ino);
+            self.pending_atimes.forget(ino);
         }
         let row = self.namespace.update_inode(ino, &mut |inode| {
             if let Some(mode) = set.mode {
@@ -157,7 +157,7 @@ impl Vfs {
         })?;
         self.inodes.invalidate(ino);
         if let (Some(node), Some(mut state)) = (&node, state.take()) {
-            state.take_row(row);
+            state.apply_stored_record(row);
             if let Some(mtime) = mtime {
                 state.record.mtime = mtime;
                 if state.dirty {
@@ -179,7 +179,9 @@ impl Vfs {
     pub fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError> {
         let file = |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
         if let Some(node) = self.nodes.get(ino) {
-            return Ok(node.look().map_or_else(|shown| file(&shown), |state| file(&state.record)));
+            return Ok(node
+                .read_or_snapshot()
+                .map_or_else(|snapshot| file(&snapshot), |state| file(&state.record)));
         }
         Ok(file(&self.record(ino)?))
     }

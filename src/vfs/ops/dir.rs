@@ -10,9 +10,9 @@ const DOT: u64 = 1;
 const DOT_DOT: u64 = 2;
 /// Entries that a listing reads at a time: a few more than the 128 short names that fit into
 /// each page of the kernel's buffer.
-const LISTED: usize = 130;
+const PAGE_ENTRIES: usize = 130;
 /// At the beginning, where an answer may end early.
-const FIRST_LISTED: usize = 16;
+const FIRST_PAGE_ENTRIES: usize = 16;
 
 /// One entry that readdir gives.
 #[derive(Debug, Clone)]
@@ -45,11 +45,11 @@ impl Vfs {
         self.refuse_read_only(&[parent])?;
         let _stripe = self.stripe(parent);
         let ino = self.namespace.next_ino()?;
-        let [seen, unborn] = [parent, ino].map(|ino| self.inodes.version(ino));
+        let [seen, child_seen] = [parent, ino].map(|ino| self.inodes.version(ino));
         let created = self.namespace.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             // It is opened next.
-            self.inodes.insert(ino, created.inode.clone(), unborn);
+            self.inodes.insert(ino, created.inode.clone(), child_seen);
         }
         match &created.directory {
             // The kernel asks for the directory's attributes next.
@@ -58,7 +58,7 @@ impl Vfs {
             }
             _ => self.reload(&[parent])?,
         }
-        self.changed_below(parent)?;
+        self.invalidate_directory_cids(parent)?;
         Ok(created)
     }
 
@@ -108,7 +108,7 @@ impl Vfs {
         let record = self.record(ino)?;
         match record.kind {
             FileKind::Symlink => {
-                self.accessed(ino, &record);
+                self.note_access(ino, &record);
                 Ok(record.target)
             }
             _ => Err(rustix::io::Errno::INVAL.into()),
@@ -133,8 +133,8 @@ impl Vfs {
         {
             self.commit_later(&node);
         }
-        self.moved(&[ino], (other, parent), false)?;
-        self.changed_below(parent)?;
+        self.reapply_policy_after_move(&[ino], (other, parent), false)?;
+        self.invalidate_directory_cids(parent)?;
         self.attributes(ino)
     }
 
@@ -159,11 +159,11 @@ impl Vfs {
         }
         let (removed, reaped) = unlinked?;
         self.reload(&[parent])?;
-        self.changed_below(parent)?;
+        self.invalidate_directory_cids(parent)?;
         if reaped {
             return Ok(());
         }
-        self.lost_name(removed)
+        self.after_unlink(removed)
     }
 
     /// Removes an empty directory.
@@ -175,9 +175,9 @@ impl Vfs {
         let _stripe = self.stripe(parent);
         let removed = self.namespace.rmdir(parent, name, self.now())?;
         self.reload(&[parent])?;
-        self.changed_below(parent)?;
+        self.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);
-        self.lost_name(removed)
+        self.after_unlink(removed)
     }
 
     /// renameat2.
@@ -194,7 +194,7 @@ impl Vfs {
         self.refuse_busy_name(from.0, from.1)?;
         self.refuse_busy_name(to.0, to.1)?;
         let _stripes = self.two_stripes(from.0, to.0);
-        let walk = self.is_ruled_apart(from.0, to.0)?;
+        let walk = self.have_different_rules(from.0, to.0)?;
         let removed = self.namespace.rename_and_walk(from, to, mode, self.now(), walk)?;
         let mut changed = vec![from.0, to.0];
         for (parent, name) in [from, to] {
@@ -203,11 +203,11 @@ impl Vfs {
             }
         }
         self.reload(&changed)?;
-        self.moved(&changed[2..], (from.0, to.0), walk)?;
-        self.changed_below(from.0)?;
-        self.changed_below(to.0)?;
+        self.reapply_policy_after_move(&changed[2..], (from.0, to.0), walk)?;
+        self.invalidate_directory_cids(from.0)?;
+        self.invalidate_directory_cids(to.0)?;
         match removed {
-            Some(removed) => self.lost_name(removed),
+            Some(removed) => self.after_unlink(removed),
             None => Ok(()),
         }
     }
@@ -223,7 +223,7 @@ impl Vfs {
         mut is_full: impl FnMut(DirEntry) -> bool,
     ) -> Result<(), VfsError> {
         loop {
-            let limit = if cookie == 0 { FIRST_LISTED } else { LISTED };
+            let limit = if cookie == 0 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES };
             let page = self.read_directory(ino, cookie, limit)?;
             cookie = page.last().map_or(cookie, |entry| entry.cookie);
             let last = page.len() < limit;
@@ -249,7 +249,7 @@ impl Vfs {
             if record.kind != FileKind::Directory {
                 return Err(rustix::io::Errno::NOTDIR.into());
             }
-            self.accessed(ino, &record);
+            self.note_access(ino, &record);
             let kind = FileKind::Directory;
             if cookie < DOT {
                 entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT });

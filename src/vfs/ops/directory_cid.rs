@@ -62,7 +62,7 @@ impl Vfs {
         let (mut committed, mut walk) = (self.options.read_only, None);
         move || {
             if let Some(walk) = &mut walk {
-                return vfs.walk_on(walk);
+                return vfs.walk_step(walk);
             }
             let is_directory = vfs.record(ino)?.kind == FileKind::Directory;
             if !committed {
@@ -73,7 +73,7 @@ impl Vfs {
                 {
                     return Ok(Step::Done(link));
                 }
-                let waits = vfs.commits_begun(ino)?;
+                let waits = vfs.begin_commits(ino)?;
                 return Ok(Step::wait(async move {
                     for wait in waits {
                         wait.await?;
@@ -102,7 +102,7 @@ impl Vfs {
             }
             let version = vfs.directory_cids.version();
             let stack = vec![vfs.frame(ino, String::new())?];
-            vfs.walk_on(walk.insert(Walk { version, stack }))
+            vfs.walk_step(walk.insert(Walk { version, stack }))
         }
     }
 
@@ -145,7 +145,7 @@ impl Vfs {
     }
 
     /// Takes one step of a walk.
-    fn walk_on(&self, walk: &mut Walk) -> Result<Step<Link, VfsError>, VfsError> {
+    fn walk_step(&self, walk: &mut Walk) -> Result<Step<Link, VfsError>, VfsError> {
         for _ in 0..STEP_ENTRIES {
             if let Some(link) = self.walk_one(walk)? {
                 return Ok(Step::Done(link));

@@ -13,14 +13,14 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId, OpenOptions};
 use crate::vfs::node::{Node, NodeState};
-use crate::vfs::read::content::Base;
-use crate::vfs::read::prefetch::Reading;
+use crate::vfs::read::content::BaseContent;
+use crate::vfs::read::prefetch::PrefetchSource;
 
 /// Bytes that a copy between files holds.
-const COPY_BYTES: usize = 1 << 20;
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// Bytes of one request to copy: its caller cannot be interrupted meanwhile, and
 /// asks again for what is left.
-const COPY_MOST: u64 = 32 << 20;
+const MAX_COPY_BYTES: u64 = 32 << 20;
 
 impl Vfs {
     pub(crate) fn handle(&self, id: HandleId) -> Result<Arc<Handle>, VfsError> {
@@ -45,7 +45,7 @@ impl Vfs {
         let handle = Arc::new(Handle::new(node, options));
         self.handles.write().insert(id.0, Arc::clone(&handle));
         if options.truncate {
-            let cut = self.truncate_node(&handle.node, 0, Some(&handle.seen));
+            let cut = self.truncate_node(&handle.node, 0, Some(&handle.failures_seen));
             if cut.is_err() {
                 self.release(id)?;
             }
@@ -55,15 +55,15 @@ impl Vfs {
         // Reads of what the kernel has in its pages do not reach us, so this is
         // one; and the kernel does not know that its atime is old.
         if !options.write && !options.no_access_time {
-            let moved = self.accessed(ino, &handle.node.row());
+            let moved = self.note_access(ino, &handle.node.row());
             if moved {
                 self.changed_behind(ino);
             }
         }
         if !options.write
-            && let Ok(state) = handle.node.look()
+            && let Ok(state) = handle.node.read_or_snapshot()
         {
-            self.content_read(&handle.said, &state);
+            self.note_content_read(&handle.read_throttle, &state);
         }
         Ok(id)
     }
@@ -76,9 +76,9 @@ impl Vfs {
         let handle = self.handle(id)?;
         let state = self.read_node(&handle.node)?;
         if !handle.options.no_access_time {
-            self.accessed(handle.node.ino, &state.record);
+            self.note_access(handle.node.ino, &state.record);
         }
-        self.content_read(&handle.said, &state);
+        self.note_content_read(&handle.read_throttle, &state);
         if state.may_list() {
             let record = state.record.clone();
             drop(state);
@@ -105,9 +105,9 @@ impl Vfs {
         let result = self.read_state(state, offset, buf);
         if let (None, Some(root)) = (&state.staging, state.record.content) {
             let leaves = state.leaves.as_ref().map(|leaves| leaves.as_slice());
-            let reading = Reading { root, size: state.record.size, leaves };
-            let lacked = result.is_err() && Self::lacks_blocks();
-            self.read_ahead(&handle.ahead, &reading, &at, lacked);
+            let source = PrefetchSource { root, size: state.record.size, leaves };
+            let missed = result.is_err() && Self::has_missing_blocks();
+            self.read_ahead(&handle.readahead, &source, &at, missed);
         }
         result
     }
@@ -151,12 +151,12 @@ impl Vfs {
         })?;
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
         self.note_written(&handle.node, &mut state, (at, data.len() as u64));
-        handle.wrote();
+        handle.note_write();
         Ok(state.record.size)
     }
 
     /// Counts what the staging holds in memory now.
-    pub(crate) fn charge(&self, state: &mut NodeState) {
+    pub(crate) fn account_dirty_bytes(&self, state: &mut NodeState) {
         let held = state.staging.as_ref().map_or(0, Staging::memory_bytes);
         self.memory_bytes.fetch_add(held.wrapping_sub(state.charged), Ordering::Relaxed);
         state.charged = held;
@@ -206,7 +206,7 @@ impl Vfs {
         node: &Arc<Node>,
         state: &mut NodeState,
         len: u64,
-        apply: impl FnOnce(&mut Staging, &Base<'_>) -> Result<(), crate::store::StoreError>,
+        apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
     ) -> Result<(), VfsError> {
         if state.record.kind != FileKind::File {
             return Err(Errno::INVAL.into());
@@ -231,7 +231,7 @@ impl Vfs {
                 // Nothing changed: what is committed is still all there is.
                 staging.discard()?;
             } else {
-                self.cut_back(state);
+                self.undo_growth(state);
                 if state.dirty {
                     node.pending.changed();
                 }
@@ -239,10 +239,10 @@ impl Vfs {
             if resized {
                 self.count_growth(node.ino, state, state.record.size, true)?;
             }
-            self.charge(state);
+            self.account_dirty_bytes(state);
             return Err(error.into());
         }
-        self.charge(state);
+        self.account_dirty_bytes(state);
         let now = self.now();
         state.record.size = size;
         state.record.mtime = now;
@@ -254,7 +254,7 @@ impl Vfs {
 
     /// After a change that failed: what is staged is as long as is said again, or
     /// the other way round when even that fails.
-    fn cut_back(&self, state: &mut NodeState) {
+    fn undo_growth(&self, state: &mut NodeState) {
         let Some(staging) = &mut state.staging else { return };
         if staging.len() > state.record.size {
             let base = self.base_of(&state.record, staging.original_size());
@@ -358,7 +358,7 @@ impl Vfs {
         self.finish(self.copy_steps(from, to, len))
     }
 
-    /// Copies up to [`COPY_MOST`], and less when an error or a block that is not
+    /// Copies up to [`MAX_COPY_BYTES`], and less when an error or a block that is not
     /// here comes after the first part: who asks again meets it then.
     pub(crate) fn copy_part(
         &self,
@@ -381,8 +381,9 @@ impl Vfs {
             target.changed();
             return Ok(copied);
         }
-        let len = len.min(COPY_MOST);
-        let mut buffer = vec![0; COPY_BYTES.min(usize::try_from(len).unwrap_or(COPY_BYTES))];
+        let len = len.min(MAX_COPY_BYTES);
+        let mut buffer =
+            vec![0; COPY_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(COPY_BUFFER_BYTES))];
         let mut done = 0;
         while done < len {
             let part = buffer.len().min((len - done) as usize);
@@ -442,7 +443,7 @@ impl Vfs {
         if self.namespace.commit_contents(&[commit])? != [true] {
             return Ok(None);
         }
-        state.take_row(self.namespace.inode(target.ino)?);
+        state.apply_stored_record(self.namespace.inode(target.ino)?);
         drop(state);
         self.inodes.invalidate(target.ino);
         if enqueued {
@@ -489,10 +490,10 @@ impl Vfs {
         if !last {
             return Ok(());
         }
-        let (gone, dirty) = match node.look() {
+        let (gone, dirty) = match node.read_or_snapshot() {
             Ok(state) => (state.record.nlink == 0, state.dirty),
             // The committer retires it when there is nothing more to be done.
-            Err(shown) => (shown.nlink == 0, true),
+            Err(snapshot) => (snapshot.nlink == 0, true),
         };
         if gone {
             return self.release_orphan(node.ino);

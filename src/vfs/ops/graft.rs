@@ -36,7 +36,7 @@ pub struct Making {
 
 impl Drop for Making {
     fn drop(&mut self) {
-        self.vfs.makings.end(self.scope);
+        self.vfs.external_creates.end(self.scope);
         self.vfs.names_changed_behind(self.scope.parent);
     }
 }
@@ -72,7 +72,7 @@ impl Making {
         vfs.namespace.set_attributes(created.ino, times)?;
         // Who looked while it was made saw it without its content.
         vfs.reload(&[parent, created.ino])?;
-        vfs.changed_below(parent)?;
+        vfs.invalidate_directory_cids(parent)?;
         Ok(created.ino)
     }
 
@@ -107,18 +107,18 @@ impl Vfs {
     )]
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
         let scope = CreateScope { parent, first_ino: self.namespace.numbers_from() };
-        std::thread::sleep(self.makings.begin(scope, name.as_bytes()));
+        std::thread::sleep(self.external_creates.begin(scope, name.as_bytes()));
         Making { vfs: Arc::clone(self), scope }
     }
 
     /// To be taken before attributes are read that the kernel may keep.
     pub fn seen(&self) -> u64 {
-        self.makings.version()
+        self.external_creates.version()
     }
 
     /// Whether the kernel may keep attributes that were read after `seen`.
     pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
-        self.makings.may_cache(ino, seen)
+        self.external_creates.may_cache(ino, seen)
     }
 
     /// For how long the kernel may keep that a name was not found after `seen`, if at all.
@@ -127,7 +127,7 @@ impl Vfs {
         if directory == Ino::ROOT && name == SNAPSHOTS_FOLDER {
             return None;
         }
-        self.makings.negative_lease(directory, name, seen)
+        self.external_creates.negative_lease(directory, name, seen)
     }
 
     fn fill_graft(

@@ -7,7 +7,7 @@
 //! other change of the content, or the next base.
 
 use crate::vfs::cache::pending_reads::{
-    MAX_PENDING_READS, READ_BATCH_ROWS, READ_RESOLUTION_S, Said,
+    MAX_PENDING_READS, READ_BATCH_ROWS, READ_RESOLUTION_S, ReadThrottle,
 };
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
@@ -15,24 +15,24 @@ use crate::vfs::node::NodeState;
 
 impl Vfs {
     /// A reader has this file's content.
-    pub(crate) fn content_read(&self, said: &Said, state: &NodeState) {
+    pub(crate) fn note_content_read(&self, throttle: &ReadThrottle, state: &NodeState) {
         let Some(root) = state.record.content else { return };
         let now_s = self.now().seconds;
-        if !said.should_report(now_s) {
+        if !throttle.should_report(now_s) {
             return;
         }
         if !self.options.read_only && self.replicator.policies().counts_access() {
-            self.last_read.put(root, now_s);
+            self.pending_reads.put(root, now_s);
         }
     }
 
     /// Writes what has waited long.
     pub(crate) fn write_due_reads(&self) {
-        if self.last_read.is_due(self.now())
+        if self.pending_reads.is_due(self.now())
             && let Err(error) = self.write_reads()
         {
             tracing::warn!(%error, "when contents were read is not recorded; it waits on");
-            self.last_read.postpone(self.now());
+            self.pending_reads.postpone(self.now());
         }
     }
 
@@ -43,12 +43,12 @@ impl Vfs {
     pub(crate) fn write_reads(&self) -> Result<(), VfsError> {
         // What comes meanwhile may wait.
         for _ in 0..MAX_PENDING_READS.div_ceil(READ_BATCH_ROWS) {
-            let page = self.last_read.some();
+            let page = self.pending_reads.next_batch();
             if page.is_empty() {
                 break;
             }
             self.namespace.set_contents_read(&page, READ_RESOLUTION_S)?;
-            self.last_read.written(&page);
+            self.pending_reads.remove_written(&page);
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ impl Vfs {
     }
 
     /// Called after an inode has lost a name.
-    pub(crate) fn lost_name(&self, removed: Removed) -> Result<(), VfsError> {
+    pub(crate) fn after_unlink(&self, removed: Removed) -> Result<(), VfsError> {
         self.reload(&[removed.ino])?;
         if removed.inode.nlink > 0 {
             return Ok(());
@@ -126,7 +126,7 @@ impl Vfs {
                 return Ok(());
             }
             if let Some(staging) = state.staging.take() {
-                self.charge(&mut state);
+                self.account_dirty_bytes(&mut state);
                 staging.discard()?;
             }
             state.dirty = false;

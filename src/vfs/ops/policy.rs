@@ -18,16 +18,16 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
 /// Contents of one transaction.
-const BATCH: usize = 512;
+const BATCH_CONTENTS: usize = 512;
 /// Shared contents that a walk remembers (8 bytes each); beyond, they are never lowered.
-const REMEMBERED: usize = 1 << 20;
+const MAX_SHARED_CONTENTS: usize = 1 << 20;
 /// Names that are looked at for the path of one that is set by an attribute: in a large
 /// directory it would take longer than the change itself.
-const NAMED_WITHIN: u64 = 4096;
+const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
 
 /// Digests are uniform: their first bytes tell contents apart. A clash would
 /// keep a policy too many, never one too few.
-fn short(root: &Cid) -> u64 {
+fn digest_prefix(root: &Cid) -> u64 {
     let mut bytes = [0; 8];
     for (to, from) in bytes.iter_mut().zip(root.hash().digest()) {
         *to = *from;
@@ -51,20 +51,20 @@ impl Walk<'_> {
             merge_policies(&mut known.numbers, &numbers);
             return Ok(());
         }
-        let first = !self.seen.contains(&short(&root));
-        let whole = self.whole && first && self.seen.len() < REMEMBERED;
+        let first = !self.seen.contains(&digest_prefix(&root));
+        let whole = self.whole && first && self.seen.len() < MAX_SHARED_CONTENTS;
         self.batch.insert(root, Assignment { numbers, whole });
         self.contents += u64::from(first);
-        if self.batch.len() == BATCH { self.write() } else { Ok(()) }
+        if self.batch.len() == BATCH_CONTENTS { self.write() } else { Ok(()) }
     }
 
     fn write(&mut self) -> Result<(), VfsError> {
-        if self.vfs.policies.is_stopped() {
+        if self.vfs.policy_walker.is_stopped() {
             return Err(Errno::SHUTDOWN.into());
         }
         let shared = self.vfs.replicator.assign(&std::mem::take(&mut self.batch))?;
-        if self.whole && self.seen.len() < REMEMBERED {
-            self.seen.extend(shared.iter().map(short));
+        if self.whole && self.seen.len() < MAX_SHARED_CONTENTS {
+            self.seen.extend(shared.iter().map(digest_prefix));
         }
         Ok(())
     }
@@ -75,7 +75,7 @@ impl Vfs {
     pub(crate) fn start_policy_walker(self: &Arc<Self>) -> Result<(), VfsError> {
         let due = !self.namespace.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
-        let started = self.policies.start(due, move || Some(weak.upgrade()?.walk_due()));
+        let started = self.policy_walker.start(due, move || Some(weak.upgrade()?.walk_due()));
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
@@ -88,24 +88,24 @@ impl Vfs {
 
     /// Commits that are under way look at their policy again.
     fn policy_changed(&self) {
-        self.policies.note_change();
+        self.policy_walker.note_change();
     }
 
     /// What [`Vfs::policy_changed`] counts.
     pub(crate) fn policy_changes(&self) -> u64 {
-        self.policies.version()
+        self.policy_walker.version()
     }
 
     /// Definitions changed: names are looked for again.
     pub fn definitions_changed(&self) {
         self.policy_changed();
-        self.policies.wake();
+        self.policy_walker.wake();
     }
 
     /// Names of policies that files and directories use and nobody defines.
     pub fn undefined_policies(&self) -> Vec<String> {
         let candidates = self.replicator.policies().undefined();
-        self.policies.undefined_among(&candidates)
+        self.policy_walker.undefined_among(&candidates)
     }
 
     /// The policy that holds for an inode: the volume's, and over it what is set at
@@ -149,11 +149,11 @@ impl Vfs {
 
     fn rules_by(
         ino: Ino,
-        look: impl Fn(Ino) -> Result<InodeRecord, VfsError>,
+        load: impl Fn(Ino) -> Result<InodeRecord, VfsError>,
     ) -> Result<Vec<(Ino, String)>, VfsError> {
         let (mut rules, mut next) = (Vec::new(), Some(ino));
         while let Some(at) = next {
-            let inode = match look(at) {
+            let inode = match load(at) {
                 // A directory that is gone (its file is still open) has nothing
                 // more to say.
                 Err(VfsError::Metadata(MetadataError::NotFound)) if at != ino => break,
@@ -184,7 +184,7 @@ impl Vfs {
     }
 
     fn has_rules(&self) -> bool {
-        self.policies.may_have_rules() || !self.replicator.policies().is_plain()
+        self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
     /// The number of rules; 0 when there is none left for them.
@@ -239,7 +239,7 @@ impl Vfs {
     }
 
     /// Whether what moves between these directories comes under another policy.
-    pub(crate) fn is_ruled_apart(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
+    pub(crate) fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
         Ok(from != to
             && self.has_rules()
             && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
@@ -247,10 +247,15 @@ impl Vfs {
 
     /// After a rename or a new name: what is there now follows its policy. `due`: a
     /// walk was asked for already.
-    pub(crate) fn moved(&self, inos: &[Ino], dirs: (Ino, Ino), due: bool) -> Result<(), VfsError> {
+    pub(crate) fn reapply_policy_after_move(
+        &self,
+        inos: &[Ino],
+        dirs: (Ino, Ino),
+        due: bool,
+    ) -> Result<(), VfsError> {
         // A rule that was set meanwhile may have missed it.
         if !due {
-            if !self.is_ruled_apart(dirs.0, dirs.1)? {
+            if !self.have_different_rules(dirs.0, dirs.1)? {
                 return Ok(());
             }
             for ino in inos {
@@ -258,7 +263,7 @@ impl Vfs {
             }
         }
         self.policy_changed();
-        self.policies.wake();
+        self.policy_walker.wake();
         Ok(())
     }
 
@@ -281,14 +286,14 @@ impl Vfs {
     /// `InvalidPolicy`; ENOSPC for one too many; of the metadata.
     pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
         self.set_rule(ino, rule)?;
-        self.policies.wake();
-        self.replicator.events().emit(EventKind::PolicySet, &self.subject(ino), rule);
+        self.policy_walker.wake();
+        self.replicator.events().emit(EventKind::PolicySet, &self.event_subject(ino), rule);
         Ok(())
     }
 
     /// What an event calls the inode: its path, where one is soon found.
-    pub(crate) fn subject(&self, ino: Ino) -> String {
-        match self.namespace.path_within(ino, NAMED_WITHIN).unwrap_or_default() {
+    pub(crate) fn event_subject(&self, ino: Ino) -> String {
+        match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
             Some(path) => printable_path(&path),
             None => format!("inode {ino}"),
         }
@@ -329,7 +334,7 @@ impl Vfs {
     /// Of the metadata; the background goes on then, if it was due.
     pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
         let done = self.commit_all().and_then(|()| self.walk(ino, progress));
-        done.inspect_err(|_| self.policies.wake())
+        done.inspect_err(|_| self.policy_walker.wake())
     }
 
     /// Judges all contents of a tree that was just recovered, and is closed after this. They have
@@ -341,8 +346,8 @@ impl Vfs {
         if ruled {
             self.walk_due()?;
         }
-        self.policies.stop();
-        let _alone = self.policies.lock_walks();
+        self.policy_walker.stop();
+        let _exclusive = self.policy_walker.lock_walks();
         self.replicator.plan_recovered()?;
         for (ino, token) in self.namespace.walks_due()? {
             self.namespace.walk_done(ino, token)?;
@@ -351,7 +356,7 @@ impl Vfs {
     }
 
     fn walk_due(&self) -> Result<(), VfsError> {
-        let _alone = self.policies.lock_walks();
+        let _exclusive = self.policy_walker.lock_walks();
         loop {
             let due = self.namespace.walks_due()?;
             if due.is_empty() {
@@ -361,10 +366,10 @@ impl Vfs {
                 self.walk(ino, &mut |_| {})?;
             }
         }
-        self.look_for_undefined()
+        self.find_undefined_policies()
     }
 
-    fn look_for_undefined(&self) -> Result<(), VfsError> {
+    fn find_undefined_policies(&self) -> Result<(), VfsError> {
         let candidates = self.replicator.policies().undefined();
         let mut used = BTreeSet::new();
         if !candidates.is_empty() {
@@ -381,7 +386,7 @@ impl Vfs {
         for name in &used {
             tracing::warn!(name, "files use a policy that is not defined: what they inherit holds");
         }
-        self.policies.set_undefined(used);
+        self.policy_walker.set_undefined(used);
         Ok(())
     }
 
@@ -439,7 +444,7 @@ impl Vfs {
                     }
                 }
                 progress(walk.contents);
-                if self.policies.is_stopped() {
+                if self.policy_walker.is_stopped() {
                     return Err(Errno::SHUTDOWN.into());
                 }
                 if page.last {
@@ -477,6 +482,6 @@ impl Vfs {
                 tracing::warn!(%error, %ino, "a content may have the policy that held before");
             }
         }
-        self.policies.wake();
+        self.policy_walker.wake();
     }
 }

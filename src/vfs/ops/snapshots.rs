@@ -76,7 +76,7 @@ impl Making {
         vfs.refuse_read_only(&[parent])?;
         let copied = vfs.namespace.copy_tree(top, (parent, name), vfs.now(), progress);
         vfs.reload(&[parent])?;
-        vfs.changed_below(parent)?;
+        vfs.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;
         vfs.follow_policies(std::iter::once(ino));
         Ok(counts)

@@ -37,7 +37,7 @@ impl Vfs {
     }
 
     /// Makes names durable as a level asks.
-    pub(crate) fn names_recorded(&self, policy: &Policy) -> Result<Step<(), VfsError>, VfsError> {
+    pub(crate) fn checkpoint_names(&self, policy: &Policy) -> Result<Step<(), VfsError>, VfsError> {
         Ok(match self.persisting(|| Ok(self.checkpointer.record(policy)?))? {
             None => Step::Done(()),
             Some(sequence) => {
@@ -57,7 +57,7 @@ impl Vfs {
         move || match stage {
             Stage::Begin => {
                 stage = Stage::End;
-                vfs.names_recorded(&vfs.policy_of(ino)?)
+                vfs.checkpoint_names(&vfs.policy_of(ino)?)
             }
             Stage::End => Ok(Step::Done(())),
         }

@@ -17,7 +17,7 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId};
 
 /// How often who syncs waits for a content that is replaced by another meanwhile.
-const ROUNDS: u32 = 64;
+const MAX_ROUNDS: u32 = 64;
 
 /// What is next.
 enum Stage {
@@ -25,11 +25,11 @@ enum Stage {
     /// The content is committed.
     Committed,
     /// The names have their copies.
-    Named,
+    Checkpointed,
 }
 
 /// A close or an fsync under way.
-struct Syncing {
+struct SyncRequest {
     vfs: Arc<Vfs>,
     handle: Arc<Handle>,
     policy: Policy,
@@ -49,7 +49,7 @@ impl Vfs {
             let next = syncing.flush()?;
             // A file that gets its name later has to be flushed then.
             if matches!(next, Step::Done(())) && !syncing.is_linkable() {
-                syncing.handle.was_flushed(changes);
+                syncing.handle.mark_flushed(changes);
             }
             Ok(next)
         })
@@ -65,17 +65,17 @@ impl Vfs {
         self: &Arc<Self>,
         id: HandleId,
         wanted: fn(&Handle) -> Option<T>,
-        step: fn(&mut Syncing, T) -> Next,
+        step: fn(&mut SyncRequest, T) -> Next,
     ) -> impl FnMut() -> Next + Send + use<T> {
-        let (vfs, mut under_way) = (Arc::clone(self), None);
+        let (vfs, mut in_progress) = (Arc::clone(self), None);
         move || {
-            if let Some((syncing, wanted)) = &mut under_way {
+            if let Some((syncing, wanted)) = &mut in_progress {
                 return step(syncing, *wanted);
             }
             let handle = vfs.handle(id)?;
             handle.deliver()?;
             let Some(wanted) = wanted(&handle) else { return Ok(Step::Done(())) };
-            let (syncing, _) = under_way.insert((Syncing::new(&vfs, handle)?, wanted));
+            let (syncing, _) = in_progress.insert((SyncRequest::new(&vfs, handle)?, wanted));
             step(syncing, wanted)
         }
     }
@@ -84,13 +84,13 @@ impl Vfs {
     /// close waits for nothing, and says so.
     pub fn interrupted(&self, id: HandleId) {
         if let Ok(handle) = self.handle(id) {
-            handle.cut.store(true, Ordering::Release);
+            handle.interrupted.store(true, Ordering::Release);
             handle.changed();
         }
     }
 }
 
-impl Syncing {
+impl SyncRequest {
     fn new(vfs: &Arc<Vfs>, handle: Arc<Handle>) -> Result<Self, VfsError> {
         let policy = vfs.policy_of(handle.node.ino)?;
         let vfs = Arc::clone(vfs);
@@ -106,7 +106,7 @@ impl Syncing {
                 self.vfs.commit_later(&self.handle.node);
                 return Ok(Step::Done(()));
             }
-            if self.handle.cut.load(Ordering::Acquire) {
+            if self.handle.interrupted.load(Ordering::Acquire) {
                 // Somebody asked its program to end: it is not kept by a second wait.
                 self.vfs.commit_later(&self.handle.node);
                 return Err(Errno::INTR.into());
@@ -147,13 +147,13 @@ impl Syncing {
                     if self.copied.is_none() && self.policy.level != Level::LocalDurability {
                         self.vfs.namespace.settle_empty(self.handle.node.ino)?;
                     }
-                    self.stage = Stage::Named;
-                    if let Step::Wait(wait) = self.vfs.names_recorded(&self.policy)? {
+                    self.stage = Stage::Checkpointed;
+                    if let Step::Wait(wait) = self.vfs.checkpoint_names(&self.policy)? {
                         return Ok(Step::Wait(wait));
                     }
                 }
-                Stage::Named if self.is_replaced() => self.stage = Stage::Committed,
-                Stage::Named => return self.synced(),
+                Stage::Checkpointed if self.is_replaced() => self.stage = Stage::Committed,
+                Stage::Checkpointed => return self.synced(),
             }
         }
     }
@@ -170,16 +170,16 @@ impl Syncing {
     /// It waited to the end: no later close needs to say otherwise.
     fn synced(&self) -> Next {
         self.vfs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
-        self.handle.cut.store(false, Ordering::Release);
+        self.handle.interrupted.store(false, Ordering::Release);
         Ok(Step::Done(()))
     }
 
     fn commit(&mut self) -> Step<(), VfsError> {
         self.stage = Stage::Committed;
         let handle = Arc::clone(&self.handle);
-        let committed = self.vfs.commit_begun(&handle.node);
+        let committed = self.vfs.begin_commit(&handle.node);
         Step::wait(async move {
-            committed.await.inspect_err(|_| handle.was_told())?;
+            committed.await.inspect_err(|_| handle.mark_reported())?;
             failpoint::reach("vfs.fsync.committed");
             Ok(())
         })
@@ -202,7 +202,7 @@ impl Syncing {
         self.copied = self.content();
         let Some(root) = self.copied else { return Ok(None) };
         self.rounds += 1;
-        if self.rounds > ROUNDS {
+        if self.rounds > MAX_ROUNDS {
             let text = "others replace the content faster than it can be copied";
             return match self.policy.on_degraded {
                 OnDegraded::Queue => Ok(None),

@@ -118,7 +118,7 @@ impl Vfs {
         let local = self.nodes.get(ino).map_or("clean", |node| {
             let state = node.state.read();
             match () {
-                () if node.failures.lock().is_untold() => "error",
+                () if node.failures.lock().is_unreported() => "error",
                 () if state.recorded => "staged",
                 () if state.dirty => "dirty",
                 () => "clean",

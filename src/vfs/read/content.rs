@@ -13,25 +13,25 @@ use crate::vfs::node::NodeState;
 
 /// Files up to this many leaves keep their list while they are open (80 bytes
 /// a leaf: 5 MiB for 64 GiB).
-const LISTED_LEAVES: u64 = 65_536;
+const MAX_LISTED_LEAVES: u64 = 65_536;
 /// Holes that are visited to make that list. In a foreign layout each leaf of zeros is one.
-const LISTED_HOLES: u64 = 4 * LISTED_LEAVES;
+const MAX_LISTED_HOLES: u64 = 4 * MAX_LISTED_LEAVES;
 
 /// Reads committed content below a staging.
-pub(crate) struct Base<'v> {
+pub(crate) struct BaseContent<'v> {
     pub vfs: &'v Vfs,
     pub root: Option<Cid>,
     pub size: u64,
 }
 
-impl BaseReader for Base<'_> {
+impl BaseReader for BaseContent<'_> {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError> {
         let Some(root) = self.root else {
             buf.fill(0);
             return Ok(());
         };
         let link = Link { cid: root, size: self.size, tsize: 0 };
-        self.vfs.read_content(&link, None, offset, buf).map_err(of_base)
+        self.vfs.read_content(&link, None, offset, buf).map_err(to_store_error)
     }
 
     fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>, StoreError> {
@@ -39,11 +39,11 @@ impl BaseReader for Base<'_> {
             return Ok((hole && offset < self.size).then_some(offset));
         };
         let link = Link { cid: root, size: self.size, tsize: 0 };
-        self.vfs.seek_content(&link, offset, hole).map_err(of_base)
+        self.vfs.seek_content(&link, offset, hole).map_err(to_store_error)
     }
 }
 
-fn of_base(error: VfsError) -> StoreError {
+fn to_store_error(error: VfsError) -> StoreError {
     match error {
         VfsError::Store(error) => error,
         other => StoreError::Io {
@@ -54,8 +54,8 @@ fn of_base(error: VfsError) -> StoreError {
 }
 
 impl Vfs {
-    pub(crate) fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> Base<'v> {
-        Base { vfs: self, root: record.content, size }
+    pub(crate) fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
+        BaseContent { vfs: self, root: record.content, size }
     }
 
     /// Reads committed content; the range lies within it. Inside [`Vfs::near`] all
@@ -67,14 +67,14 @@ impl Vfs {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<(), VfsError> {
-        let read = self.read_what_is_here(root, listed, offset, buf);
-        if read.is_err() && Self::lacks_blocks() {
-            self.send_for_lacking(&self.whereabouts_of(&root.cid));
+        let read = self.read_local(root, listed, offset, buf);
+        if read.is_err() && Self::has_missing_blocks() {
+            self.fetch_missing(&self.locations_of(&root.cid));
         }
         read
     }
 
-    fn read_what_is_here(
+    fn read_local(
         &self,
         root: &Link,
         listed: Option<&[LeafSpan]>,
@@ -98,17 +98,19 @@ impl Vfs {
             if covered < end - offset {
                 buf.fill(0);
             }
-            let mut lacking = Ok(());
+            let mut missing = Ok(());
             // From the end: the request before this one is just hashing the first.
             for span in listed().rev() {
                 match self.read_span(span, offset, buf) {
-                    Err(error) if Self::can_look_on(&error) => lacking = lacking.and(Err(error)),
+                    Err(error) if Self::can_collect_more(&error) => {
+                        missing = missing.and(Err(error))
+                    }
                     read => read?,
                 }
             }
-            return lacking;
+            return missing;
         }
-        let (mut failure, mut lacking) = (None, Ok(()));
+        let (mut failure, mut missing) = (None, Ok(()));
         let zeros = Some(&self.zeros);
         let range = offset..end;
         let walked = runs(root, from_ref(&range), zeros, &mut |id| self.load(id), &mut |run| {
@@ -122,8 +124,8 @@ impl Vfs {
             };
             match read {
                 Ok(()) => Ok(ControlFlow::Continue(())),
-                Err(error) if Self::can_look_on(&error) => {
-                    lacking = std::mem::replace(&mut lacking, Ok(())).and(Err(error));
+                Err(error) if Self::can_collect_more(&error) => {
+                    missing = std::mem::replace(&mut missing, Ok(())).and(Err(error));
                     Ok(ControlFlow::Continue(()))
                 }
                 Err(error) => {
@@ -134,7 +136,7 @@ impl Vfs {
         });
         match failure {
             Some(error) => Err(error),
-            None => Ok(walked?).and(lacking),
+            None => Ok(walked?).and(missing),
         }
     }
 
@@ -190,7 +192,7 @@ impl Vfs {
             return Ok(None);
         };
         if record.size.saturating_sub(record.holes) / u64::from(self.options.profile.chunk_size)
-            > LISTED_LEAVES
+            > MAX_LISTED_LEAVES
         {
             return Ok(None);
         }
@@ -212,7 +214,7 @@ impl Vfs {
                 Run::Hole(_) => holes += 1,
             }
             // An imported file may have far smaller leaves than the profile's.
-            too_many = list.len() as u64 > LISTED_LEAVES + 1 || holes > LISTED_HOLES;
+            too_many = list.len() as u64 > MAX_LISTED_LEAVES + 1 || holes > MAX_LISTED_HOLES;
             Ok(if too_many { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
         match walked {

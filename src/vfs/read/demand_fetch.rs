@@ -32,7 +32,7 @@ struct Scope {
 }
 
 /// Blocks that one request waits for at a time.
-const TOGETHER: usize = 64;
+const MAX_MISSING_BLOCKS: usize = 64;
 
 /// What work in a scope ended for.
 enum Missing {
@@ -46,9 +46,9 @@ thread_local! {
 }
 
 /// Ends a scope, also when its work panics.
-struct Leave;
+struct ScopeGuard;
 
-impl Drop for Leave {
+impl Drop for ScopeGuard {
     fn drop(&mut self) {
         SCOPE.with_borrow_mut(|scope| *scope = None);
     }
@@ -67,14 +67,14 @@ impl Vfs {
         work: impl FnOnce() -> Result<T, VfsError>,
     ) -> Result<Step<T, VfsError>, VfsError> {
         SCOPE.set(Some(Scope { brought: brought.clone(), missing: None }));
-        let leave = Leave;
+        let guard = ScopeGuard;
         let result = work();
         let missing = SCOPE.with_borrow_mut(|scope| scope.as_mut().and_then(|s| s.missing.take()));
-        drop(leave);
-        let lacking = match (result, missing) {
+        drop(guard);
+        let missing_blocks = match (result, missing) {
             (Ok(value), _) => return Ok(Step::Done(value)),
             (Err(error), None) => return Err(error),
-            (Err(_), Some(Missing::Blocks(lacking))) => lacking,
+            (Err(_), Some(Missing::Blocks(missing_blocks))) => missing_blocks,
             (Err(_), Some(Missing::Commit(mut ended))) => {
                 return Ok(Step::wait(async move {
                     // An error says that the volume is closed; the next try says so.
@@ -83,33 +83,33 @@ impl Vfs {
                 }));
             }
         };
-        let again = brought.note_missing(&lacking);
-        if again && brought.keeps() {
+        let again = brought.note_missing(&missing_blocks);
+        if again && brought.has_permit() {
             return Err(StoreError::NoSpace.into());
         }
         let (replicator, store) = (Arc::clone(&self.replicator), Arc::clone(&self.store));
-        let (turns, brought) = (Arc::clone(&self.keepers), brought.clone());
+        let (permits, brought) = (Arc::clone(&self.keep_blocks_permit), brought.clone());
         Ok(Step::wait(async move {
-            if !brought.keeps() {
+            if !brought.has_permit() {
                 // However many wait, their blocks are in memory on their way only.
                 if !again {
-                    let coming = lacking.iter().map(|wanted| {
-                        let coming = replicator.bring(wanted.clone());
-                        async { coming.await.map(drop) }
+                    let fetches = missing_blocks.iter().map(|wanted| {
+                        let fetches = replicator.bring(wanted.clone());
+                        async { fetches.await.map(drop) }
                     });
-                    try_join_all(coming).await?;
+                    try_join_all(fetches).await?;
                     let mut kept = true;
-                    for wanted in &lacking {
+                    for wanted in &missing_blocks {
                         kept = kept && store.contains(&wanted.cid)?;
                     }
                     if kept {
                         return Ok(());
                     }
                 }
-                let turn = turns.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
-                brought.set_permit(turn);
+                let permit = permits.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
+                brought.set_permit(permit);
             }
-            for wanted in lacking {
+            for wanted in missing_blocks {
                 let id = wanted.cid;
                 brought.put(id, replicator.bring(wanted).await?);
             }
@@ -143,7 +143,7 @@ impl Vfs {
         &self,
         node: &'n Node,
     ) -> Result<RwLockReadGuard<'n, NodeState>, VfsError> {
-        self.refuse_to_wait(node)?;
+        self.refuse_if_busy(node)?;
         Ok(node.state.read())
     }
 
@@ -155,7 +155,7 @@ impl Vfs {
         &self,
         node: &'n Node,
     ) -> Result<RwLockWriteGuard<'n, NodeState>, VfsError> {
-        self.refuse_to_wait(node)?;
+        self.refuse_if_busy(node)?;
         Ok(node.state.write())
     }
 
@@ -165,7 +165,7 @@ impl Vfs {
     /// # Errors
     /// Ends the work in the scope.
     pub(crate) fn refuse_busy(&self, ino: Ino) -> Result<(), VfsError> {
-        self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_to_wait(&node))
+        self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_if_busy(&node))
     }
 
     /// As [`Vfs::refuse_busy`]; what is not there is for the change to say.
@@ -174,32 +174,32 @@ impl Vfs {
     /// Ends the work in the scope.
     pub(crate) fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         // Mostly nothing is: the look at the name is spared.
-        if self.shown.load(Ordering::Acquire) == 0 || SCOPE.with_borrow(Option::is_none) {
+        if self.busy_nodes.load(Ordering::Acquire) == 0 || SCOPE.with_borrow(Option::is_none) {
             return Ok(());
         }
         let found = self.namespace.lookup(parent, name);
         found.map_or(Ok(()), |dentry| self.refuse_busy(dentry.ino))
     }
 
-    /// As [`Node::show`].
-    pub(crate) fn show(&self, node: &Node, state: &NodeState) {
-        self.shown.fetch_add(1, Ordering::Release);
-        node.show(state);
+    /// As [`Node::mark_busy`].
+    pub(crate) fn mark_busy(&self, node: &Node, state: &NodeState) {
+        self.busy_nodes.fetch_add(1, Ordering::Release);
+        node.mark_busy(state);
     }
 
-    /// As [`Node::conceal`].
-    pub(crate) fn conceal(&self, node: &Node) {
-        node.conceal();
-        self.shown.fetch_sub(1, Ordering::Release);
+    /// As [`Node::clear_busy`].
+    pub(crate) fn clear_busy(&self, node: &Node) {
+        node.clear_busy();
+        self.busy_nodes.fetch_sub(1, Ordering::Release);
     }
 
-    fn refuse_to_wait(&self, node: &Node) -> Result<(), VfsError> {
-        if !node.is_shown() || SCOPE.with_borrow(Option::is_none) {
+    fn refuse_if_busy(&self, node: &Node) -> Result<(), VfsError> {
+        if !node.is_busy() || SCOPE.with_borrow(Option::is_none) {
             return Ok(());
         }
         // Before the second look: a commit that ends in between is seen.
         let ended = self.commits_ended.subscribe();
-        if !node.is_shown() {
+        if !node.is_busy() {
             return Ok(());
         }
         SCOPE.with_borrow_mut(|scope| {
@@ -224,7 +224,7 @@ impl Vfs {
         }
         SCOPE.with_borrow_mut(|scope| {
             if let Some(scope) = scope {
-                scope.lacks(*id);
+                scope.add_missing(*id);
             }
         });
         Err(ContentError::Missing(*id))
@@ -232,47 +232,46 @@ impl Vfs {
 
     /// Whether an error is for a block that the scope waits for: the rest of the same
     /// read can be looked at, so that all that it lacks comes at once.
-    pub(crate) fn can_look_on(error: &VfsError) -> bool {
-        matches!(error, VfsError::Content(ContentError::Missing(_)))
-            && SCOPE.with_borrow(|scope| {
-                matches!(
-                    scope.as_ref().and_then(|scope| scope.missing.as_ref()),
-                    Some(Missing::Blocks(lacking)) if lacking.len() < TOGETHER
-                )
-            })
+    pub(crate) fn can_collect_more(error: &VfsError) -> bool {
+        matches!(error, VfsError::Content(ContentError::Missing(_))) && SCOPE.with_borrow(|scope| {
+            matches!(
+                scope.as_ref().and_then(|scope| scope.missing.as_ref()),
+                Some(Missing::Blocks(missing_blocks)) if missing_blocks.len() < MAX_MISSING_BLOCKS
+            )
+        })
     }
 
     /// Inside [`Vfs::near`]: whether blocks were found to be lacking.
-    pub(crate) fn lacks_blocks() -> bool {
+    pub(crate) fn has_missing_blocks() -> bool {
         SCOPE.with_borrow(|scope| {
             matches!(scope.as_ref().and_then(|s| s.missing.as_ref()), Some(Missing::Blocks(_)))
         })
     }
 
     /// Sends for what the scope's work was found to lack, of a content that lies there.
-    pub(crate) fn send_for_lacking(&self, whereabouts: &Whereabouts) {
-        let lacking = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
-            Some(Scope { missing: Some(Missing::Blocks(lacking)), .. }) => {
-                for wanted in lacking.iter_mut() {
+    pub(crate) fn fetch_missing(&self, whereabouts: &Whereabouts) {
+        let missing_blocks = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
+            Some(Scope { missing: Some(Missing::Blocks(missing_blocks)), .. }) => {
+                for wanted in missing_blocks.iter_mut() {
                     wanted.whereabouts = whereabouts.clone();
                 }
-                lacking.clone()
+                missing_blocks.clone()
             }
             _ => Vec::new(),
         });
-        for wanted in lacking {
+        for wanted in missing_blocks {
             self.replicator.begin(wanted);
         }
     }
 }
 
 impl Scope {
-    fn lacks(&mut self, id: Cid) {
+    fn add_missing(&mut self, id: Cid) {
         let wanted = Wanted::new(id);
         match &mut self.missing {
-            Some(Missing::Blocks(lacking)) => {
-                if lacking.iter().all(|known| known.cid != id) {
-                    lacking.push(wanted);
+            Some(Missing::Blocks(missing_blocks)) => {
+                if missing_blocks.iter().all(|known| known.cid != id) {
+                    missing_blocks.push(wanted);
                 }
             }
             missing => *missing = Some(Missing::Blocks(vec![wanted])),

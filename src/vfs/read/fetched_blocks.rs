@@ -12,20 +12,20 @@ use crate::types::Cid;
 
 /// Bytes of blocks that a request keeps when the store has no place for them; one
 /// request at a time does.
-const KEPT_BYTES: usize = 8 << 20;
+const MAX_KEPT_BYTES: usize = 8 << 20;
 
 /// What a request has brought from elsewhere, for its next try: the store has it,
 /// or it is kept here.
 #[derive(Clone, Default)]
-pub struct Brought(Arc<Mutex<Blocks>>);
+pub struct Brought(Arc<Mutex<State>>);
 
 #[derive(Default)]
-struct Blocks {
+struct State {
     kept: VecDeque<(Cid, Bytes)>,
     bytes: usize,
     seen: HashSet<Cid>,
     /// The turn to keep blocks.
-    turn: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Brought {
@@ -34,29 +34,29 @@ impl Brought {
         blocks.kept.iter().find(|(kept, _)| kept == id).map(|(_, data)| data.clone())
     }
 
-    pub(super) fn keeps(&self) -> bool {
-        self.0.lock().turn.is_some()
+    pub(super) fn has_permit(&self) -> bool {
+        self.0.lock().permit.is_some()
     }
 
     pub(super) fn put(&self, id: Cid, data: Bytes) {
         let mut blocks = self.0.lock();
         blocks.bytes += data.len();
         blocks.kept.push_back((id, data));
-        while blocks.bytes > KEPT_BYTES && blocks.kept.len() > 1 {
+        while blocks.bytes > MAX_KEPT_BYTES && blocks.kept.len() > 1 {
             let gone = blocks.kept.pop_front().map_or(0, |(_, data)| data.len());
             blocks.bytes -= gone;
         }
     }
 
     /// Records that blocks are missing. Returns whether any of them was missing before.
-    pub(super) fn note_missing(&self, lacking: &[Wanted]) -> bool {
+    pub(super) fn note_missing(&self, missing_blocks: &[Wanted]) -> bool {
         let mut blocks = self.0.lock();
-        let new = lacking.iter().filter(|wanted| blocks.seen.insert(wanted.cid)).count();
-        new < lacking.len()
+        let new = missing_blocks.iter().filter(|wanted| blocks.seen.insert(wanted.cid)).count();
+        new < missing_blocks.len()
     }
 
     /// Allows this request to keep blocks in memory.
     pub(super) fn set_permit(&self, permit: OwnedSemaphorePermit) {
-        self.0.lock().turn = Some(permit);
+        self.0.lock().permit = Some(permit);
     }
 }

@@ -3,14 +3,14 @@
 use std::ops::{ControlFlow, Range};
 use std::slice::from_ref;
 
-use super::readahead::Ahead;
+use super::readahead::Readahead;
 use crate::content::{ContentError, LeafSpan, Link, Run, runs};
 use crate::replication::{Wanted, Whereabouts};
 use crate::types::Cid;
 use crate::vfs::filesystem::Vfs;
 
 /// A file's content, for who reads ahead in it.
-pub(crate) struct Reading<'r> {
+pub(crate) struct PrefetchSource<'r> {
     pub root: Cid,
     pub size: u64,
     /// Its leaves, where they are listed.
@@ -21,20 +21,20 @@ impl Vfs {
     /// A read of `at` was tried; sends for what its reader will want next.
     pub(crate) fn read_ahead(
         &self,
-        ahead: &Ahead,
-        reading: &Reading<'_>,
+        readahead: &Readahead,
+        source: &PrefetchSource<'_>,
         at: &Range<u64>,
-        lacked: bool,
+        missed: bool,
     ) {
         let leaf = u64::from(self.options.profile.chunk_size);
-        let Some(batch) = ahead.next_batch(at, reading.size, leaf, lacked) else { return };
-        let whereabouts = ahead.locations(reading.root, || self.whereabouts_of(&reading.root));
-        let (until, sent) = self.send_ahead(reading, &batch, &whereabouts);
-        ahead.asked_for(&batch, until, sent);
+        let Some(batch) = readahead.next_batch(at, source.size, leaf, missed) else { return };
+        let whereabouts = readahead.locations(source.root, || self.locations_of(&source.root));
+        let (until, sent) = self.prefetch_batch(source, &batch, &whereabouts);
+        readahead.record_prefetch(&batch, until, sent);
     }
 
     /// Where a content lies, as far as that is known.
-    pub(crate) fn whereabouts_of(&self, root: &Cid) -> Whereabouts {
+    pub(crate) fn locations_of(&self, root: &Cid) -> Whereabouts {
         self.replicator.whereabouts(root).unwrap_or_else(|error| {
             tracing::debug!(%error, cid = %root, "where a content lies is not known");
             Whereabouts::default()
@@ -43,9 +43,9 @@ impl Vfs {
 
     /// Sends for the leaves that begin in `batch` and are not here. Up to where, and
     /// whether any was not.
-    fn send_ahead(
+    fn prefetch_batch(
         &self,
-        reading: &Reading<'_>,
+        source: &PrefetchSource<'_>,
         batch: &Range<u64>,
         whereabouts: &Whereabouts,
     ) -> (u64, bool) {
@@ -68,7 +68,7 @@ impl Vfs {
             until = span.offset;
             ControlFlow::Break(())
         };
-        if let Some(leaves) = reading.leaves {
+        if let Some(leaves) = source.leaves {
             let first = leaves.partition_point(|span| span.offset < batch.start);
             for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
                 if span(leaf).is_break() {
@@ -77,7 +77,7 @@ impl Vfs {
             }
             return (until, sent);
         }
-        let link = Link { cid: reading.root, size: reading.size, tsize: 0 };
+        let link = Link { cid: source.root, size: source.size, tsize: 0 };
         let mut node = None;
         let mut load = |id: &Cid| {
             if let Ok(Some(data)) = self.replicator.here(id) {

@@ -16,50 +16,50 @@ use crate::types::Cid;
 
 /// Bytes that are asked for at a time at most: with those that the reader is in, twice
 /// as much is on its way.
-const WINDOW: u64 = 8 << 20;
+const MAX_WINDOW: u64 = 8 << 20;
 /// The kernel's own requests of a reader come out of order; an earlier one is no jump.
-const BACK: u64 = 8 << 20;
+const REORDER_TOLERANCE: u64 = 8 << 20;
 /// Batches that were here already, after which nothing is looked for any more.
-const HERE: u32 = 2;
+const MAX_LOCAL_BATCHES: u32 = 2;
 
 /// What one handle reads.
 #[derive(Default)]
-pub(crate) struct Ahead {
-    stream: Mutex<Stream>,
+pub(crate) struct Readahead {
+    stream: Mutex<SequentialStream>,
     /// Of the content with this root.
-    whereabouts: Mutex<Option<(Cid, Whereabouts)>>,
+    locations: Mutex<Option<(Cid, Whereabouts)>>,
 }
 
-impl Ahead {
-    /// Records a read, and returns the range to prefetch, if any. See [`Stream::read`].
+impl Readahead {
+    /// Records a read, and returns the range to prefetch, if any. See [`SequentialStream::read`].
     pub fn next_batch(
         &self,
         at: &Range<u64>,
         size: u64,
         leaf: u64,
-        lacked: bool,
+        missed: bool,
     ) -> Option<Range<u64>> {
-        self.stream.lock().read(at, size, leaf, lacked)
+        self.stream.lock().read(at, size, leaf, missed)
     }
 
-    /// Records how much of a batch was requested. See [`Stream::asked_for`].
-    pub fn asked_for(&self, batch: &Range<u64>, until: u64, sent: bool) {
-        self.stream.lock().asked_for(batch, until, sent);
+    /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
+    pub fn record_prefetch(&self, batch: &Range<u64>, until: u64, sent: bool) {
+        self.stream.lock().record_prefetch(batch, until, sent);
     }
 
     /// The replica locations of a content. `find` runs only when the root has changed.
     pub fn locations(&self, root: Cid, find: impl FnOnce() -> Whereabouts) -> Whereabouts {
-        let mut known = self.whereabouts.lock();
+        let mut known = self.locations.lock();
         if known.as_ref().is_none_or(|(cached, _)| *cached != root) {
             *known = Some((root, find()));
         }
-        known.as_ref().map(|(_, whereabouts)| whereabouts.clone()).unwrap_or_default()
+        known.as_ref().map(|(_, locations)| locations.clone()).unwrap_or_default()
     }
 }
 
 /// Reads in order.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Stream {
+struct SequentialStream {
     started: bool,
     /// Something that was read was not here.
     cold: bool,
@@ -68,19 +68,19 @@ struct Stream {
     /// Bytes asked for last time.
     window: u64,
     /// The end of what was asked for.
-    asked: u64,
+    requested: u64,
     /// A reader that comes here asks for the next batch.
     mark: u64,
-    here: u32,
+    local_batches: u32,
 }
 
-impl Stream {
-    /// A read, of a file of `size` bytes in leaves of `leaf`; `lacked`: some of it was not
+impl SequentialStream {
+    /// A read, of a file of `size` bytes in leaves of `leaf`; `missed`: some of it was not
     /// here. What is to be asked for ahead, if anything.
-    fn read(&mut self, at: &Range<u64>, size: u64, leaf: u64, lacked: bool) -> Option<Range<u64>> {
-        self.cold |= lacked;
+    fn read(&mut self, at: &Range<u64>, size: u64, leaf: u64, missed: bool) -> Option<Range<u64>> {
+        self.cold |= missed;
         let len = at.end.saturating_sub(at.start);
-        let back = if self.window > 0 { BACK } else { len };
+        let back = if self.window > 0 { REORDER_TOLERANCE } else { len };
         let follows = self.started
             && at.start <= self.next.saturating_add(self.window.max(len))
             && at.start.saturating_add(back) >= self.next;
@@ -96,27 +96,27 @@ impl Stream {
         if !self.cold || self.next < self.mark {
             return None;
         }
-        self.window = self.window.saturating_mul(2).clamp(leaf, WINDOW.max(leaf));
-        let from = self.asked.max(self.next.next_multiple_of(leaf.max(1)));
+        self.window = self.window.saturating_mul(2).clamp(leaf, MAX_WINDOW.max(leaf));
+        let from = self.requested.max(self.next.next_multiple_of(leaf.max(1)));
         let to = from.saturating_add(self.window).min(size);
         self.mark = from;
         (from < to).then(|| {
-            self.asked = to;
+            self.requested = to;
             from..to
         })
     }
 
     /// Of a batch all up to `until` is here or on its way; `sent`: some was not here.
-    fn asked_for(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
+    fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
         if until < batch.end {
             // There was no room: from there on, with the next read.
-            (self.asked, self.mark, self.window) = (until, self.next, self.window / 4);
+            (self.requested, self.mark, self.window) = (until, self.next, self.window / 4);
         } else if sent {
-            self.here = 0;
+            self.local_batches = 0;
         } else {
-            self.here += 1;
-            if self.here >= HERE {
-                (self.cold, self.here) = (false, 0);
+            self.local_batches += 1;
+            if self.local_batches >= MAX_LOCAL_BATCHES {
+                (self.cold, self.local_batches) = (false, 0);
             }
         }
     }
@@ -130,33 +130,37 @@ mod tests {
     const SIZE: u64 = 256 * LEAF;
 
     /// Reads `file` in order from `from` by `step`, `steps` times; what was asked for.
-    fn read_on(stream: &mut Stream, from: u64, step: u64, steps: u64) -> Vec<Range<u64>> {
+    fn read_on(stream: &mut SequentialStream, from: u64, step: u64, steps: u64) -> Vec<Range<u64>> {
         let reads = (0..steps).map(|n| from + n * step..(from + (n + 1) * step).min(SIZE));
-        let mut asked = Vec::new();
+        let mut requested = Vec::new();
         for at in reads {
             if let Some(batch) = stream.read(&at, SIZE, LEAF, true) {
-                stream.asked_for(&batch, batch.end, true);
-                asked.push(batch);
+                stream.record_prefetch(&batch, batch.end, true);
+                requested.push(batch);
             }
         }
-        asked
+        requested
     }
 
     #[test]
     fn a_reader_in_order_gets_one_leaf_ahead_then_twice_as_many_up_to_a_bound() {
-        let mut stream = Stream::default();
-        let asked = read_on(&mut stream, 0, 128 << 10, SIZE / (128 << 10));
-        let sizes: Vec<u64> = asked.iter().map(|batch| (batch.end - batch.start) / LEAF).collect();
+        let mut stream = SequentialStream::default();
+        let requested = read_on(&mut stream, 0, 128 << 10, SIZE / (128 << 10));
+        let sizes: Vec<u64> =
+            requested.iter().map(|batch| (batch.end - batch.start) / LEAF).collect();
         assert_eq!(sizes[..5], [1, 2, 4, 8, 8]);
-        assert!(sizes.iter().all(|leaves| *leaves <= WINDOW / LEAF), "{sizes:?}");
-        assert_eq!(asked[0].start, LEAF);
-        assert!(asked.windows(2).all(|two| two[0].end == two[1].start), "none twice: {asked:?}");
-        assert_eq!(asked.last().unwrap().end, SIZE, "and none beyond the end");
+        assert!(sizes.iter().all(|leaves| *leaves <= MAX_WINDOW / LEAF), "{sizes:?}");
+        assert_eq!(requested[0].start, LEAF);
+        assert!(
+            requested.windows(2).all(|two| two[0].end == two[1].start),
+            "none twice: {requested:?}"
+        );
+        assert_eq!(requested.last().unwrap().end, SIZE, "and none beyond the end");
     }
 
     #[test]
     fn a_read_elsewhere_and_the_same_read_again_ask_for_nothing() {
-        let mut stream = Stream::default();
+        let mut stream = SequentialStream::default();
         for n in 0..1000 {
             // Nowhere near the one before.
             let start = n * 7919 % (SIZE / 4096) * 4096;
@@ -164,7 +168,7 @@ mod tests {
             assert_eq!(stream.read(&at, SIZE, LEAF, true), None, "{at:?}");
             assert_eq!(stream.read(&at, SIZE, LEAF, false), None, "the second try");
         }
-        let mut stream = Stream::default();
+        let mut stream = SequentialStream::default();
         assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 4);
         assert_eq!(stream.read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
         let again = stream.read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn requests_of_one_reader_that_come_out_of_order_are_no_jump() {
-        let mut stream = Stream::default();
+        let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF / 4, 20);
         let window = stream.window;
         for leaf in [7, 6, 9, 8, 5] {
@@ -184,28 +188,28 @@ mod tests {
 
     #[test]
     fn a_file_that_is_here_is_not_looked_for() {
-        let mut stream = Stream::default();
+        let mut stream = SequentialStream::default();
         for n in 0..100 {
             assert_eq!(stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
         }
         // One block was not; when the next batches are, nothing is looked for any more.
-        let mut looks = 0;
+        let mut probes = 0;
         for n in 100..200 {
             if let Some(batch) = stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, n == 100) {
-                stream.asked_for(&batch, batch.end, false);
-                looks += 1;
+                stream.record_prefetch(&batch, batch.end, false);
+                probes += 1;
             }
         }
-        assert_eq!(looks, HERE);
+        assert_eq!(probes, MAX_LOCAL_BATCHES);
     }
 
     #[test]
     fn without_room_it_asks_for_less_and_from_where_it_ended() {
-        let mut stream = Stream::default();
+        let mut stream = SequentialStream::default();
         read_on(&mut stream, 0, LEAF, 5);
         let window = stream.window;
         let batch = 8 * LEAF..16 * LEAF;
-        stream.asked_for(&batch, 9 * LEAF, true);
+        stream.record_prefetch(&batch, 9 * LEAF, true);
         assert!(stream.window < window);
         let next = stream.read(&(5 * LEAF..6 * LEAF), SIZE, LEAF, false).unwrap();
         assert_eq!(next.start, 9 * LEAF);

@@ -1,13 +1,13 @@
 //! Appends that are synced lie in the log (decision 0028).
 
 use super::recovery::contents;
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 
 /// A file that is too large for a record, and what it is to have.
 struct Log {
-    world: World,
+    world: TestVolume,
     ino: Ino,
     id: HandleId,
     bytes: Vec<u8>,
@@ -15,7 +15,7 @@ struct Log {
 
 impl Log {
     fn new() -> Self {
-        let world = World::new(Ground::Simulated, "level=LOCAL_DURABILITY", 0, 1 << 20);
+        let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 0, 1 << 20);
         let (vfs, name) = (world.vfs(), Name::new("log").unwrap());
         let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
         let id = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();

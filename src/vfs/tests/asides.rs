@@ -1,6 +1,6 @@
 //! What synced staging files leave on the disk when they are let go of.
 
-use super::support::volume::{Ground, World, wait_until};
+use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::store::StoreError;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
@@ -10,30 +10,30 @@ const WRITE: OpenOptions =
 const SIZE: usize = 100_000;
 
 /// Every file is staged in a file of its own, and a sync only records it.
-fn world(ground: Ground) -> World {
-    World::new(ground, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
+fn world(ground: Storage) -> TestVolume {
+    TestVolume::new(ground, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
 }
 
-fn make(world: &World, name: &str) -> (Ino, HandleId) {
+fn make(world: &TestVolume, name: &str) -> (Ino, HandleId) {
     let name = Name::new(name).unwrap();
     let ino =
         world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
     (ino, world.vfs().open_file(ino, WRITE).unwrap())
 }
 
-fn write_synced(world: &World, id: HandleId, byte: u8) {
+fn write_synced(world: &TestVolume, id: HandleId, byte: u8) {
     world.vfs().write(id, 0, &vec![byte; SIZE]).unwrap();
     world.vfs().fsync(id).unwrap();
 }
 
-fn cut(world: &World, ino: Ino) {
+fn cut(world: &TestVolume, ino: Ino) {
     let set = SetAttr { size: Some(0), ..SetAttr::default() };
     world.vfs().set_attributes(ino, &set).unwrap();
 }
 
 #[test]
 fn a_file_that_is_synced_and_cut_again_and_again_keeps_the_space_of_two() {
-    let world = world(Ground::Embedded);
+    let world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     for byte in 0..20 {
         write_synced(&world, id, byte);
@@ -48,7 +48,7 @@ fn a_file_that_is_synced_and_cut_again_and_again_keeps_the_space_of_two() {
 
 #[test]
 fn a_sync_does_not_wait_until_the_blocks_of_a_large_file_of_another_are_free() {
-    let world = world(Ground::Simulated);
+    let world = world(Storage::Simulated);
     let (vfs, disk) = (world.vfs(), world.disk().unwrap());
     let (_, id) = make(&world, "large");
     vfs.write(id, 0, &vec![1; 2 << 20]).unwrap();
@@ -62,7 +62,7 @@ fn a_sync_does_not_wait_until_the_blocks_of_a_large_file_of_another_are_free() {
 
 #[test]
 fn what_a_record_names_outlives_the_syncs_of_others() {
-    let mut world = world(Ground::Simulated);
+    let mut world = world(Storage::Simulated);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
     cut(&world, ino);
@@ -80,7 +80,7 @@ fn what_a_record_names_outlives_the_syncs_of_others() {
 
 #[test]
 fn what_a_record_names_outlives_a_collection() {
-    let mut world = world(Ground::Simulated);
+    let mut world = world(Storage::Simulated);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
     cut(&world, ino);
@@ -98,7 +98,7 @@ fn what_a_record_names_outlives_a_collection() {
 
 #[test]
 fn a_sync_of_a_file_without_a_name_leaves_nothing() {
-    let world = world(Ground::Embedded);
+    let world = world(Storage::Embedded);
     let (_, id) = make(&world, "file");
     world.vfs().unlink(Ino::ROOT, &Name::new("file").unwrap()).unwrap();
     write_synced(&world, id, 1);
@@ -108,7 +108,7 @@ fn a_sync_of_a_file_without_a_name_leaves_nothing() {
 
 #[test]
 fn a_staging_file_that_is_gone_costs_its_file_the_last_writes_and_no_other_anything() {
-    let mut world = world(Ground::Embedded);
+    let mut world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
     let (staging, away) = (world.path("store/staging"), world.path("away"));

@@ -3,39 +3,39 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use super::support::volume::{Ground, World, directory};
+use super::support::volume::{Storage, TestVolume, directory};
 use crate::metadata::{InodeRecord, MetadataError};
 use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::{OpenOptions, SetAttr};
 
-fn world() -> World {
-    let mut world = World::new(Ground::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+fn world() -> TestVolume {
+    let mut world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
     world.move_access_times();
     world
 }
 
-fn make(world: &World, name: &str) -> Ino {
+fn make(world: &TestVolume, name: &str) -> Ino {
     let name = Name::new(name).unwrap();
     world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
 }
 
-fn read(world: &World, ino: Ino, no_access_time: bool) {
+fn read(world: &TestVolume, ino: Ino, no_access_time: bool) {
     let options = OpenOptions { no_access_time, ..OpenOptions::default() };
     let id = world.vfs().open_file(ino, options).unwrap();
     world.vfs().read(id, 0, &mut [0; 16]).unwrap();
     world.vfs().release(id).unwrap();
 }
 
-fn shown(world: &World, ino: Ino) -> Timestamp {
+fn shown(world: &TestVolume, ino: Ino) -> Timestamp {
     world.vfs().attributes(ino).unwrap().atime
 }
 
-fn stored(world: &World, ino: Ino) -> InodeRecord {
+fn stored(world: &TestVolume, ino: Ino) -> InodeRecord {
     world.namespace().inode(ino).unwrap()
 }
 
-fn pass(world: &World, seconds: u64) -> Timestamp {
+fn pass(world: &TestVolume, seconds: u64) -> Timestamp {
     world.clock.advance(Duration::from_secs(seconds));
     world.clock.now()
 }
@@ -128,7 +128,7 @@ fn what_waits_is_bounded_and_what_is_gone_is_passed_over() {
     assert_eq!(stored_now(), 1499);
 }
 
-fn row_time(world: &World, ino: Ino) -> Option<Timestamp> {
+fn row_time(world: &TestVolume, ino: Ino) -> Option<Timestamp> {
     match world.namespace().inode(ino) {
         Ok(row) => Some(row.atime),
         Err(MetadataError::NotFound) => None,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::backends::MemoryBackend;
 use crate::metadata::RenameMode;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -15,8 +15,8 @@ fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-fn local_world() -> World {
-    World::new(Ground::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20)
+fn local_world() -> TestVolume {
+    TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20)
 }
 
 fn create(vfs: &Vfs, parent: Ino, text: &str) -> (Ino, HandleId) {
@@ -122,7 +122,8 @@ fn young_and_unchanged_files_are_not_flushed() {
 #[test]
 fn replicating_an_open_file_hashes_only_what_changed() {
     let backend = std::sync::Arc::new(MemoryBackend::new("b"));
-    let world = World::with_place(backend, "min=1,target=2,level=LOCAL_DURABILITY,wait_on=fsync");
+    let world =
+        TestVolume::with_backend(backend, "min=1,target=2,level=LOCAL_DURABILITY,wait_on=fsync");
     let vfs = world.vfs();
     let (_, id) = create(vfs, Ino::ROOT, "log");
     let mut random = fastrand::Rng::with_seed(1);

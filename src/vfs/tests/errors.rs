@@ -1,6 +1,6 @@
 //! Failures of what is written later: who is told, and what is said afterwards.
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::metadata::{keys, transact};
 use crate::runtime::Shutdown;
 use crate::types::{FileKind, Ino, Name};
@@ -11,20 +11,20 @@ const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 
 /// Files above 1 KiB are staged in a file of their own.
-fn world(policy: &str) -> World {
-    World::new(Ground::Simulated, policy, 1024, 64 << 20)
+fn world(policy: &str) -> TestVolume {
+    TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20)
 }
 
-fn make(world: &World) -> Ino {
+fn make(world: &TestVolume) -> Ino {
     let name = Name::new("file").unwrap();
     world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
 }
 
-fn open(world: &World, ino: Ino) -> HandleId {
+fn open(world: &TestVolume, ino: Ino) -> HandleId {
     world.vfs().open_file(ino, WRITE).unwrap()
 }
 
-fn contents(world: &World, ino: Ino) -> Vec<u8> {
+fn contents(world: &TestVolume, ino: Ino) -> Vec<u8> {
     let id = open(world, ino);
     let mut data = vec![9; 70_000];
     let count = world.vfs().read(id, 0, &mut data).unwrap();
@@ -187,7 +187,7 @@ fn a_change_that_fails_leaves_the_length_that_is_said() {
 }
 
 /// Replaces a row; what it was.
-fn replace_row(world: &World, ino: Ino, row: &[u8]) -> Vec<u8> {
+fn replace_row(world: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
     let key = keys::number(keys::INODE, ino.0);
     let engine = world.namespace().engine();
     transact(engine.as_ref(), |tx| {

@@ -1,13 +1,13 @@
 //! What an import makes while others look.
 
-use super::support::volume::{Ground, World, directory};
+use super::support::volume::{Storage, TestVolume, directory};
 use crate::metadata::SetAttributes;
 use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name};
 
 #[test]
 fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards() {
-    let world = World::new(Ground::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+    let world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
     let vfs = world.vfs();
     let name = |name: &str| Name::new(name).unwrap();
     let made = |name: &Name| {
@@ -37,7 +37,7 @@ fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards(
 
 #[test]
 fn no_absence_is_leased_across_a_making_in_its_directory() {
-    let world = World::new(Ground::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+    let world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
     let vfs = world.vfs();
     let is_leased = |seen| (0..3).any(|_| vfs.lease_absence(Ino::ROOT, b"new", seen).is_some());
     let before = vfs.seen();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::support::volume::{Ground, SMALL, World, wait_until};
+use super::support::volume::{SMALL, Storage, TestVolume, wait_until};
 use crate::backends::MemoryBackend;
 use crate::content::Profile;
 use crate::store::Staging;
@@ -15,34 +15,34 @@ const NODES: u64 = 160 << 10;
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 
-fn make(world: &World, name: &str) -> (Ino, HandleId) {
+fn make(world: &TestVolume, name: &str) -> (Ino, HandleId) {
     let name = Name::new(name).unwrap();
     let made = world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
     (made.ino, world.vfs().open_file(made.ino, WRITE).unwrap())
 }
 
-fn resize(world: &World, ino: Ino, size: u64) {
+fn resize(world: &TestVolume, ino: Ino, size: u64) {
     let set = SetAttr { size: Some(size), ..SetAttr::default() };
     world.vfs().set_attributes(ino, &set).unwrap();
 }
 
 /// Bytes hashed until what `change` does is committed.
-fn cost(world: &World, ino: Ino, change: impl FnOnce()) -> u64 {
+fn cost(world: &TestVolume, ino: Ino, change: impl FnOnce()) -> u64 {
     let before = world.vfs().hashed_bytes();
     change();
     world.vfs().link_of(ino).unwrap();
     world.vfs().hashed_bytes() - before
 }
 
-fn wait_for_hashes(world: &World, bytes: u64) {
+fn wait_for_hashes(world: &TestVolume, bytes: u64) {
     wait_until(|| world.vfs().hashed_bytes() >= bytes);
 }
 
 #[test]
 fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it() {
     let (leaf, policy) = (u64::from(SMALL.chunk_size), "level=LOCAL_DURABILITY,wait_on=fsync");
-    let alone = World::new(Ground::Simulated, policy, 1024, 64 << 20);
-    let copied = World::with_place(Arc::new(MemoryBackend::new("place")), policy);
+    let alone = TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20);
+    let copied = TestVolume::with_backend(Arc::new(MemoryBackend::new("place")), policy);
     for (world, expected) in [(alone, 64..136), (copied, 0..0)] {
         let (ino, id) = make(&world, "stream");
         let hashed = cost(&world, ino, || {
@@ -60,7 +60,7 @@ fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it()
 
 #[test]
 fn appending_to_a_gibibyte_hashes_the_last_leaf_and_the_nodes_above_it() {
-    let world = World::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
+    let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let vfs = world.vfs();
     let (ino, id) = make(&world, "sparse");
     let first = cost(&world, ino, || resize(&world, ino, 1024 * MIB));
@@ -85,7 +85,7 @@ fn appending_to_a_gibibyte_hashes_the_last_leaf_and_the_nodes_above_it() {
 
 #[test]
 fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
-    let world = World::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
+    let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let vfs = world.vfs();
     let (ino, id) = make(&world, "written");
     let size = 24 * MIB + 77;
@@ -107,7 +107,7 @@ fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
 
 #[test]
 fn at_level_local_a_sync_of_a_file_that_is_changed_again_and_again_does_not_hash() {
-    let world = World::with_profile(Profile::UNIXFS_V1_2025, "level=LOCAL_DURABILITY");
+    let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=LOCAL_DURABILITY");
     let vfs = world.vfs();
     let (large, id) = make(&world, "large");
     resize(&world, large, 1024 * MIB);
@@ -149,7 +149,7 @@ fn at_level_local_a_sync_of_a_file_that_is_changed_again_and_again_does_not_hash
 
 #[test]
 fn each_write_is_told_apart_although_nothing_is_committed() {
-    let world = World::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
+    let world = TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM");
     let (_, id) = make(&world, "file");
     for text in [b"one", b"two"] {
         let before = world.vfs().changes();

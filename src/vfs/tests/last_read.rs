@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::OpenOptions;
 
 const BY_ACCESS: &str = "min=1,target=1,max=2,level=LOCAL_DURABILITY,\
     tiers=near:1:until=30d:by=access/far:1:after=30d:by=access";
 
-fn world(policy: &str) -> (World, Ino) {
-    let world = World::new(Ground::Embedded, policy, 1 << 20, 8 << 20);
+fn world(policy: &str) -> (TestVolume, Ino) {
+    let world = TestVolume::new(Storage::Embedded, policy, 1 << 20, 8 << 20);
     let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
     let made = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
     let write = OpenOptions { write: true, ..OpenOptions::default() };
@@ -21,18 +21,18 @@ fn world(policy: &str) -> (World, Ino) {
     (world, made.ino)
 }
 
-fn recorded(world: &World, ino: Ino) -> i64 {
+fn recorded(world: &TestVolume, ino: Ino) -> i64 {
     let root = world.namespace().inode(ino).unwrap().content.unwrap();
     world.namespace().content(&root).unwrap().unwrap().accessed_s
 }
 
-fn read(world: &World, ino: Ino) {
+fn read(world: &TestVolume, ino: Ino) {
     let id = world.vfs().open_file(ino, OpenOptions::default()).unwrap();
     world.vfs().read(id, 0, &mut [0; 16]).unwrap();
     world.vfs().release(id).unwrap();
 }
 
-fn pass(world: &World, minutes: u64) {
+fn pass(world: &TestVolume, minutes: u64) {
     world.clock.advance(Duration::from_mins(minutes));
 }
 
@@ -71,16 +71,16 @@ fn where_no_tier_counts_from_reads_none_is_recorded() {
 
 #[test]
 fn very_many_contents_wait_in_bounded_memory() {
-    let waiting = crate::vfs::cache::pending_reads::LastRead::default();
+    let waiting = crate::vfs::cache::pending_reads::PendingReads::default();
     for n in 0..20_000u32 {
         waiting.put(crate::types::cid::of_raw(&n.to_le_bytes()), 1000);
     }
-    assert_eq!(waiting.some().len(), 512);
+    assert_eq!(waiting.next_batch().len(), 512);
     let now = |seconds| crate::types::Timestamp { seconds, nanoseconds: 0 };
     assert!(waiting.is_due(now(1001)), "there is no room for more");
     let mut pages = 0;
-    while !waiting.some().is_empty() {
-        waiting.written(&waiting.some());
+    while !waiting.next_batch().is_empty() {
+        waiting.remove_written(&waiting.next_batch());
         pages += 1;
     }
     assert_eq!(pages, 32);

@@ -1,11 +1,11 @@
 //! Kernel references to inodes that lose their name.
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::types::{FileKind, Ino, Name};
 
 #[test]
 fn a_reference_outlives_unlink_but_not_an_unannounced_removal_or_an_unmount() {
-    let world = World::new(Ground::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
+    let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
     let (vfs, name) = (world.vfs(), Name::new("file").unwrap());
     let referenced = || {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();

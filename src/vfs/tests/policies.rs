@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::metadata::RenameMode;
 use crate::replication::expression;
 use crate::runtime::Shutdown;
@@ -11,7 +11,7 @@ use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{OpenOptions, Vfs};
 
 const POLICY: &str = "min=1,target=1,max=5,level=LOCAL_DURABILITY";
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn name(text: &str) -> Name {
     Name::new(text.as_bytes()).unwrap()
@@ -41,14 +41,14 @@ fn asked(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
 fn until_walked(vfs: &Vfs) {
     let (start, pace) = (Instant::now(), Shutdown::default());
     while !vfs.namespace().walks_due().unwrap().is_empty() {
-        assert!(start.elapsed() < PATIENCE, "a walk does not end");
+        assert!(start.elapsed() < TIMEOUT, "a walk does not end");
         assert!(!pace.wait(Duration::from_millis(1)));
     }
 }
 
 #[test]
 fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
-    let mut world = World::new(Ground::Simulated, POLICY, 1024, 64 << 20);
+    let mut world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
     let deep = make(vfs, dir, "deep", FileKind::Directory);
@@ -71,7 +71,7 @@ fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
 
 #[test]
 fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
-    let world = World::new(Ground::Simulated, POLICY, 1024, 64 << 20);
+    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
     let files = [make(vfs, dir, "a", FileKind::File), make(vfs, dir, "b", FileKind::File)];
@@ -90,7 +90,7 @@ fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
 
 #[test]
 fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
-    let world = World::new(Ground::Simulated, POLICY, 1024, 64 << 20);
+    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
     let over = AtomicBool::new(false);
@@ -132,7 +132,7 @@ fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
 
 #[test]
 fn a_content_of_several_files_is_lowered_by_a_walk_from_the_root_only() {
-    let world = World::new(Ground::Simulated, POLICY, 1024, 64 << 20);
+    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
     let vfs = world.vfs();
     let (a, b) = (
         make(vfs, Ino::ROOT, "a", FileKind::Directory),

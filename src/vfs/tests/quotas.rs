@@ -2,7 +2,7 @@
 
 use rustix::io::Errno;
 
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::metadata::{QuotaLimits, RenameMode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
@@ -40,7 +40,7 @@ fn used(vfs: &Vfs, ino: Ino) -> u64 {
 
 #[test]
 fn what_is_written_and_not_committed_counts_at_each_call() {
-    let world = World::new(Ground::Embedded, POLICY, 8 << 10, 64 << 10);
+    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);
     vfs.set_quota(top, bytes(100_000)).unwrap();
@@ -83,7 +83,7 @@ fn what_is_written_and_not_committed_counts_at_each_call() {
 
 #[test]
 fn a_dirty_file_takes_its_charge_along_and_directories_stay() {
-    let world = World::new(Ground::Embedded, POLICY, 8 << 10, 64 << 10);
+    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let small = make(vfs, Ino::ROOT, "small", FileKind::Directory);
     let large = make(vfs, Ino::ROOT, "large", FileKind::Directory);
@@ -114,7 +114,7 @@ fn a_dirty_file_takes_its_charge_along_and_directories_stay() {
 
 #[test]
 fn a_quota_counts_what_was_dirty_when_it_was_set_and_a_restart_finds_it_again() {
-    let mut world = World::new(Ground::Embedded, POLICY, 8 << 10, 64 << 10);
+    let mut world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs().clone();
     let top = make(&vfs, Ino::ROOT, "top", FileKind::Directory);
     let file = make(&vfs, top, "file", FileKind::File);
@@ -148,7 +148,7 @@ fn a_quota_counts_what_was_dirty_when_it_was_set_and_a_restart_finds_it_again() 
 
 #[test]
 fn looking_files_up_holds_no_inode_in_memory() {
-    let world = World::new(Ground::Embedded, POLICY, 8 << 10, 64 << 10);
+    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     for n in 0..2_000 {
         make(vfs, Ino::ROOT, &format!("f{n}"), FileKind::File);
@@ -168,7 +168,7 @@ fn looking_files_up_holds_no_inode_in_memory() {
 
 #[test]
 fn writers_side_by_side_fill_a_quota_and_never_exceed_it() {
-    let world = World::new(Ground::Embedded, POLICY, 8 << 10, 64 << 10);
+    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
     let vfs = world.vfs();
     let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);
     vfs.set_quota(top, bytes(300_000)).unwrap();

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use super::support::directory_reader::Walk;
 use super::support::model::{Model, new_node};
-use super::support::volume::{Ground, World};
+use super::support::volume::{Storage, TestVolume};
 use crate::metadata::RenameMode;
 use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -35,7 +35,7 @@ pub struct History {
 }
 
 pub struct Run {
-    pub world: World,
+    pub world: TestVolume,
     pub random: fastrand::Rng,
     pub model: Model,
     /// Since names were last durable, that state first.
@@ -61,17 +61,17 @@ impl Drop for Run {
 }
 
 impl Run {
-    fn new(seed: u64, ground: Ground) -> Self {
+    fn new(seed: u64, ground: Storage) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let (local, wait_on_close) = (random.bool(), random.bool());
         let level = if local { "LOCAL_DURABILITY" } else { "QUORUM" };
         let wait = if wait_on_close { "close" } else { "fsync" };
         let memory = [0, 6000, 16_384, 1 << 20][random.usize(0..4)];
         let dirty = [1, 40_000, 1 << 30][random.usize(0..3)];
-        let power = ground == Ground::Simulated && random.u8(0..4) > 0;
+        let power = ground == Storage::Simulated && random.u8(0..4) > 0;
         let policy = format!("level={level},wait_on={wait}");
         let mut run = Self {
-            world: World::new(ground, &policy, memory, dirty),
+            world: TestVolume::new(ground, &policy, memory, dirty),
             random,
             model: Model::new(),
             states: vec![Model::new()],
@@ -173,7 +173,7 @@ impl Run {
     }
 
     /// Often a name that exists.
-    fn place(&mut self) -> (Ino, Name) {
+    fn pick_name(&mut self) -> (Ino, Name) {
         let parent = self.directory();
         let entries = &self.model.of(parent).entries;
         if !entries.is_empty() && self.random.u8(0..10) < 7 {
@@ -260,7 +260,7 @@ impl Run {
     }
 
     fn create(&mut self) {
-        let (parent, name) = self.place();
+        let (parent, name) = self.pick_name();
         let kind = match self.random.u8(0..12) {
             0..3 => FileKind::Directory,
             3 => FileKind::Symlink,
@@ -509,7 +509,7 @@ impl Run {
     }
 
     fn rename(&mut self) {
-        let (from, to) = (self.place(), self.place());
+        let (from, to) = (self.pick_name(), self.pick_name());
         let mode = match self.random.u8(0..4) {
             0 => RenameMode::NoReplace,
             1 => RenameMode::Exchange,
@@ -521,7 +521,7 @@ impl Run {
     }
 
     fn link(&mut self) {
-        let (ino, (parent, name)) = (self.any(), self.place());
+        let (ino, (parent, name)) = (self.any(), self.pick_name());
         if self.model.of(ino).nlink == 0 {
             return;
         }
@@ -531,7 +531,7 @@ impl Run {
     }
 
     fn remove(&mut self) {
-        let (parent, name) = self.place();
+        let (parent, name) = self.pick_name();
         if self.random.bool() {
             let after = self.after(|model| model.unlink(parent, &name));
             let got = self.world.vfs().unlink(parent, &name);
@@ -695,7 +695,7 @@ impl Run {
     }
 }
 
-fn cases(ground: Ground, cases: u64, steps: usize) {
+fn cases(ground: Storage, cases: u64, steps: usize) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let given = number("CAIRN_MODEL_SEED");
     let count = given.map_or(cases * number("CAIRN_MODEL_CASES").unwrap_or(1), |_| 1);
@@ -717,10 +717,10 @@ fn cases(ground: Ground, cases: u64, steps: usize) {
 
 #[test]
 fn a_simulated_machine_loses_nothing_that_was_synced_in_any_history() {
-    cases(Ground::Simulated, 100, 150);
+    cases(Storage::Simulated, 100, 150);
 }
 
 #[test]
 fn the_embedded_engine_behaves_like_the_model_and_survives_kills() {
-    cases(Ground::Embedded, 16, 150);
+    cases(Storage::Embedded, 16, 150);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::support::volume::{SMALL, World};
+use super::support::volume::{SMALL, TestVolume};
 use crate::backends::watched::{Watch, Watched};
 use crate::backends::wrap::{Operation, Wrapped, standard};
 use crate::backends::{Backend, ErrorKind, MemoryBackend, PlaceSettings};
@@ -22,8 +22,8 @@ const WIDE: Profile = Profile { max_links: 1024, ..SMALL };
 
 /// A file whose blocks are on a place only.
 struct Cold {
-    world: World,
-    place: Arc<MemoryBackend>,
+    world: TestVolume,
+    backend: Arc<MemoryBackend>,
     watch: Arc<Watch>,
     data: Vec<u8>,
     ino: Ino,
@@ -33,13 +33,14 @@ struct Cold {
 
 impl Cold {
     fn new(profile: Profile, leaves: usize, delay: Duration) -> Self {
-        let place = Arc::new(MemoryBackend::new("b"));
-        place.set_durable(true);
+        let backend = Arc::new(MemoryBackend::new("b"));
+        backend.set_durable(true);
         let watch = Arc::new(Watch::default());
-        let plain = Arc::clone(&place) as Arc<dyn Backend>;
+        let plain = Arc::clone(&backend) as Arc<dyn Backend>;
         let watched = Arc::new(Wrapped::new(plain, Watched(Arc::clone(&watch))));
-        let backend = standard(watched, Duration::from_mins(1), &PlaceSettings::default());
-        let world = World::with_place_and_profile(backend, "min=1,target=2,level=SINGLE", profile);
+        let wrapped = standard(watched, Duration::from_mins(1), &PlaceSettings::default());
+        let world =
+            TestVolume::with_backend_and_profile(wrapped, "min=1,target=2,level=SINGLE", profile);
         let mut random = fastrand::Rng::with_seed(3);
         let data: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(leaves * LEAF).collect();
         let vfs = world.vfs();
@@ -60,15 +61,15 @@ impl Cold {
             record.good_copies().any(|copy| !copy.backend.is_local() && verified(copy))
         };
         while !(copied() && world.vfs().replicator.is_idle()) {
-            assert!(start.elapsed() < super::support::volume::PATIENCE, "it is not copied");
+            assert!(start.elapsed() < super::support::volume::TIMEOUT, "it is not copied");
             assert!(!pace.wait(Duration::from_millis(2)));
         }
         let blocks = lose(&world, &root);
-        let mut cold = Self { world, place, watch, data, ino: made.ino, blocks };
+        let mut cold = Self { world, backend, watch, data, ino: made.ino, blocks };
         // What was cached of it is forgotten, too.
         cold.world.reopen();
         // Opening reads the backend's manifest.
-        cold.world.vfs().checkpointer.await_reconciled(super::support::volume::PATIENCE);
+        cold.world.vfs().checkpointer.await_reconciled(super::support::volume::TIMEOUT);
         cold.watch.all.store(0, Ordering::SeqCst);
         cold.watch.most.store(0, Ordering::SeqCst);
         *cold.watch.delay.lock() = delay;
@@ -113,7 +114,7 @@ impl Cold {
 }
 
 /// Forgets a content's blocks here; how many nodes and leaves it has.
-fn lose(world: &World, root: &Cid) -> (usize, usize) {
+fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
     let store = &world.vfs().store;
     let (mut nodes, mut leaves) = (Vec::new(), Vec::new());
     walk_post_order(
@@ -215,12 +216,12 @@ fn what_cannot_be_brought_ahead_fails_the_read_that_needs_it_and_no_other() {
     let id = cold.open();
     cold.read(id, 0, LEAF);
     let bad = cid::of_raw(&cold.data[9 * LEAF..10 * LEAF]);
-    assert!(cold.place.lose(&bad));
+    assert!(cold.backend.lose(&bad));
     for n in (1..24).filter(|n| *n != 9) {
         cold.read(id, n * LEAF, LEAF);
     }
     let (read, _) = cold.try_read(id, 9 * LEAF, LEAF);
     assert!(read.unwrap_err().to_string().contains("b: "));
-    cold.place.fail_times(Operation::Get, ErrorKind::Other, 2);
+    cold.backend.fail_times(Operation::Get, ErrorKind::Other, 2);
     cold.read(id, 10 * LEAF, LEAF);
 }

@@ -6,15 +6,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use super::support::volume::{SMALL, World, wait_until};
+use super::support::volume::{SMALL, TestVolume, wait_until};
 use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind, MemoryBackend};
 use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::vfs::write::streaming_upload::RUN;
+use crate::vfs::write::streaming_upload::RUN_LEAVES;
 use crate::vfs::{HandleId, OpenOptions};
 
 const LEAF: u64 = SMALL.chunk_size as u64;
-const ONE: u64 = RUN as u64;
+const ONE: u64 = RUN_LEAVES as u64;
 const BOTH: &str = "min=2,target=2,level=ALL";
 
 /// Holds puts of leaves while it is shut, and counts their bytes.
@@ -44,9 +44,9 @@ impl Around for Gate {
 }
 
 struct Scene {
-    world: World,
+    world: TestVolume,
     there: Arc<MemoryBackend>,
-    place: Arc<Wrapped<Gate>>,
+    backend: Arc<Wrapped<Gate>>,
 }
 
 fn leaf(n: u64) -> Vec<u8> {
@@ -64,8 +64,8 @@ impl Scene {
         there.set_leaves_from(Some(LEAF));
         let (came, ended) = Default::default();
         let gate = Gate { open: watch::Sender::new(true), came, ended };
-        let place = Arc::new(Wrapped::new(there.clone(), gate));
-        Self { world: World::with_place(place.clone(), policy), there, place }
+        let backend = Arc::new(Wrapped::new(there.clone(), gate));
+        Self { world: TestVolume::with_backend(backend.clone(), policy), there, backend }
     }
 
     fn make(&self, name: &str) -> (Ino, HandleId) {
@@ -87,11 +87,11 @@ impl Scene {
 
     /// Leaves that were given to the place.
     fn came(&self) -> u64 {
-        self.place.around().came.load(Ordering::SeqCst) / LEAF
+        self.backend.around().came.load(Ordering::SeqCst) / LEAF
     }
 
     fn wait_for_ends(&self, leaves: u64) {
-        wait_until(|| self.place.around().ended.load(Ordering::SeqCst) >= leaves * LEAF);
+        wait_until(|| self.backend.around().ended.load(Ordering::SeqCst) >= leaves * LEAF);
     }
 
     /// Closes it, and waits for its copy.
@@ -136,12 +136,12 @@ fn a_stream_goes_to_its_backend_while_it_is_written_and_each_leaf_once() {
 #[test]
 fn a_leaf_that_changes_before_its_turn_does_not_arrive_under_its_old_cid() {
     let scene = Scene::new(BOTH);
-    scene.place.around().open.send_replace(false);
+    scene.backend.around().open.send_replace(false);
     let file = scene.make("stream");
     scene.stream(file.1, 0, 0..ONE);
     wait_until(|| scene.came() == ONE);
     scene.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
-    scene.place.around().open.send_replace(true);
+    scene.backend.around().open.send_replace(true);
     scene.wait_for_ends(ONE);
     assert!(!scene.there.contains(&cid_of(20)));
     scene.close(file);
@@ -152,12 +152,12 @@ fn a_leaf_that_changes_before_its_turn_does_not_arrive_under_its_old_cid() {
 #[test]
 fn a_backend_that_is_stuck_or_refuses_holds_up_no_writer_and_gets_all_after_the_close() {
     let scene = Scene::new(BOTH);
-    scene.place.around().open.send_replace(false);
+    scene.backend.around().open.send_replace(false);
     scene.there.fail_times(Operation::PutMany, ErrorKind::Other, 2);
     let file = scene.make("stream");
     scene.stream(file.1, 0, 0..5 * ONE);
     wait_until(|| scene.came() == 2 * ONE);
-    scene.place.around().open.send_replace(true);
+    scene.backend.around().open.send_replace(true);
     scene.wait_for_ends(5 * ONE);
     assert!((0..5 * ONE).any(|n| !scene.there.contains(&cid_of(n))));
     scene.close(file);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 
-use super::support::volume::{Ground, World, wait_until};
+use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
 use crate::backends::{BackendError, ErrorKind, MemoryBackend};
 use crate::metadata::RenameMode;
@@ -21,11 +21,11 @@ const WRITE: OpenOptions =
 
 type Steps<'s> = &'s mut dyn FnMut() -> Result<Step<(), VfsError>, VfsError>;
 
-fn world() -> World {
-    World::new(Ground::Simulated, "min=1,target=1,level=SINGLE", 1024, 64 << 20)
+fn world() -> TestVolume {
+    TestVolume::new(Storage::Simulated, "min=1,target=1,level=SINGLE", 1024, 64 << 20)
 }
 
-fn make(world: &World) -> (Ino, HandleId) {
+fn make(world: &TestVolume) -> (Ino, HandleId) {
     let name = Name::new("file").unwrap();
     let ino =
         world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
@@ -33,14 +33,14 @@ fn make(world: &World) -> (Ino, HandleId) {
 }
 
 /// True when it has something to wait for.
-fn begins_to_wait(world: &World, id: HandleId) -> bool {
+fn begins_to_wait(world: &TestVolume, id: HandleId) -> bool {
     match world.vfs().flush_steps(id)().unwrap() {
         Step::Done(()) => false,
         Step::Wait(_) => true,
     }
 }
 
-fn finish(world: &World, steps: Steps<'_>) {
+fn finish(world: &TestVolume, steps: Steps<'_>) {
     while let Step::Wait(wait) = steps().unwrap() {
         world.vfs().bridge().block_on(wait).unwrap();
     }
@@ -77,7 +77,7 @@ fn a_close_beside_another_of_the_same_descriptor_waits_too() {
 
 #[test]
 fn a_file_that_nobody_waits_for_is_committed_and_not_before_a_pause() {
-    let world = World::new(Ground::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
+    let world = TestVolume::new(Storage::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
     let (ino, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
     let start = Instant::now();
@@ -123,7 +123,7 @@ fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
     vfs.write(id, 0, b"bytes").unwrap();
     let node = vfs.nodes.get(ino).unwrap();
     let state = node.state.write();
-    vfs.show(&node, &state);
+    vfs.mark_busy(&node, &state);
     assert_eq!(vfs.attributes(ino).unwrap().size, 5);
     let (name, other) = (Name::new("file").unwrap(), Name::new("other").unwrap());
     assert_eq!(vfs.lookup(Ino::ROOT, &name).unwrap().1.size, 5);
@@ -157,7 +157,7 @@ fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
     // It is closed and opened meanwhile.
     let again = vfs.open_file(ino, OpenOptions::default()).unwrap();
     vfs.release(again).unwrap();
-    vfs.conceal(&node);
+    vfs.clear_busy(&node);
     drop(state);
     vfs.commits_ended.send_modify(|count| *count += 1);
     for wait in waits {
@@ -189,9 +189,9 @@ impl Around for SmallOnly {
 fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies() {
     let below = Arc::new(MemoryBackend::new("b"));
     below.set_durable(true);
-    let place = Arc::new(Wrapped::new(below.clone(), SmallOnly(AtomicBool::new(true))));
+    let backend = Arc::new(Wrapped::new(below.clone(), SmallOnly(AtomicBool::new(true))));
     let policy = "min=2,target=2,level=ALL,wait_on=fsync,on_degraded=fail";
-    let world = World::with_place(place.clone(), policy);
+    let world = TestVolume::with_backend(backend.clone(), policy);
     let (ino, id) = make(&world);
     // Leaves that differ, and go in one call.
     let mut bytes = vec![0; 100_000];
@@ -201,10 +201,10 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
     assert!(matches!(refused, VfsError::Replication(ReplicationError::BelowLevel { .. })));
     let root = world.vfs().nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!below.contains(&root));
-    place.around().0.store(false, Ordering::SeqCst);
+    backend.around().0.store(false, Ordering::SeqCst);
     let (start, pace) = (Instant::now(), Shutdown::default());
     while let Err(error) = world.vfs().fsync(id) {
-        assert!(start.elapsed() < super::support::volume::PATIENCE, "{error}");
+        assert!(start.elapsed() < super::support::volume::TIMEOUT, "{error}");
         // The pause of the row that failed is the clock's.
         world.clock.advance(Duration::from_secs(1));
         assert!(!pace.wait(Duration::from_millis(1)));

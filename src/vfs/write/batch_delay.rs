@@ -3,26 +3,26 @@
 use std::time::{Duration, Instant};
 
 /// A file waits so long for the next: one flush for many.
-const PAUSE: Duration = Duration::from_millis(50);
+const QUIET_PERIOD: Duration = Duration::from_millis(50);
 /// And so long at most, while small ones keep coming. A crash loses what was only closed since.
-const LONGEST: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// Of the files that wait together.
 #[derive(Default)]
-pub(crate) struct Linger(Option<Times>);
+pub(crate) struct BatchDelay(Option<Deadlines>);
 
-struct Times {
+struct Deadlines {
     due: Instant,
     /// No file that comes puts them off further.
     latest: Instant,
 }
 
-impl Linger {
+impl BatchDelay {
     /// One more has come. One that is not small has a descriptor, and there are few of those.
     pub fn note(&mut self, now: Instant, is_small: bool) {
-        let latest = now + if is_small { LONGEST } else { PAUSE };
-        let latest = self.0.as_ref().map_or(latest, |times| times.latest.min(latest));
-        self.0 = Some(Times { due: latest.min(now + PAUSE), latest });
+        let latest = now + if is_small { MAX_DELAY } else { QUIET_PERIOD };
+        let latest = self.0.as_ref().map_or(latest, |deadlines| deadlines.latest.min(latest));
+        self.0 = Some(Deadlines { due: latest.min(now + QUIET_PERIOD), latest });
     }
 
     /// `None` when it is time.
@@ -37,13 +37,13 @@ mod tests {
 
     /// The millisecond at which it is time, when small files come every 10 ms until `end`.
     fn due(end: u64, large_at: Option<u64>) -> Option<u64> {
-        let (mut linger, start) = (Linger::default(), Instant::now());
+        let (mut delay, start) = (BatchDelay::default(), Instant::now());
         (0..5000).step_by(10).find(|ms| {
             let now = start + Duration::from_millis(*ms);
             if *ms <= end {
-                linger.note(now, large_at != Some(*ms));
+                delay.note(now, large_at != Some(*ms));
             }
-            linger.left(now).is_none()
+            delay.left(now).is_none()
         })
     }
 

@@ -7,28 +7,28 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::committer::Done;
+use super::committer::CommitWaiter;
 use crate::types::Ino;
 
 /// Files whose blocks are on their way at a time; the others wait for their turn.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_FETCHES: usize = 256;
 
-pub(crate) struct Bringing {
-    turns: Arc<Semaphore>,
+pub(crate) struct BlockedCommits {
+    permits: Arc<Semaphore>,
     /// Each is brought once, whoever asks for its commit meanwhile.
-    files: Mutex<HashMap<Ino, Vec<Done>>>,
+    files: Mutex<HashMap<Ino, Vec<CommitWaiter>>>,
 }
 
-impl Default for Bringing {
+impl Default for BlockedCommits {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(AT_ONCE)), files: Mutex::default() }
+        Self { permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)), files: Mutex::default() }
     }
 }
 
-impl Bringing {
+impl BlockedCommits {
     /// Registers the waiters of a blocked commit. Returns false if the file's blocks are already
     /// being fetched; that fetch then notifies these waiters too.
-    pub fn register(&self, ino: Ino, waiters: &mut Vec<Done>) -> bool {
+    pub fn register(&self, ino: Ino, waiters: &mut Vec<CommitWaiter>) -> bool {
         match self.files.lock().entry(ino) {
             Entry::Occupied(mut others) => {
                 others.get_mut().append(waiters);
@@ -42,12 +42,12 @@ impl Bringing {
     }
 
     /// Returns the waiters that were registered for a file whose fetch has ended.
-    pub fn take_waiters(&self, ino: Ino) -> Vec<Done> {
+    pub fn take_waiters(&self, ino: Ino) -> Vec<CommitWaiter> {
         self.files.lock().remove(&ino).unwrap_or_default()
     }
 
     /// The semaphore that limits concurrent fetches. It is never closed.
     pub fn permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.turns)
+        Arc::clone(&self.permits)
     }
 }

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
 use tokio::sync::oneshot;
 
-use super::committer::{Committer, Request, tell};
-use super::leaf_hashes::Hashes;
+use super::committer::{CommitRequest, Committer, notify_waiters};
+use super::leaf_hashes::LeafHashes;
 use crate::content::{Changed, ContentError, Link, holes, rebuild};
 use crate::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, MetadataError, VerifyMethod,
@@ -32,7 +32,7 @@ use crate::vfs::node::{Node, NodeState};
 use crate::vfs::ops::graft::GraftContent;
 
 /// What hashing a file gave.
-struct Hashed {
+struct HashedFile {
     commit: ContentCommit,
     /// Blocks for the pack.
     blocks: Vec<Block>,
@@ -42,7 +42,7 @@ struct Hashed {
     appended: PackTicket,
 }
 
-fn work(weak: &Weak<Vfs>) {
+fn run_committer(weak: &Weak<Vfs>) {
     loop {
         let Some(vfs) = weak.upgrade() else { return };
         vfs.write_due_access_times();
@@ -61,19 +61,21 @@ impl Vfs {
     /// Starts the commit threads, which end when the filesystem is closed or dropped.
     pub(crate) fn start_committer(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);
-        self.committer.start(move || work(&weak)).map_err(|e| VfsError::Replication(e.into()))
+        self.committer
+            .start(move || run_committer(&weak))
+            .map_err(|e| VfsError::Replication(e.into()))
     }
 
     /// Hands a file to the committer and goes on.
     pub(crate) fn commit_later(&self, node: &Arc<Node>) {
         self.committer.push(node, None);
         if self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2 {
-            self.committer.hurry();
+            self.committer.expedite();
         }
     }
 
     /// Hands a dirty file to the committer; returns when it is durable locally.
-    pub(crate) fn commit_begun(
+    pub(crate) fn begin_commit(
         &self,
         node: &Arc<Node>,
     ) -> impl Future<Output = Result<(), VfsError>> + Send + use<> {
@@ -94,7 +96,7 @@ impl Vfs {
     }
 
     /// Begins to commit what the CID of an inode depends on.
-    pub(crate) fn commits_begun(
+    pub(crate) fn begin_commits(
         &self,
         ino: Ino,
     ) -> Result<Vec<impl Future<Output = Result<(), VfsError>> + Send + use<>>, VfsError> {
@@ -104,7 +106,7 @@ impl Vfs {
             self.nodes.get(ino).into_iter().collect()
         };
         let named = |node: &&Arc<Node>| node.ino == ino || node.state.read().record.nlink > 0;
-        Ok(nodes.iter().filter(named).map(|node| self.commit_begun(node)).collect())
+        Ok(nodes.iter().filter(named).map(|node| self.begin_commit(node)).collect())
     }
 
     /// Commits everything dirty, durable locally, rows included.
@@ -113,7 +115,7 @@ impl Vfs {
     /// The first failure.
     pub fn commit_all(&self) -> Result<(), VfsError> {
         let mut first = Ok(());
-        for wait in self.commits_begun(Ino::ROOT)? {
+        for wait in self.begin_commits(Ino::ROOT)? {
             let ended = self.replicator.block_on(wait);
             first = first.and(ended);
         }
@@ -121,12 +123,12 @@ impl Vfs {
         self.persist()
     }
 
-    fn commit_batch(self: &Arc<Self>, requests: Vec<Request>) {
-        let mut nodes: BTreeMap<Ino, Request> = BTreeMap::new();
+    fn commit_batch(self: &Arc<Self>, requests: Vec<CommitRequest>) {
+        let mut nodes: BTreeMap<Ino, CommitRequest> = BTreeMap::new();
         for request in requests {
             request.node.queued.store(false, Ordering::Release);
             match nodes.entry(request.node.ino) {
-                Entry::Occupied(mut entry) => entry.get_mut().dones.extend(request.dones),
+                Entry::Occupied(mut entry) => entry.get_mut().waiters.extend(request.waiters),
                 Entry::Vacant(entry) => drop(entry.insert(request)),
             }
         }
@@ -138,20 +140,20 @@ impl Vfs {
         let mut locked: Vec<(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)> =
             batch.iter().map(|node| (node, node.state.write())).collect();
         for (node, state) in &locked {
-            self.show(node, state);
+            self.mark_busy(node, state);
         }
         let mut failures: BTreeMap<Ino, VfsError> = BTreeMap::new();
-        let mut hashed: BTreeMap<Ino, Hashed> = BTreeMap::new();
+        let mut hashed: BTreeMap<Ino, HashedFile> = BTreeMap::new();
         let mut waits = Vec::new();
         for (node, state) in &mut locked {
             let Some(request) = nodes.get(&node.ino) else { continue };
             // What has no name is committed only for who asks.
-            let wanted = !request.dones.is_empty();
+            let wanted = !request.waiters.is_empty();
             if !state.dirty || (state.record.nlink == 0 && !wanted) {
                 continue;
             }
-            match self.near(&request.brought, || self.hash(node, state)) {
-                Ok(Step::Done(result)) => match Self::arrived(state, &result) {
+            match self.near(&request.fetched, || self.hash(node, state)) {
+                Ok(Step::Done(result)) => match Self::sync_unsealed(state, &result) {
                     Ok(()) => drop(hashed.insert(node.ino, result)),
                     Err(error) => drop(failures.insert(node.ino, error)),
                 },
@@ -161,7 +163,7 @@ impl Vfs {
         }
         for (ino, wait) in waits {
             if let Some(request) = nodes.remove(&ino) {
-                self.commit_after(wait, request);
+                self.commit_after_fetch(wait, request);
             }
         }
         failpoint::reach("vfs.commit.hashed");
@@ -187,7 +189,7 @@ impl Vfs {
                         failures.insert(*ino, rustix::io::Errno::IO.into());
                         continue;
                     }
-                    if let Err(error) = self.settle(state, &result.commit, kept) {
+                    if let Err(error) = self.finish_commit(state, &result.commit, kept) {
                         failures.insert(*ino, error);
                     }
                     if !state.dirty {
@@ -220,7 +222,7 @@ impl Vfs {
             }
         }
         for (node, _) in &locked {
-            self.conceal(node);
+            self.clear_busy(node);
         }
         drop(locked);
         self.commits_ended.send_modify(|count| *count += 1);
@@ -233,16 +235,16 @@ impl Vfs {
         for request in nodes.values() {
             self.correct_holes(&request.node);
         }
-        for (ino, Request { node, dones, .. }) in nodes {
+        for (ino, CommitRequest { node, waiters, .. }) in nodes {
             let outcome = failures.get(&ino).map_or(Ok(()), |e| Err((e.errno(), e.to_string())));
-            tell(dones, &outcome);
+            notify_waiters(waiters, &outcome);
             self.nodes.retire(&node);
         }
     }
 
     /// The kernel may have been told of other holes while the file was dirty.
     fn correct_holes(&self, node: &Node) {
-        let told = node.told_holes.swap(u64::MAX, Ordering::AcqRel);
+        let told = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
         let wrong = told != u64::MAX
             && node.state.try_read().is_none_or(|state| state.record.holes != told);
         if wrong {
@@ -261,7 +263,7 @@ impl Vfs {
     fn make_durable(
         &self,
         locked: &mut [(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)],
-        hashed: &BTreeMap<Ino, Hashed>,
+        hashed: &BTreeMap<Ino, HashedFile>,
     ) -> Result<Vec<Result<bool, VfsError>>, VfsError> {
         let blocks: Vec<Block> =
             hashed.values().flat_map(|result| result.blocks.iter().cloned()).collect();
@@ -293,7 +295,7 @@ impl Vfs {
     }
 
     /// What leaves no segment was read back: whether the disk has taken it.
-    fn arrived(state: &mut NodeState, result: &Hashed) -> Result<(), VfsError> {
+    fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<(), VfsError> {
         match &mut state.staging {
             Some(staging) if result.sealed.is_empty() => Ok(staging.sync_bytes()?),
             _ => Ok(()),
@@ -306,20 +308,20 @@ impl Vfs {
     }
 
     /// The inode has its new root: what was staged is not needed any more.
-    fn settle(
+    fn finish_commit(
         &self,
         state: &mut NodeState,
         commit: &ContentCommit,
         kept: bool,
     ) -> Result<(), VfsError> {
         if let Some(staging) = state.staging.take() {
-            self.charge(state);
+            self.account_dirty_bytes(state);
             staging.discard_unless_sealed()?;
         }
         failpoint::reach("vfs.commit.settled");
         telemetry::metrics().vfs_commits.inc();
         state.leaves = None;
-        *state.unlisted.get_mut() = 0;
+        *state.unlisted_reads.get_mut() = 0;
         state.dirty = false;
         state.recorded = false;
         self.inodes.invalidate(commit.ino);
@@ -338,7 +340,7 @@ impl Vfs {
 
     /// Hashes what changed in a file. What is hashed when a block is found to be
     /// missing need not be the next time.
-    fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<Hashed, VfsError> {
+    fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile, VfsError> {
         let mut hashes = std::mem::take(&mut state.hashes);
         let hashed = self.hash_with(node, state, &mut hashes);
         if hashed.is_err() {
@@ -351,8 +353,8 @@ impl Vfs {
         &self,
         node: &Arc<Node>,
         state: &mut NodeState,
-        hashes: &mut Hashes,
-    ) -> Result<Hashed, VfsError> {
+        hashes: &mut LeafHashes,
+    ) -> Result<HashedFile, VfsError> {
         let record = state.record.clone();
         let numbers = self.policy_numbers(node.ino, &record)?;
         let Some(staging) = state.staging.as_mut() else {
@@ -375,7 +377,7 @@ impl Vfs {
                 mtime: record.mtime,
             };
             let (blocks, sealed) = (Vec::new(), Vec::new());
-            return Ok(Hashed { commit, blocks, sealed, appended: PackTicket::default() });
+            return Ok(HashedFile { commit, blocks, sealed, appended: PackTicket::default() });
         };
         let profile = self.options.profile;
         let mut blocks = Vec::new();
@@ -404,9 +406,10 @@ impl Vfs {
         let mut appended = PackTicket::default();
         // Leaves that do not stay in the file go to the pack by and by: a file of
         // any size passes through this much memory.
-        let together = (Committer::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
-        let together = if in_file { dirty.len() } else { together as usize };
-        for part in dirty.chunks(together.max(1)) {
+        let leaves_per_append =
+            (Committer::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
+        let leaves_per_append = if in_file { dirty.len() } else { leaves_per_append as usize };
+        for part in dirty.chunks(leaves_per_append.max(1)) {
             if !blocks.is_empty() {
                 appended = self.store.append(&std::mem::take(&mut blocks))?.max(appended);
             }
@@ -440,7 +443,7 @@ impl Vfs {
             size: staging.original_size(),
             tsize: base.tsize,
         });
-        self.give_back(staging, &changes)?;
+        self.punch_zero_leaves(staging, &changes)?;
         let metrics = telemetry::metrics();
         metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
         let size = staging.len();
@@ -477,11 +480,11 @@ impl Vfs {
             size,
             mtime: record.mtime,
         };
-        Ok(Hashed { commit, blocks, sealed, appended })
+        Ok(HashedFile { commit, blocks, sealed, appended })
     }
 
     /// What becomes a segment keeps no space for zeros, reserved or written.
-    fn give_back(&self, staging: &Staging, changes: &Changed) -> Result<(), VfsError> {
+    fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<(), VfsError> {
         let chunk = u64::from(self.options.profile.chunk_size);
         let data = changes.leaves.iter().filter(|(_, link)| !self.zeros.covers(link));
         Ok(staging.give_back(data.map(|(at, link)| at * chunk..at * chunk + link.size))?)

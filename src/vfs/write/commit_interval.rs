@@ -99,7 +99,7 @@ impl Vfs {
     }
 
     fn flush_timed(&self, node: &Node, changes: &Changes) {
-        if node.is_shown() {
+        if node.is_busy() {
             return;
         }
         let Some(mut state) = node.state.try_write_for(LOCK_WAIT) else { return };
@@ -109,7 +109,7 @@ impl Vfs {
         let needs_sync = state.staging.as_ref().is_some_and(|staging| !staging.fits_record());
         let synced = if needs_sync { self.sync_staging(node, &mut state) } else { Ok(()) };
         let recorded = synced.and_then(|()| self.record_staged(node, &mut state));
-        self.charge(&mut state);
+        self.account_dirty_bytes(&mut state);
         match recorded {
             Ok(()) => {}
             Err(_) if changes.flush_failed => {}

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-use super::batch_delay::Linger;
+use super::batch_delay::BatchDelay;
 use crate::runtime::Worker;
 use crate::store::Staging;
 use crate::vfs::error::Errno;
@@ -26,37 +26,37 @@ const LARGE_BYTES: u64 = 16 << 20;
 /// Threads that commit.
 const THREADS: usize = 2;
 /// Files that wait before who adds one more waits, too, and how long.
-const WAITING: usize = 8192;
+const BACKPRESSURE_FILES: usize = 8192;
 /// With so many none lingers.
-const CROWDED: usize = WAITING - 4 * BATCH_FILES;
-const FULL_WAIT: Duration = Duration::from_secs(2);
+const NO_DELAY_FILES: usize = BACKPRESSURE_FILES - 4 * BATCH_FILES;
+const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 
 /// How a commit ended, for who waits for it.
-pub(crate) type Outcome = Result<(), (Errno, String)>;
-pub(crate) type Done = oneshot::Sender<Outcome>;
+pub(crate) type CommitOutcome = Result<(), (Errno, String)>;
+pub(crate) type CommitWaiter = oneshot::Sender<CommitOutcome>;
 
-pub(crate) struct Request {
+pub(crate) struct CommitRequest {
     pub node: Arc<Node>,
-    pub dones: Vec<Done>,
+    pub waiters: Vec<CommitWaiter>,
     /// Blocks of what is below it that were not here at an earlier try.
-    pub brought: Brought,
+    pub fetched: Brought,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Request>,
-    linger: Linger,
+    waiting: VecDeque<CommitRequest>,
+    delay: BatchDelay,
     /// Somebody waits for one, or memory is short: no lingering.
-    hurried: bool,
+    urgent: bool,
     started: bool,
     stopped: bool,
 }
 
 impl Queue {
     /// How long to linger; `None` when it is time.
-    fn linger(&self) -> Option<Duration> {
-        let is_due = self.hurried || self.stopped || self.waiting.len() >= CROWDED;
-        self.linger.left(Instant::now()).filter(|_| !is_due)
+    fn delay(&self) -> Option<Duration> {
+        let is_due = self.urgent || self.stopped || self.waiting.len() >= NO_DELAY_FILES;
+        self.delay.left(Instant::now()).filter(|_| !is_due)
     }
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Committer {
     queue: Mutex<Queue>,
     wake: Condvar,
     /// The queue became shorter.
-    room: Condvar,
+    space_freed: Condvar,
 }
 
 impl Committer {
@@ -92,7 +92,7 @@ impl Committer {
     pub fn stop(&self) {
         self.queue.lock().stopped = true;
         self.wake.notify_all();
-        self.room.notify_all();
+        self.space_freed.notify_all();
     }
 
     /// Forgets what waits, as a crash does.
@@ -104,68 +104,72 @@ impl Committer {
         self.wake.notify_all();
     }
 
-    pub fn push(&self, node: &Arc<Node>, done: Option<Done>) {
-        if done.is_none() && node.queued.swap(true, Ordering::AcqRel) {
+    pub fn push(&self, node: &Arc<Node>, waiter: Option<CommitWaiter>) {
+        if waiter.is_none() && node.queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        if done.is_none() {
-            self.wait_for_room();
+        if waiter.is_none() {
+            self.wait_for_capacity();
         }
-        let dones = done.into_iter().collect();
-        self.push_request(Request { node: Arc::clone(node), dones, brought: Brought::default() });
+        let waiters = waiter.into_iter().collect();
+        self.push_request(CommitRequest {
+            node: Arc::clone(node),
+            waiters,
+            fetched: Brought::default(),
+        });
     }
 
     /// Who adds to a queue that is full waits, for so long that the disk gets on
     /// with it, and no longer: it may be stuck.
-    fn wait_for_room(&self) {
+    fn wait_for_capacity(&self) {
         let mut queue = self.queue.lock();
-        let until = Instant::now() + FULL_WAIT;
+        let until = Instant::now() + MAX_BACKPRESSURE_WAIT;
         // Nobody takes from it before the threads have begun.
-        while queue.waiting.len() >= WAITING && queue.started && !queue.stopped {
-            if self.room.wait_until(&mut queue, until).timed_out() {
+        while queue.waiting.len() >= BACKPRESSURE_FILES && queue.started && !queue.stopped {
+            if self.space_freed.wait_until(&mut queue, until).timed_out() {
                 return;
             }
         }
     }
 
-    pub fn push_request(&self, request: Request) {
+    pub fn push_request(&self, request: CommitRequest) {
         let in_memory =
             |state: &NodeState| state.staging.as_ref().is_none_or(Staging::is_in_memory);
         let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
         let mut queue = self.queue.lock();
-        queue.hurried |= !request.dones.is_empty();
-        queue.linger.note(Instant::now(), is_small);
+        queue.urgent |= !request.waiters.is_empty();
+        queue.delay.note(Instant::now(), is_small);
         queue.waiting.push_back(request);
         // Who lingers looks again by itself.
-        if queue.waiting.len() == 1 || queue.linger().is_none() {
+        if queue.waiting.len() == 1 || queue.delay().is_none() {
             self.wake.notify_one();
         }
     }
 
     /// Memory is short.
-    pub fn hurry(&self) {
-        self.queue.lock().hurried = true;
+    pub fn expedite(&self) {
+        self.queue.lock().urgent = true;
         self.wake.notify_one();
     }
 
     /// The next batch, of so many bytes in memory; `None` to look whether the vfs
     /// still lives.
-    pub fn take(&self, most_bytes: u64) -> Option<Vec<Request>> {
+    pub fn take(&self, max_bytes: u64) -> Option<Vec<CommitRequest>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.stopped {
             self.wake.wait_for(&mut queue, Duration::from_millis(500));
         }
         while !queue.waiting.is_empty()
-            && let Some(left) = queue.linger()
+            && let Some(left) = queue.delay()
         {
             self.wake.wait_for(&mut queue, left);
         }
-        let (mut batch, mut bytes): (Vec<Request>, u64) = (Vec::new(), 0);
+        let (mut batch, mut bytes): (Vec<CommitRequest>, u64) = (Vec::new(), 0);
         while let Some(request) = queue.waiting.pop_front() {
             let known = request.node.state.try_read().map(|s| (s.record.size, s.charged));
             let large = known.is_none_or(|(size, _)| size > LARGE_BYTES);
             bytes += known.map_or(0, |(_, held)| held);
-            if (large || bytes > most_bytes) && !batch.is_empty() {
+            if (large || bytes > max_bytes) && !batch.is_empty() {
                 queue.waiting.push_front(request);
                 break;
             }
@@ -175,20 +179,20 @@ impl Committer {
             }
         }
         if queue.waiting.is_empty() {
-            (queue.linger, queue.hurried) = (Linger::default(), false);
+            (queue.delay, queue.urgent) = (BatchDelay::default(), false);
         } else {
             self.wake.notify_one();
         }
-        self.room.notify_all();
+        self.space_freed.notify_all();
         (!batch.is_empty()).then_some(batch)
     }
 }
 
 /// Tells who waits. A failure that all of them have stopped waiting for stays
 /// with the file.
-pub(crate) fn tell(dones: Vec<Done>, outcome: &Outcome) {
-    for done in dones {
+pub(crate) fn notify_waiters(waiters: Vec<CommitWaiter>, outcome: &CommitOutcome) {
+    for waiter in waiters {
         // Who does not wait any more finds it with the file's failures.
-        drop(done.send(outcome.clone()));
+        drop(waiter.send(outcome.clone()));
     }
 }

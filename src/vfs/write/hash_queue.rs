@@ -11,9 +11,9 @@ use crate::store::Unlinked;
 use crate::vfs::node::Node;
 
 /// Leaves that wait. A writer that is faster than that leaves some to the commit.
-const QUEUED: usize = 64;
+const MAX_QUEUED_LEAVES: usize = 64;
 /// Threads at most; a commit may use more.
-const THREADS: usize = 4;
+const MAX_THREADS: usize = 4;
 
 enum Job {
     Hash(Weak<Node>, u64),
@@ -55,30 +55,30 @@ impl Shared {
 
 /// The threads end when it is dropped.
 #[derive(Default)]
-pub(crate) struct Behind {
+pub(crate) struct HashQueue {
     shared: Arc<Shared>,
 }
 
-impl Drop for Behind {
+impl Drop for HashQueue {
     fn drop(&mut self) {
         self.shared.queue.lock().stopped = true;
         self.shared.wake.notify_all();
     }
 }
 
-impl Behind {
+impl HashQueue {
     /// Frees the blocks of a file on one of the threads; one that still waits for that, here.
     pub fn free(&self, file: Unlinked) {
-        let earlier = self.shared.queue.lock().unlinked.replace(file);
+        let previous = self.shared.queue.lock().unlinked.replace(file);
         self.shared.wake.notify_one();
-        drop(earlier);
+        drop(previous);
     }
 
     /// Queues leaves for hashing. Those that do not fit in the queue are left to the commit.
     pub fn push(&self, node: &Arc<Node>, leaves: Range<u64>) {
         let mut queue = self.shared.queue.lock();
         for index in leaves {
-            if queue.leaves.len() < QUEUED {
+            if queue.leaves.len() < MAX_QUEUED_LEAVES {
                 queue.leaves.push_back((Arc::downgrade(node), index));
                 self.shared.wake.notify_one();
             }
@@ -91,7 +91,7 @@ impl Behind {
         threads: usize,
         hash: impl Fn(&Weak<Node>, u64) + Clone + Send + 'static,
     ) -> std::io::Result<()> {
-        for _ in 0..threads.clamp(1, THREADS) {
+        for _ in 0..threads.clamp(1, MAX_THREADS) {
             let (shared, hash) = (Arc::clone(&self.shared), hash.clone());
             let work = move || {
                 while let Some(job) = shared.next() {

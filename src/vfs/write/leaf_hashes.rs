@@ -3,27 +3,27 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::streaming_upload::Outgoing;
+use super::streaming_upload::StreamingUpload;
 use crate::content::Link;
 use crate::types::SegmentId;
 
 /// Hashes of one staging's leaves.
 #[derive(Default)]
-pub(crate) struct Hashes {
+pub(crate) struct LeafHashes {
     staging: Option<SegmentId>,
     /// By leaf: the generation that was hashed, and the link to it.
     leaves: BTreeMap<u64, (u64, Link)>,
     /// What the last writes wrote without a gap.
     pub run: Range<u64>,
-    pub outgoing: Outgoing,
+    pub upload: StreamingUpload,
 }
 
-impl Hashes {
+impl LeafHashes {
     /// What is known of this staging's leaves.
     pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, (u64, Link)> {
         if self.staging.replace(staging) != Some(staging) {
             self.leaves.clear();
-            self.outgoing = Outgoing::default();
+            self.upload = StreamingUpload::default();
         }
         &mut self.leaves
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::committer::{Request, tell};
+use super::committer::{CommitRequest, notify_waiters};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::Node;
@@ -62,26 +62,26 @@ impl Vfs {
 
     /// Fetches the blocks that a file's commit is missing, then queues the commit again. Other
     /// files are committed meanwhile.
-    pub(super) fn commit_after(
+    pub(super) fn commit_after_fetch(
         self: &Arc<Self>,
         wait: BoxFuture<'static, Result<(), VfsError>>,
-        mut request: Request,
+        mut request: CommitRequest,
     ) {
         let ino = request.node.ino;
-        if !self.bringing.register(ino, &mut request.dones) {
+        if !self.blocked_commits.register(ino, &mut request.waiters) {
             return;
         }
-        let (vfs, permits) = (Arc::downgrade(self), self.bringing.permits());
+        let (vfs, permits) = (Arc::downgrade(self), self.blocked_commits.permits());
         self.replicator.bridge().spawn(async move {
             let permit = permits.acquire().await;
             let fetched = wait.await;
             drop(permit);
             // If the volume is gone, the waiters see their channels close.
             let Some(vfs) = vfs.upgrade() else { return };
-            request.dones = vfs.bringing.take_waiters(ino);
+            request.waiters = vfs.blocked_commits.take_waiters(ino);
             let Err(error) = fetched else { return vfs.committer.push_request(request) };
             vfs.commit_failed(&request.node, &error);
-            tell(request.dones, &Err((error.errno(), error.to_string())));
+            notify_waiters(request.waiters, &Err((error.errno(), error.to_string())));
         });
     }
 }

@@ -9,29 +9,30 @@ use parking_lot::Mutex;
 use crate::types::Ino;
 
 /// The first pause; it doubles up to the longest.
-const FIRST: Duration = Duration::from_secs(1);
-const LONGEST: Duration = Duration::from_mins(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
 /// How often the table of nodes is swept.
-const SWEEP: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Files that are to be tried again; at most the dirty ones.
 #[derive(Default)]
-pub(crate) struct Retries {
+pub(crate) struct RetrySchedule {
     files: Mutex<BTreeMap<Ino, Retry>>,
     count: AtomicUsize,
-    swept: Mutex<Option<Instant>>,
+    last_sweep: Mutex<Option<Instant>>,
 }
 
 struct Retry {
     due: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
-impl Retries {
+impl RetrySchedule {
     pub fn failed(&self, ino: Ino) {
         let mut files = self.files.lock();
-        let pause = files.get(&ino).map_or(FIRST, |retry| (retry.pause * 2).min(LONGEST));
-        files.insert(ino, Retry { due: Instant::now() + pause, pause });
+        let backoff =
+            files.get(&ino).map_or(INITIAL_BACKOFF, |retry| (retry.backoff * 2).min(MAX_BACKOFF));
+        files.insert(ino, Retry { due: Instant::now() + backoff, backoff });
         self.count.store(files.len(), Ordering::Release);
     }
 
@@ -52,7 +53,7 @@ impl Retries {
         let mut files = self.files.lock();
         let due = files.iter_mut().filter(|(_, retry)| retry.due <= now);
         due.map(|(ino, retry)| {
-            retry.due = now + retry.pause;
+            retry.due = now + retry.backoff;
             *ino
         })
         .collect()
@@ -60,10 +61,10 @@ impl Retries {
 
     /// Runs `sweep` if its interval has passed and no other thread is running it.
     pub fn sweep_if_due(&self, sweep: impl FnOnce()) {
-        if let Some(mut swept) = self.swept.try_lock()
-            && swept.is_none_or(|at| at.elapsed() >= SWEEP)
+        if let Some(mut last_sweep) = self.last_sweep.try_lock()
+            && last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
         {
-            *swept = Some(Instant::now());
+            *last_sweep = Some(Instant::now());
             sweep();
         }
     }

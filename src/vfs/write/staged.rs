@@ -34,7 +34,7 @@ impl Vfs {
         self.record_staged(node, &mut state)?;
         node.pending.update(|changes| changes.acknowledged = true);
         failpoint::reach("vfs.fsync.recorded");
-        self.charge(&mut state);
+        self.account_dirty_bytes(&mut state);
         drop(state);
         if is_row && !again {
             self.commit_later(node);
@@ -44,9 +44,9 @@ impl Vfs {
 
     /// Makes the staging file durable. `stat` and `open` do not wait for it.
     pub(crate) fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
-        self.show(node, state);
+        self.mark_busy(node, state);
         let synced = state.staging.as_mut().map_or(Ok(()), Staging::sync);
-        self.conceal(node);
+        self.clear_busy(node);
         self.commits_ended.send_modify(|count| *count += 1);
         Ok(synced?)
     }
@@ -58,7 +58,7 @@ impl Vfs {
         synced.inspect_err(|error| {
             let mut failures = node.failures.lock();
             failures.add(error.errno(), error.to_string());
-            failures.was_told(&handle.seen);
+            failures.mark_reported(&handle.failures_seen);
         })
     }
 
@@ -96,7 +96,7 @@ impl Vfs {
                 Ok(unlinked) => {
                     failpoint::reach("store.staging.aside_removed");
                     // Who syncs does not wait for the blocks of another's file.
-                    unlinked.into_iter().for_each(|file| self.behind.free(file));
+                    unlinked.into_iter().for_each(|file| self.hash_queue.free(file));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "a file that is not needed is left to the collection");
@@ -163,7 +163,7 @@ impl Vfs {
                 // One file's bytes keep no other from its reader. The record stays: with
                 // the file back in its place, the next mount takes it up.
                 Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
-                    let (subject, path) = (self.subject(ino), path.display());
+                    let (subject, path) = (self.event_subject(ino), path.display());
                     tracing::error!(file = subject, %path, "what a sync had acknowledged is gone");
                     let detail = format!(
                         "{path} is gone: put it back and mount again, or write the file anew"

@@ -11,29 +11,29 @@ use crate::store::LeafReader;
 use crate::types::Cid;
 
 /// Leaves that share their syncs at a backend.
-pub(crate) const RUN: usize = 32;
+pub(crate) const RUN_LEAVES: usize = 32;
 
 /// A leaf in a staging file, where a writer may change it at any time.
-pub(crate) struct Staged {
+pub(crate) struct StagedLeaf {
     reader: LeafReader,
     /// Of the bytes that were hashed: to hash them again for each backend would cost more
     /// than to send them.
     checksum: u64,
 }
 
-impl Staged {
+impl StagedLeaf {
     pub fn new(reader: LeafReader, hashed: &[u8]) -> Self {
         Self { reader, checksum: xxh3_64(hashed) }
     }
 }
 
 #[derive(Default)]
-struct Run {
+struct LeafRun {
     rows: Vec<(Cid, u64)>,
-    staged: HashMap<Cid, Staged>,
+    staged: HashMap<Cid, StagedLeaf>,
 }
 
-impl Source for Run {
+impl Source for LeafRun {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {why}"));
         let leaf = self.staged.get(id).ok_or_else(|| invalid("not of this run".into()))?;
@@ -44,43 +44,45 @@ impl Source for Run {
 }
 
 /// A run that was handed to the replicator.
-struct Begun {
+struct SubmittedRun {
     leaves: Arc<Leaves>,
-    run: Arc<Run>,
+    run: Arc<LeafRun>,
     /// No backend is going to read it later.
     to_all: bool,
 }
 
 /// Of one staging. When it is dropped, what is not on its way yet is left to the commit.
 #[derive(Default)]
-pub(crate) struct Outgoing {
-    next: Run,
-    begun: Vec<Begun>,
+pub(crate) struct StreamingUpload {
+    next: LeafRun,
+    submitted: Vec<SubmittedRun>,
 }
 
-impl Outgoing {
+impl StreamingUpload {
     /// Adds a leaf; a run that is full goes to `send`, as [`crate::replication::Replicator::send_early`].
     /// Gives leaves that nobody is going to read any more.
     pub fn add(
         &mut self,
         row: (Cid, u64),
-        leaf: Staged,
+        leaf: StagedLeaf,
         send: impl FnOnce(&Arc<Leaves>) -> bool,
     ) -> Vec<LeafReader> {
         if self.next.staged.insert(row.0, leaf).is_none() {
             self.next.rows.push(row);
         }
-        if self.next.rows.len() == RUN {
+        if self.next.rows.len() == RUN_LEAVES {
             let run = Arc::new(std::mem::take(&mut self.next));
             let leaves = Arc::new(Leaves::new(run.rows.clone(), Arc::clone(&run) as _));
-            self.begun.push(Begun { to_all: send(&leaves), leaves, run });
+            self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
         }
-        let mut spent = Vec::new();
-        for ended in self.begun.extract_if(.., |begun| Arc::weak_count(&begun.leaves) == 0) {
+        let mut uncacheable = Vec::new();
+        for ended in
+            self.submitted.extract_if(.., |submitted| Arc::weak_count(&submitted.leaves) == 0)
+        {
             if ended.to_all {
-                spent.extend(ended.run.staged.values().map(|leaf| leaf.reader.clone()));
+                uncacheable.extend(ended.run.staged.values().map(|leaf| leaf.reader.clone()));
             }
         }
-        spent
+        uncacheable
     }
 }

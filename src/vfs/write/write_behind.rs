@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::streaming_upload::Staged;
+use super::streaming_upload::StagedLeaf;
 use crate::content::{Link, Profile, leaf};
 use crate::replication::{Level, Policy, WaitOn};
 use crate::store::{LeafReader, Staging};
@@ -27,9 +27,9 @@ impl Vfs {
     /// Starts the hashing threads, which end when the filesystem is dropped.
     pub(crate) fn start_write_behind(self: &Arc<Self>) -> Result<(), VfsError> {
         let weak = Arc::downgrade(self);
-        let started = self.behind.start(self.options.hash_threads, move |node, index| {
+        let started = self.hash_queue.start(self.options.hash_threads, move |node, index| {
             if let (Some(vfs), Some(node)) = (weak.upgrade(), node.upgrade()) {
-                vfs.hash_behind(&node, index);
+                vfs.hash_written_leaf(&node, index);
             }
         });
         started.map_err(|e| VfsError::Replication(e.into()))
@@ -58,10 +58,10 @@ impl Vfs {
         if !waits && start - first < STREAM_LEAVES * size {
             return;
         }
-        self.behind.push(node, filled);
+        self.hash_queue.push(node, filled);
     }
 
-    fn hash_behind(&self, node: &Arc<Node>, index: u64) {
+    fn hash_written_leaf(&self, node: &Arc<Node>, index: u64) {
         let found = {
             let state = node.state.read();
             let staging = state.staging.as_ref();
@@ -72,25 +72,27 @@ impl Vfs {
         let Ok(bytes) = reader.read() else { return };
         let (link, _) = leaf(&self.options.profile, &bytes);
         let awaited = awaited.filter(|_| !self.zeros.covers(&link));
-        let outgoing = awaited.map(|policy| (policy, Staged::new(reader.clone(), &bytes)));
+        let upload = awaited.map(|policy| (policy, StagedLeaf::new(reader.clone(), &bytes)));
         let mut state = node.state.write();
         let same = state
             .staging
             .as_ref()
             .is_some_and(|s| s.id() == id && s.generation(index) == reader.generation());
-        let mut spent = Vec::new();
+        let mut uncacheable = Vec::new();
         if same {
-            let earlier = state.hashes.of(id).insert(index, (reader.generation(), link));
+            let previous = state.hashes.of(id).insert(index, (reader.generation(), link));
             // Once: a file that is written over and over would fill the backends.
-            if let (Some((policy, leaf)), None) = (outgoing, earlier) {
+            if let (Some((policy, leaf)), None) = (upload, previous) {
                 let size = state.record.size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
-                spent = state.hashes.outgoing.add((link.cid, link.size), leaf, send);
+                uncacheable = state.hashes.upload.add((link.cid, link.size), leaf, send);
             }
         }
-        spent.extend(index.checked_sub(STREAM_LEAVES).and_then(|old| self.spent(&mut state, old)));
+        uncacheable.extend(
+            index.checked_sub(STREAM_LEAVES).and_then(|old| self.uncacheable_leaf(&mut state, old)),
+        );
         drop(state);
-        spent.iter().for_each(LeafReader::uncache);
+        uncacheable.iter().for_each(LeafReader::uncache);
         self.count_hashed(link.size);
     }
 
@@ -104,7 +106,7 @@ impl Vfs {
     }
 
     /// The leaf, if neither a commit nor a backend is going to read it.
-    fn spent(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
+    fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
         let staging = state.staging.as_ref()?;
         let (hashed, _) = state.hashes.of(staging.id()).get(&index)?;
         let reader = staging.leaf_reader(index).filter(|leaf| leaf.generation() == *hashed)?;

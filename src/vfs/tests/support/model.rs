@@ -181,12 +181,12 @@ impl Model {
         if let Some(target) = target {
             self.take(to);
             if mode == RenameMode::Exchange {
-                self.place(from, target);
+                self.insert_entry(from, target);
             } else {
                 self.drop_name(target);
             }
         }
-        self.place(to, source);
+        self.insert_entry(to, source);
         Ok(())
     }
 
@@ -195,7 +195,7 @@ impl Model {
         self.node(parent).nlink -= u32::from(directory(self.of(ino).kind));
     }
 
-    fn place(&mut self, (parent, name): (Ino, &Name), ino: Ino) {
+    fn insert_entry(&mut self, (parent, name): (Ino, &Name), ino: Ino) {
         let kind = self.of(ino).kind;
         self.node(parent).entries.insert(name.clone(), ino);
         self.node(parent).nlink += u32::from(directory(kind));

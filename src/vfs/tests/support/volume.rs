@@ -26,7 +26,7 @@ use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 pub fn wait_until(is_done: impl Fn() -> bool) {
     let (start, pace) = (Instant::now(), Shutdown::default());
     while !is_done() {
-        assert!(start.elapsed() < PATIENCE);
+        assert!(start.elapsed() < TIMEOUT);
         assert!(!pace.wait(Duration::from_millis(1)));
     }
 }
@@ -49,7 +49,7 @@ pub fn directory(now: Timestamp) -> NewNode {
 pub const SMALL: Profile = Profile { chunk_size: 16_384, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 
 /// How long threads may take to end on a busy machine.
-pub const PATIENCE: Duration = Duration::from_mins(2);
+pub const TIMEOUT: Duration = Duration::from_mins(2);
 /// The same at every opening, or the backend would seem to have lost its checkpoints.
 const VOLUME: &str = "00000000-0000-4000-8000-000000000001";
 
@@ -71,7 +71,7 @@ impl Clock for TickingClock {
 
 /// What the volume lies on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ground {
+pub enum Storage {
     /// The memory engine and a disk that loses what was not synced.
     Simulated,
     /// The embedded engine and the machine's disk.
@@ -91,7 +91,7 @@ struct Open {
     shutdown: Shutdown,
 }
 
-pub struct World {
+pub struct TestVolume {
     dir: TempDir,
     bridge: Bridge,
     pub clock: Arc<TickingClock>,
@@ -99,19 +99,19 @@ pub struct World {
     disk: Disk,
     /// A backend beside the local store; who waits for its copies is told at once
     /// when they are not there.
-    place: Option<Arc<dyn Backend>>,
+    backend: Option<Arc<dyn Backend>>,
     open: Option<Open>,
 }
 
-impl World {
-    pub fn new(ground: Ground, policy: &str, memory_file_bytes: u64, dirty_bytes: u64) -> Self {
+impl TestVolume {
+    pub fn new(ground: Storage, policy: &str, memory_file_bytes: u64, dirty_bytes: u64) -> Self {
         let disk = match ground {
-            Ground::Simulated => {
+            Storage::Simulated => {
                 let disk = SimDisk::default();
                 let engine = Arc::new(LogEngine::new(disk.clone()));
                 Disk::Simulated(disk, engine)
             }
-            Ground::Embedded => Disk::Real,
+            Storage::Embedded => Disk::Real,
         };
         let policy: Policy = policy.parse().unwrap();
         let mut world = Self {
@@ -134,7 +134,7 @@ impl World {
                 volume_dir: b"/volume".to_vec(),
             },
             disk,
-            place: None,
+            backend: None,
             open: None,
         };
         world.open();
@@ -143,21 +143,25 @@ impl World {
 
     /// With another profile: for sizes as they are in use.
     pub fn with_profile(profile: Profile, policy: &str) -> Self {
-        let mut world = Self::new(Ground::Embedded, policy, 128 << 10, 64 << 20);
+        let mut world = Self::new(Storage::Embedded, policy, 128 << 10, 64 << 20);
         world.close();
         world.options.profile = profile;
         world.open();
         world
     }
 
-    pub fn with_place(place: Arc<dyn Backend>, policy: &str) -> Self {
-        Self::with_place_and_profile(place, policy, SMALL)
+    pub fn with_backend(backend: Arc<dyn Backend>, policy: &str) -> Self {
+        Self::with_backend_and_profile(backend, policy, SMALL)
     }
 
-    pub fn with_place_and_profile(place: Arc<dyn Backend>, policy: &str, profile: Profile) -> Self {
-        let mut world = Self::new(Ground::Simulated, policy, 1024, 64 << 20);
+    pub fn with_backend_and_profile(
+        backend: Arc<dyn Backend>,
+        policy: &str,
+        profile: Profile,
+    ) -> Self {
+        let mut world = Self::new(Storage::Simulated, policy, 1024, 64 << 20);
         world.close();
-        world.place = Some(place);
+        world.backend = Some(backend);
         world.options.profile = profile;
         world.open();
         world
@@ -215,9 +219,9 @@ impl World {
             Arc::clone(&clock) as Arc<dyn Clock>,
         ));
         let mut options = ReplicatorOptions::default();
-        if let Some(place) = &self.place {
+        if let Some(backend) = &self.backend {
             let spec = BackendSpec { id: "b".parse().unwrap(), url: "memory:".into() };
-            registry.add(spec, BackendRecord::default(), Ok(Arc::clone(place)));
+            registry.add(spec, BackendRecord::default(), Ok(Arc::clone(backend)));
             options.level_deadline = Duration::ZERO;
             options.machine.probe_interval = Duration::from_millis(60);
             options.machine.retry_interval = Duration::from_millis(10);
@@ -295,7 +299,7 @@ impl World {
         loop {
             match EmbeddedEngine::open(&self.path("meta"), 1 << 20) {
                 Err(error) if error.to_string().contains("in use") => {
-                    assert!(start.elapsed() < PATIENCE, "{error}");
+                    assert!(start.elapsed() < TIMEOUT, "{error}");
                     assert!(!pace.wait(Duration::from_millis(1)));
                 }
                 opened => return opened.unwrap(),
@@ -312,7 +316,7 @@ impl World {
         let own = matches!(&self.disk, Disk::Simulated(..));
         let (start, pace) = (Instant::now(), Shutdown::default());
         while engine.strong_count() > usize::from(own) {
-            assert!(start.elapsed() < PATIENCE, "a thread does not end");
+            assert!(start.elapsed() < TIMEOUT, "a thread does not end");
             assert!(!pace.wait(Duration::from_millis(1)));
         }
     }
@@ -349,7 +353,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for TestVolume {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             self.leave();
