@@ -1,3 +1,5 @@
+//! Mounts and unmounts a filesystem, and checks the prerequisites of a mount.
+
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;

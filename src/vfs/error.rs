@@ -1,3 +1,5 @@
+//! The error type of this layer, and the mapping of errors to errno values.
+
 use rustix::io::Errno as Os;
 
 use crate::content::ContentError;

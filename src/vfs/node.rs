@@ -1,3 +1,5 @@
+//! The in-memory state of inodes that are open or dirty, and the table that holds them.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

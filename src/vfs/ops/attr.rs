@@ -1,3 +1,5 @@
+//! Attribute operations: `getattr`, `setattr` and `statfs`.
+
 use std::sync::atomic::Ordering;
 
 use crate::metadata::{InodeRecord, MetadataError};

@@ -1,3 +1,5 @@
+//! Directory operations: lookup, create, link, unlink, rename and listing.
+
 use std::sync::atomic::Ordering;
 
 use crate::metadata::{Created, DentryRecord, InodeRecord, NewNode, RenameMode};

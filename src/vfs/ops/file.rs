@@ -1,3 +1,5 @@
+//! Operations on regular files: open, read, write, allocate, seek, copy and close.
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,3 +1,5 @@
+//! Sets and removes directory quotas.
+
 use crate::metadata::{MetadataError, QuotaLimits, QuotaUsage};
 use crate::types::Ino;
 use crate::vfs::error::VfsError;

@@ -1,3 +1,5 @@
+//! Creates and removes snapshots, and copies trees out of them.
+
 use rustix::io::Errno;
 
 use super::graft::Making;

@@ -1,3 +1,5 @@
+//! Extended attributes: stored ones, ACLs, and the virtual `user.cairn.*` attributes.
+
 use std::sync::Arc;
 
 use rustix::io::Errno;

@@ -1,3 +1,5 @@
+//! Reads committed content, directly or as the base beneath staged changes.
+
 use std::fs::File;
 use std::ops::ControlFlow;
 use std::slice::from_ref;
@@ -103,7 +105,7 @@ impl Vfs {
             for span in listed().rev() {
                 match self.read_span(span, offset, buf) {
                     Err(error) if Self::can_collect_more(&error) => {
-                        missing = missing.and(Err(error))
+                        missing = missing.and(Err(error));
                     }
                     read => read?,
                 }
