@@ -13,8 +13,8 @@ use crate::protocol::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{FileKind, Ino};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::names;
-use crate::volume::open::Volume;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;
 

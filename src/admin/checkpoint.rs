@@ -8,7 +8,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Progress;
 use crate::protocol::handler::ProgressReport;
 use crate::types::Cid;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 pub(crate) fn fetch_all(volume: &Volume, progress: Progress<'_>) -> Result<Value, Failure> {
     if volume.registry.is_local_cache() {

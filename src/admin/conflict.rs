@@ -14,10 +14,13 @@ use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::conflicts::{copy_checkpoint, find};
+use crate::volume::create::{prepare_folder, write_settings};
+use crate::volume::handle::{Volume, event};
 use crate::volume::identity::Lock;
 use crate::volume::lookup::names;
-use crate::volume::open::{Volume, VolumeMode, event, prepare_folder, write_settings};
-use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, new_namespace, open_readers};
+use crate::volume::options::VolumeMode;
+use crate::volume::rebuild::new_namespace;
+use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
 use crate::volume::startup::{Intent, StartOptions};
 
 /// Holds the scratch volumes through which the other sides are mounted.

@@ -19,8 +19,8 @@ use crate::runtime::{Clock, Shutdown};
 use crate::store::CollectReport;
 use crate::types::{BackendId, ByteSize, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{known_backend, names, of_vfs};
-use crate::volume::open::Volume;
 use crate::volume::workers::backend_gc::{tell, times};
 use crate::volume::workers::local_gc::Collector;
 /// Rows of the metadata that one page of the trash looks at.

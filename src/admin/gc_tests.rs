@@ -10,7 +10,8 @@ use crate::replication::EventFiles;
 use crate::store::IndexChange;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
-use crate::volume::open::{CreateOptions, Volume, VolumeMode};
+use crate::volume::handle::Volume;
+use crate::volume::options::{CreateOptions, VolumeMode};
 use crate::volume::workers::local_gc::Collector;
 
 struct World {

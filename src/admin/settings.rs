@@ -11,7 +11,7 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MachineOptions;
-use crate::volume::open::{Volume, event};
+use crate::volume::handle::{Volume, event};
 use crate::volume::settings::{grace, tell};
 
 /// The volume's policy, and how copies are kept.

@@ -13,8 +13,8 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::types::{Ino, Name, printable};
 use crate::vfs::VfsError;
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{names, of_vfs, resolve};
-use crate::volume::open::{Volume, event};
 use crate::volume::spool::Spool;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);

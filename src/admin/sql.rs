@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::metadata::checkpoint::{IsOver, SqlError, answer};
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// How often who waits for its turn is looked after.
 const LOOK: Duration = Duration::from_millis(500);

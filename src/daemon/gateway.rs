@@ -30,7 +30,7 @@ use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::Step;
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Gateways of a volume at a time.
 const GATEWAYS: usize = 4;

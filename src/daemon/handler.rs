@@ -39,8 +39,8 @@ use crate::replication::WriteResult;
 use crate::types::{AccessTimes, BackendId, Cid, FileKind, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::file_names;
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::open::{Volume, event};
 use crate::volume::safety::{Assessor, open_folder_warning};
 use crate::volume::workers::{eviction, hooks};
 

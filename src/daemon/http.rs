@@ -21,7 +21,7 @@ use crate::protocol::handler::Handler;
 use crate::protocol::released::tokens::TokenCommand;
 use crate::runtime::{Shutdown, User};
 use crate::types::Timestamp;
-use crate::volume::open::{Volume, event};
+use crate::volume::handle::{Volume, event};
 
 /// How long an address that is in use is waited for.
 const HANDOVER: Duration = Duration::from_secs(2);

@@ -30,8 +30,8 @@ use crate::protocol::released::pin_requests::RequestCommand;
 use crate::runtime::{Bridge, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::of_vfs;
-use crate::volume::open::Volume;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;

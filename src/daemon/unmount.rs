@@ -11,7 +11,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
 use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Without movement for so long, the caller is told what it waits for.
 const STUCK: Duration = Duration::from_secs(3);

@@ -1,6 +1,6 @@
 //! Resolves the paths and backend ids that a request names.
 
-use super::open::Volume;
+use super::handle::Volume;
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::types::{BackendId, Ino, Name, printable_path};

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::open::Volume;
+use super::handle::Volume;
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
 use crate::protocol::failure::{Failure, failed};

@@ -4,24 +4,32 @@
 //! metadata. The new files are built in `rebuild/`. The file `rebuild/ready` is the commit point:
 //! without it the next open discards them, and with it the next open moves them into place.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use super::identity::{Identity, Lock};
-use super::recovery::{new_namespace, note_backends};
+use crate::backends::BackendSpec;
 use crate::config::Config;
 use crate::content::{Profile, inline_block};
-use crate::metadata::{ContentRecord, CopyState, EventKind, EventRecord, Namespace, Note};
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{
+    ContentRecord, CopyState, EmbeddedEngine, Engine, EventKind, EventRecord, Namespace, Note,
+};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{
-    BackendNote, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey, is_damage,
-    load_checkpoint_events, load_head, newest_local_head, recover_events,
+    BackendNote, Conflict, Head, LocalHistory, Recovered, ReplicationError, Survey, Version,
+    is_damage, load_checkpoint_events, load_head, newest_local_head, recover_events,
 };
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::store::{BlockIndex, copy_index, reindex};
+use crate::types::BackendId;
 use crate::vfs::EngineIndex;
 
 const STAGE: &str = "rebuild";
@@ -317,4 +325,44 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<String, Failure> {
     );
     stage.commit(&done, &kept)?;
     finish(dir).map(|()| done)
+}
+
+const ENGINE_CACHE: u64 = 64 << 20;
+
+/// An empty tree in `dir/meta`.
+pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace, Failure> {
+    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
+    Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
+}
+
+/// Records what each backend looked like when `manifest` was loaded. One that was not surveyed is
+/// expected to have that head, so its copies become suspect if it comes back with an older one.
+pub(crate) fn note_backends(
+    namespace: &Namespace,
+    specs: &[BackendSpec],
+    survey: &Survey,
+    (manifest, markers): (&Manifest, &BTreeMap<BackendId, Uuid>),
+) -> Result<(), Failure> {
+    let history = LocalHistory::of(manifest);
+    for spec in specs {
+        let note = match survey.backends.iter().find(|one| one.id == spec.id) {
+            Some(one) => {
+                let head = one.heads.newest.as_ref().map(|head| head.manifest.as_ref());
+                BackendNote {
+                    marker: one.backend.id(),
+                    head: head.map(Version::of),
+                    covers: head.map_or(0, |head| history.covered_by(head)),
+                    ..BackendNote::default()
+                }
+            }
+            None => BackendNote {
+                marker: markers.get(&spec.id).copied(),
+                head: Some(Version::of(manifest)),
+                unchecked: true,
+                ..BackendNote::default()
+            },
+        };
+        note.store(namespace, &spec.id).map_err(failed)?;
+    }
+    Ok(())
 }

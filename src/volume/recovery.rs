@@ -1,16 +1,19 @@
 //! `cairn recover`: builds a volume folder from what the backends hold, and writes to none of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::backends::{PLACES, reach};
+use super::create::{prepare_folder, write_settings};
+use super::handle::Volume;
 use super::identity::{Identity, Lock};
-use super::open::{
-    PLACES, RecoverOptions, Volume, VolumeMode, check_local, prepare_folder, reach, write_settings,
-};
+use super::options::{RecoverOptions, VolumeMode, check_local};
+use super::rebuild::{new_namespace, note_backends};
 use super::saved_settings::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
 use crate::backends::{Backend, BackendSpec};
@@ -31,7 +34,6 @@ use crate::types::{BackendId, Timestamp};
 pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 /// A newer head may name more backends, which may have a newer head still.
 const DISCOVERY_ROUNDS: usize = 8;
-const ENGINE_CACHE: u64 = 64 << 20;
 
 /// Everything that a recovery found.
 pub(crate) struct Recovery {
@@ -42,12 +44,6 @@ pub(crate) struct Recovery {
     pub settings: RestoredSettings,
     /// Diverged heads that were not loaded.
     pub conflicts: usize,
-}
-
-/// An empty tree in `dir/meta`.
-pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace, Failure> {
-    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
-    Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }
 
 /// Opens backends read-only, and leaves out those that cannot be reached.
@@ -76,7 +72,7 @@ pub(crate) fn open_readers(
 pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>, Failure> {
     let scratch = tempfile::tempdir().map_err(failed)?;
     let bridge = Bridge::start(1).map_err(failed)?;
-    let specs = super::open::parse_backends(urls, &[])?;
+    let specs = super::backends::parse_backends(urls, &[])?;
     let mut found: Vec<(String, VolumeSummary)> = Vec::new();
     for (id, backend) in open_readers(&specs, scratch.path()) {
         let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());
@@ -91,38 +87,6 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
         }
     }
     Ok(found)
-}
-
-/// Records what each backend looked like when `manifest` was loaded. One that was not surveyed is
-/// expected to have that head, so its copies become suspect if it comes back with an older one.
-pub(crate) fn note_backends(
-    namespace: &Namespace,
-    specs: &[BackendSpec],
-    survey: &Survey,
-    (manifest, markers): (&Manifest, &BTreeMap<BackendId, Uuid>),
-) -> Result<(), Failure> {
-    let history = LocalHistory::of(manifest);
-    for spec in specs {
-        let note = match survey.backends.iter().find(|one| one.id == spec.id) {
-            Some(one) => {
-                let head = one.heads.newest.as_ref().map(|head| head.manifest.as_ref());
-                BackendNote {
-                    marker: one.backend.id(),
-                    head: head.map(Version::of),
-                    covers: head.map_or(0, |head| history.covered_by(head)),
-                    ..BackendNote::default()
-                }
-            }
-            None => BackendNote {
-                marker: markers.get(&spec.id).copied(),
-                head: Some(Version::of(manifest)),
-                unchecked: true,
-                ..BackendNote::default()
-            },
-        };
-        note.store(namespace, &spec.id).map_err(failed)?;
-    }
-    Ok(())
 }
 
 /// Makes a volume in `dir` from the newest complete checkpoint on its backends.
@@ -263,7 +227,7 @@ fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<Backend
 
 /// The backends of a recovered volume.
 struct KnownBackends {
-    specs: Vec<BackendSpec>,
+    pub(super) specs: Vec<BackendSpec>,
     /// The backend that is at another address than the checkpoint says.
     moved: Option<BackendId>,
     /// Backends that the checkpoint lists at that new address: other names for it.
@@ -320,5 +284,17 @@ impl KnownBackends {
     fn distrust_moved(&self, namespace: &Namespace, now: Timestamp) -> Result<(), MetadataError> {
         let record = BackendRecord { trusted_since: now, ..BackendRecord::default() };
         self.moved.iter().try_for_each(|id| namespace.set_backend_record(id, Some(&record)))
+    }
+}
+
+impl Volume {
+    /// Makes a volume from the newest complete checkpoint on a backend and on the others that it
+    /// names. Writes to none of them, so it does not disturb a running owner.
+    ///
+    /// # Errors
+    /// `Usage` for an occupied folder; `NotFound` when there is no complete
+    /// checkpoint.
+    pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
+        recover(dir, options).map(|recovery| recovery.recovered)
     }
 }

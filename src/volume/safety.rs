@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::open::Volume;
+use super::handle::Volume;
 use crate::backends::public_warning;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::safety::{

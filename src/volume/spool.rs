@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use super::handle::Volume;
 use super::lookup::of_vfs;
-use super::open::Volume;
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, Name};

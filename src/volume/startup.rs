@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::aliases;
+use super::backends::reach;
 use super::conflicts;
 use super::identity::Identity;
-use super::open::{VolumeMode, reach};
+use super::options::VolumeMode;
 use super::rebuild::{self, Outcome};
 use super::saved_settings::SavedSettings;
 use crate::backends::{Backend, BackendError, BackendSpec, wrap};

@@ -8,8 +8,8 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::types::{BackendId, ByteSize};
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::known_backend;
-use crate::volume::open::{Volume, event};
 
 /// Between two looks at what is left.
 const LOOK: Duration = Duration::from_millis(100);

@@ -13,8 +13,9 @@ use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
 use crate::types::{BackendId, Cid, Ino};
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{known_backend, resolve};
-use crate::volume::open::{RECONCILE_DEADLINE, Volume, event};
+use crate::volume::open::RECONCILE_DEADLINE;
 
 /// Contents that are looked at together.
 const PAGE: usize = 512;

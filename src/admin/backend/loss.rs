@@ -12,8 +12,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
 use crate::types::{BackendId, Cid, Ino};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::known_backend;
-use crate::volume::open::Volume;
 
 /// Contents of a page.
 const PAGE: usize = 1024;

@@ -20,9 +20,12 @@ use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, Events, Registry, block_of_folder};
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid};
+use crate::volume::backends;
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::known_backend;
 use crate::volume::membership::{Parts, clear};
-use crate::volume::open::{RECONCILE_DEADLINE, Volume, VolumeMode, event};
+use crate::volume::open::RECONCILE_DEADLINE;
+use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
 use crate::volume::{aliases, open};
 
@@ -82,7 +85,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         Some(_) => as_opened.read_only(),
         None => as_opened,
     };
-    let opened = match open::reach(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
+    let opened = match backends::reach(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
         Ok(opened) => opened,
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
@@ -139,7 +142,7 @@ fn relocate(
 ) -> Result<Value, Failure> {
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
-    let opened = open::reach(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
+    let opened = backends::reach(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
     {
         let _alone = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -185,7 +188,7 @@ pub(crate) fn set(
     let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
     let closed = closed || volume.registry.write_refusal().is_some();
     let wanted = if closed { changed.read_only() } else { changed.clone() };
-    let opened = match open::reach(&wanted, &volume.dir, mountpoint, false)? {
+    let opened = match backends::reach(&wanted, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => {
             let text = format!("{error}\nNothing was changed: it answers as it is set now");
             return Err(Failure::new(ErrorCode::Failed, text));

@@ -15,9 +15,9 @@ use crate::replication::machine::MoveReport;
 use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::{BackendId, ByteSize};
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::membership::Parts;
-use crate::volume::open::{Volume, event};
 use crate::volume::workers::migration::{Mover, STEP, name};
 /// With nothing moved for so long, nothing will.
 const PATIENCE: Duration = Duration::from_secs(30);

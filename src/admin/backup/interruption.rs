@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// The least time between two probes.
 const INTERVAL: Duration = Duration::from_millis(100);

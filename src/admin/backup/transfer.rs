@@ -20,8 +20,8 @@ use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
 use crate::types::{Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{known_backend, names, of_vfs, resolve};
-use crate::volume::open::Volume;
 use crate::volume::spool::Spool;
 
 /// Blocks appended to the store at a time while importing, in bytes.

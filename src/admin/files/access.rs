@@ -8,8 +8,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::User;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{names, of_vfs};
-use crate::volume::open::Volume;
 
 /// Only who owns a file, or its directory, removes it there.
 const STICKY: u32 = 0o1000;

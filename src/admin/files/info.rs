@@ -7,8 +7,8 @@ use crate::protocol::handler::Progress;
 use crate::protocol::handler::ProgressReport;
 use crate::replication::WriteResult;
 use crate::types::FileKind;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::open::Volume;
 
 pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;

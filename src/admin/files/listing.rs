@@ -7,8 +7,8 @@ use crate::admin::pin::list::{EXAMINED, content_of, cursor_error, shown, text_of
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::resolve;
-use crate::volume::open::Volume;
 
 /// An entry, by its path.
 type Row = (Vec<u8>, Ino);

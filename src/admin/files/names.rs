@@ -17,8 +17,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Expected;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
+use crate::volume::handle::Volume;
 use crate::volume::lookup::of_vfs;
-use crate::volume::open::Volume;
 
 /// The mount, for who changes names of it over HTTP.
 pub(crate) struct Through {

@@ -20,8 +20,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{names, of_vfs, resolve};
-use crate::volume::open::Volume;
 use crate::volume::spool::Spool;
 
 /// A file that is being sent.

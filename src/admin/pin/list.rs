@@ -15,8 +15,8 @@ use crate::protocol::released::pins::PinCommand;
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{CopyStatus, PinFilter, PinQuery, ReplicationError, Replicator, ShownPin};
 use crate::types::{BackendId, Cid, FileKind, Ino, cid, hex, printable, printable_path};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::{known_backend, of_vfs, resolve};
-use crate::volume::open::Volume;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 

@@ -9,8 +9,8 @@ use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::since;
 use crate::types::{FileKind, Timestamp, printable};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::resolve;
-use crate::volume::open::Volume;
 
 /// What a file is counted as. Ages are those of the oldest proof that the policy's minimum of
 /// copies rests on.

@@ -9,8 +9,8 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::protocol::released::pins::QueueCommand;
 use crate::types::Cid;
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::known_backend;
-use crate::volume::open::{Volume, event};
 
 /// Rows that are read at a time.
 const PAGE: usize = 512;

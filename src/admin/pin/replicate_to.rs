@@ -14,8 +14,8 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid};
+use crate::volume::handle::Volume;
 use crate::volume::lookup::known_backend;
-use crate::volume::open::Volume;
 
 /// Why there can be no copy there now.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {

@@ -13,8 +13,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::types::{Cid, Ino};
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::open::{Volume, event};
 
 /// What holds at a path that is unpinned: one proven copy.
 const UNPINNED: &str = "min=1,target=1,max=1,tiers=";

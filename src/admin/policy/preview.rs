@@ -6,7 +6,7 @@ use super::rules::changed;
 use crate::metadata::{ContentRecord, PinState};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Contents of a page.
 const PAGE: usize = 1024;

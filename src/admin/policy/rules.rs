@@ -13,8 +13,8 @@ use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
 use crate::types::cid::sha256;
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
+use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::open::{Volume, event};
 use crate::volume::settings::{mark, mount_rule};
 
 /// Paths that a refusal names.

@@ -13,7 +13,7 @@ use crate::metadata::{
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Alarm, EventFiles, Events};
 use crate::runtime::{Activity, Clock, Shutdown};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 /// Between two looks whether somebody still follows.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 /// Events that a follower is sent at a time.

@@ -13,7 +13,7 @@ use crate::protocol::failure::Failure;
 use crate::replication::{BackendStatus, Registry};
 use crate::runtime::Clock;
 use crate::types::BackendId;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 /// A question without `from` is about so many seconds.
 const DAY: i64 = 86_400;
 

@@ -11,7 +11,7 @@ use crate::admin::backend::migration;
 use crate::admin::checkpoint::checkpoint;
 use crate::types::BackendId;
 use crate::volume::file_names;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, open_folder_warning};
 use crate::volume::workers::eviction;
 use crate::volume::workers::eviction::waits;

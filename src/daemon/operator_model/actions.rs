@@ -14,7 +14,9 @@ use crate::daemon::status_json;
 use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
-use crate::volume::open::{CreateOptions, RecoverOptions, Volume, VolumeMode, parse_backends};
+use crate::volume::backends::parse_backends;
+use crate::volume::handle::Volume;
+use crate::volume::options::{CreateOptions, RecoverOptions, VolumeMode};
 use crate::volume::startup::{Intent, StartOptions};
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.

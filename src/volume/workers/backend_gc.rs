@@ -13,7 +13,7 @@ use crate::replication::{
 };
 use crate::runtime::{Clock, Shutdown};
 use crate::types::{BackendId, ByteSize};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// How often it is asked whether a pass is due.
 const LOOK: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use crate::runtime::{Activity, Shutdown};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::ByteSize;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// How often it is asked whether there is too much, when nobody says so.
 const LOOK: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::telemetry::metrics;
 use crate::types::{Timestamp, VolumeId};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Between two looks at what has happened.
 const LOOK: Duration = Duration::from_millis(250);

@@ -9,7 +9,7 @@ use crate::replication::machine::apart;
 use crate::runtime::{Activity, Clock};
 use crate::types::Timestamp;
 use crate::vfs::Vfs;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// How long a volume must have had no activity to be idle.
 const IDLE_AFTER: Duration = Duration::from_secs(15);

@@ -25,7 +25,7 @@ use crate::runtime::{Clock, Shutdown, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Roots removed in one step.
 const ROOTS_MAX: usize = 1024;

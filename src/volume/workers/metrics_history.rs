@@ -9,7 +9,7 @@ use crate::metadata::{History, Metric, Namespace};
 use crate::replication::{BackendStatus, Registry};
 use crate::runtime::Clock;
 use crate::types::BackendId;
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 
 /// Between two measurements.
 const EVERY: Duration = Duration::from_mins(1);

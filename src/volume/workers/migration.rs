@@ -8,8 +8,8 @@ use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::{BackendId, ByteSize};
+use crate::volume::handle::Volume;
 use crate::volume::membership::Parts;
-use crate::volume::open::Volume;
 
 /// Between two steps.
 pub(crate) const STEP: Duration = Duration::from_millis(250);

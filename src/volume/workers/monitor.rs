@@ -18,7 +18,7 @@ use crate::runtime::Shutdown;
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::{BackendId, ByteSize, Cid};
-use crate::volume::open::Volume;
+use crate::volume::handle::Volume;
 use crate::volume::safety::Assessor;
 use crate::volume::spending;
 use crate::volume::spending::Spending;

@@ -1,0 +1,94 @@
+//! Drains and closes a volume: the final commit and checkpoint, then the shutdown of its threads.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::handle::Volume;
+use crate::protocol::failure::{Failure, failed};
+use crate::replication::Progress;
+use crate::runtime::{Shutdown, failpoint};
+
+/// How long a volume that is closed waits for its last checkpoint to reach the
+/// backends; the next opening goes on with it.
+const LAST_CHECKPOINT: Duration = Duration::from_secs(5);
+
+impl Volume {
+    /// Commits everything and waits for the queue; false when some is left.
+    ///
+    /// # Errors
+    /// Of committing.
+    pub fn drain(
+        &self,
+        deadline: Option<Duration>,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<bool, Failure> {
+        self.vfs.commit_all().map_err(failed)?;
+        Ok(self.replicator.drain(deadline, progress))
+    }
+
+    /// Commits, writes a last checkpoint, and stops. What is pending stays in
+    /// the durable queue; the next opening goes on with it.
+    ///
+    /// # Errors
+    /// Of the last commit or checkpoint; the volume is closed all the same.
+    pub fn close(self) -> Result<(), Failure> {
+        let committed = self.vfs.close();
+        failpoint::reach("daemon.end.committed");
+        self.events.flush();
+        let written = self.checkpointer.checkpoint_within(false, LAST_CHECKPOINT);
+        failpoint::reach("daemon.end.checkpointed");
+        super::spending::keep(
+            &self.namespace,
+            &self.registry,
+            &mut super::spending::Spending::new(),
+        );
+        super::workers::metrics_history::save(&self.history);
+        if let Err(error) = self.namespace.save_coverage() {
+            tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
+        }
+        let persisted = self.namespace.engine().persist();
+        failpoint::reach("daemon.end.persisted");
+        self.shutdown.trigger();
+        self.replicator.stop();
+        let released = self.checkpointer.release();
+        self.stop();
+        committed.map_err(failed)?;
+        written.map_err(failed)?;
+        released.map_err(failed)?;
+        persisted.map_err(failed)
+    }
+
+    /// Ends the background threads and closes the files. Commits nothing.
+    pub(crate) fn stop(self) {
+        self.vfs.stop_commit_timer();
+        self.shutdown.trigger();
+        self.events.hurry();
+        let Self {
+            namespace,
+            store,
+            registry,
+            replicator,
+            checkpointer,
+            collector,
+            evictor,
+            vfs,
+            paths,
+            events,
+            log,
+            ..
+        } = self;
+        replicator.stop();
+        checkpointer.retire();
+        drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
+        drop(paths);
+        // The background threads end; then the engine's files are free again.
+        let pause = Shutdown::default();
+        for _ in 0..200 {
+            if Arc::strong_count(&namespace) == 1 || pause.wait(Duration::from_millis(25)) {
+                break;
+            }
+        }
+        drop(namespace);
+    }
+}

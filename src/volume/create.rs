@@ -1,0 +1,112 @@
+//! Creates the folder, identity and configuration of a new volume.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::aliases;
+use super::backends::{parse_backends, reach};
+use super::folder_check::{check_folder, unsupported};
+use super::handle::Volume;
+use super::identity::Identity;
+use super::options::{CreateOptions, check_local};
+use crate::backends::{Backend, BackendSpec};
+use crate::config::{Config, LocalRole, TEMPLATE};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::replication::Policy;
+use crate::runtime::{Bridge, SystemClock};
+use crate::types::VolumeId;
+
+impl Volume {
+    /// Makes a volume: its folder, identity, settings, and its backends' places.
+    ///
+    /// # Errors
+    /// `Usage` for a folder with other things in it, a bad URL, an overlap.
+    pub fn create(dir: &Path, options: &CreateOptions) -> Result<Identity, Failure> {
+        prepare_folder(dir)?;
+        let specs = parse_backends(&options.backends, &[])?;
+        check_local(&options.local, LocalRole::Replica, specs.len())?;
+        let bridge = Bridge::start(1).map_err(failed)?;
+        let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
+        for spec in specs {
+            let backend = reach(&spec, dir, None, true)?;
+            let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
+            let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
+                aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
+            };
+            match distinct.iter().find(|known| is_alias(known)) {
+                Some((known, _)) => {
+                    tracing::warn!("{} is the same backend as {}", spec.url, known.url);
+                }
+                None => distinct.push((spec, backend)),
+            }
+        }
+        let specs: Vec<BackendSpec> = distinct.into_iter().map(|(spec, _)| spec).collect();
+        let identity =
+            Identity::new(VolumeId::random(), options.profile.name.to_owned(), SystemClock.now());
+        write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
+        Config::set_local(dir, &options.local).map_err(failed)?;
+        identity.store(dir)?;
+        Ok(identity)
+    }
+}
+
+/// Creates the folder of a new volume, or checks that it is empty.
+pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
+    if Identity::exists(dir) {
+        let text = format!("{} is a cairn volume already", dir.display());
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    let io = |e| failed(format!("{}: {e}", dir.display()));
+    std::fs::create_dir_all(dir).map_err(io)?;
+    let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
+        // What an earlier try that failed may have left.
+        !matches!(
+            entry.file_name().to_str(),
+            Some("lock" | "cairn.toml" | "daemon.log" | "lost+found")
+        )
+    });
+    if occupied {
+        let text = format!("{} has other files in it: name an empty or new folder", dir.display());
+        return Err(Failure::new(ErrorCode::Usage, text));
+    }
+    // It holds every file's bytes, whatever the modes inside of the mount say.
+    let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
+    let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
+    match restricted {
+        _ if mode.trailing_zeros() >= 6 => {}
+        Ok(()) => tracing::warn!(
+            "the filesystem of {} ignores chmod: other users may be able to read every file of the volume",
+            dir.display()
+        ),
+        Err(error) if owns(dir) => return Err(unsupported(dir, "private folders (chmod)", error)),
+        Err(error) => {
+            return Err(failed(format!("cannot make {} private: {error}", dir.display())));
+        }
+    }
+    // Commands that open the volume without a mount may still work there.
+    if let Err(failure) = check_folder(dir) {
+        tracing::warn!("this volume will not mount: {failure}");
+    }
+    Ok(())
+}
+
+fn owns(dir: &Path) -> bool {
+    let user = rustix::process::geteuid();
+    user.is_root() || std::fs::metadata(dir).is_ok_and(|found| found.uid() == user.as_raw())
+}
+
+pub(crate) fn write_settings(
+    dir: &Path,
+    specs: &[BackendSpec],
+    policy: &Policy,
+    definitions: &BTreeMap<String, String>,
+) -> Result<(), Failure> {
+    std::fs::write(Config::path(dir), TEMPLATE).map_err(failed)?;
+    Config::set_policy(dir, policy).map_err(failed)?;
+    for (name, text) in definitions {
+        Config::set_definition(dir, name, Some(text)).map_err(failed)?;
+    }
+    Config::set_backends(dir, specs).map_err(failed)
+}
