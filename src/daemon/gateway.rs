@@ -15,8 +15,8 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
-use super::handler::Commands;
 use super::public_cids::PublicCids;
+use super::state::Commands;
 use crate::admin::files::access::principal;
 use crate::admin::files::names::found;
 use crate::backends::{BackendError, ErrorKind};

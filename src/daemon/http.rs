@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::gateway::gateway_of;
-use super::handler::Commands;
 use super::pin_requests;
+use super::state::Commands;
 use crate::api;
 use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
 use crate::metadata::EventKind;

@@ -5,18 +5,21 @@
 //! (blocks), `checkpoints/` (Parquet), `events/` (Parquet) and `daemon.log`. One process holds a
 //! volume at a time: the daemon of a mount, or a verb that works offline.
 
+pub(crate) mod dispatch;
 mod follow;
 pub(crate) mod gateway;
-pub(crate) mod handler;
 mod http;
+mod offline;
 #[cfg(test)]
 mod operator_model;
 mod pin_requests;
 mod public_cids;
 mod run;
+mod state;
+mod stop_signal;
 mod unmount;
 
-pub use self::handler::{Offline, offline};
+pub use self::offline::{Offline, offline};
 pub use self::run::{MountRequest, run_mount, run_serve};
 pub(crate) use self::run::{run_mount_with, tell};
 pub(crate) use crate::admin::backend::membership::add_to_unmounted;

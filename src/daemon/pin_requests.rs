@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::handler::Commands;
+use super::state::Commands;
 use crate::admin::backup::transfer::import;
 use crate::admin::files::info::{info, sync};
 use crate::admin::files::names::{Place, Through};

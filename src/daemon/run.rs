@@ -1,3 +1,5 @@
+//! The life cycle of a daemon: open the volume, mount or serve it, wait for the stop signal, close.
+
 use std::io::Write;
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
@@ -8,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::handler::Commands;
 use super::http;
+use super::state::Commands;
+use super::stop_signal::{Ending, STOP_BUSY};
 use crate::admin::gc;
 use crate::api;
 use crate::fuse::{self, MountOptions};
@@ -21,42 +24,15 @@ use crate::volume::handle::Volume;
 use crate::volume::identity::Identity;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
-use crate::volume::workers::backend_gc;
-use crate::volume::workers::eviction;
 use crate::volume::workers::hooks::Hooks;
 use crate::volume::workers::local_gc::Collector;
 use crate::volume::workers::migration::Mover;
 use crate::volume::workers::monitor::Watch;
+use crate::volume::workers::{backend_gc, eviction};
 
 /// How long a daemon that was told to stop waits for its queue; the rest goes
 /// on at the next mount.
 const STOP_DRAIN: Duration = Duration::from_secs(5);
-/// How long a mount that was told to end waits for programs that have files
-/// open there; then their files end with ENOTCONN. Well below the 90 s that
-/// systemd gives a service.
-const STOP_BUSY: Duration = Duration::from_secs(30);
-
-/// Since when a daemon has been told to end.
-#[derive(Clone, Default)]
-pub(super) struct Ending {
-    since: Arc<Mutex<Option<Instant>>>,
-    told: Shutdown,
-}
-
-impl Ending {
-    pub fn begin(&self) {
-        self.since.lock().get_or_insert_with(Instant::now);
-        self.told.trigger();
-    }
-
-    fn time_left(&self) -> Duration {
-        self.since.lock().map_or(STOP_BUSY, |since| STOP_BUSY.saturating_sub(since.elapsed()))
-    }
-
-    fn wait(&self) {
-        while !self.told.wait(Duration::from_mins(1)) {}
-    }
-}
 
 /// What a mount needs.
 #[derive(Debug, Clone)]

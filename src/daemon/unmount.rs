@@ -1,4 +1,5 @@
-//! `cairn umount`: drains, says what is left, and where it waits.
+//! `cairn umount` and remounts. An unmount drains the replication queue first, and reports the
+//! files that are still waiting for replicas.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -1,18 +1,18 @@
 //! Creates, opens, recovers and closes a volume, and runs its background workers.
 
 pub(crate) mod aliases;
-mod backends;
+pub(crate) mod backends;
 mod close;
 pub(crate) mod conflicts;
 mod create;
 pub(crate) mod file_names;
 pub(crate) mod folder_check;
-mod handle;
+pub(crate) mod handle;
 pub(crate) mod identity;
 pub(crate) mod lookup;
 pub(crate) mod membership;
 pub(crate) mod open;
-mod options;
+pub(crate) mod options;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;

@@ -1,3 +1,5 @@
+//! Routes each request to the operation that implements it.
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -8,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::gateway::GatewayRequest;
 use super::pin_requests::Requests;
-use super::run::Ending;
+use super::state::Commands;
+use super::stop_signal::Ending;
 use super::unmount::{remount, umount};
 use crate::admin::backend::migration::Manner;
 use crate::admin::backend::{drain, heal, loss, membership, migration};
@@ -32,8 +35,7 @@ use crate::api::Auth;
 use crate::metadata::{EventKind, MetadataError};
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::Progress;
-use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload};
+use crate::protocol::handler::{Expected, Handler, Progress, ProgressReport, Seen, Upload};
 use crate::protocol::released::command::Command;
 use crate::replication::WriteResult;
 use crate::types::{AccessTimes, BackendId, Cid, FileKind, Ino, Name, printable_path};
@@ -43,64 +45,6 @@ use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{of_vfs, resolve};
 use crate::volume::safety::{Assessor, open_folder_warning};
 use crate::volume::workers::{eviction, hooks};
-
-const UNMOUNTING: &str = "the volume is being unmounted";
-
-/// Carries out commands on an open volume, mounted or not.
-pub(crate) struct Commands {
-    /// For who answers while the volume is open.
-    pub itself: Weak<Self>,
-    /// Gone once the volume is being closed.
-    pub volume: Mutex<Option<Arc<Volume>>>,
-    /// Where it is mounted.
-    pub mountpoint: Option<PathBuf>,
-    /// Begins with an unmount.
-    pub ending: Ending,
-    /// Who follows events.
-    pub followers: AtomicUsize,
-    /// Who serves over HTTP.
-    pub gateways: AtomicUsize,
-    /// Who may ask over HTTP.
-    pub auth: Arc<Auth>,
-    /// Where the dashboard is, when it is.
-    pub url: Mutex<Option<String>>,
-    /// Changes names that the kernel knows.
-    pub through: Arc<Through>,
-    /// What others ask to be kept.
-    pub requests: Requests,
-    /// Who asks the tables.
-    pub questions: Questions,
-    /// Commands that were carried out.
-    pub ended: AtomicU64,
-}
-
-impl Commands {
-    /// On an open volume.
-    pub fn new(volume: &Arc<Volume>, mountpoint: Option<PathBuf>, ending: Ending) -> Arc<Self> {
-        Arc::new_cyclic(|itself| Self {
-            itself: itself.clone(),
-            through: Arc::new(Through::new(mountpoint.clone())),
-            requests: Requests::new(&volume.dir),
-            questions: Questions::default(),
-            ended: AtomicU64::new(0),
-            volume: Mutex::new(Some(Arc::clone(volume))),
-            mountpoint,
-            ending,
-            followers: AtomicUsize::new(0),
-            gateways: AtomicUsize::new(0),
-            auth: Arc::new(Auth::new(&volume.dir, Arc::clone(&volume.clock))),
-            url: Mutex::new(None),
-        })
-    }
-
-    /// The volume, while it is mounted.
-    ///
-    /// # Errors
-    /// `Busy` from an unmount on.
-    pub fn volume(&self) -> Result<Arc<Volume>, Failure> {
-        self.volume.lock().clone().ok_or_else(|| Failure::new(ErrorCode::Busy, UNMOUNTING))
-    }
-}
 
 impl Commands {
     fn carry_out(
@@ -321,53 +265,5 @@ impl Handler for Commands {
         if let Some(volume) = volume {
             event(&volume, EventKind::HttpChange, what, &format!("{who}: {outcome}"));
         }
-    }
-}
-
-/// Commands on a volume that this process has opened itself.
-pub struct Offline {
-    commands: Arc<Commands>,
-}
-
-/// Carries out commands on a volume that nobody has mounted.
-#[must_use]
-pub fn offline(volume: Volume) -> Offline {
-    Offline { commands: Commands::new(&Arc::new(volume), None, Ending::default()) }
-}
-
-impl Offline {
-    /// Closes the volume.
-    ///
-    /// # Errors
-    /// Of the last commit or checkpoint.
-    pub fn close(self) -> Result<(), Failure> {
-        let volume = self.commands.volume.lock().take();
-        match volume.and_then(Arc::into_inner) {
-            Some(volume) => volume.close(),
-            None => Ok(()),
-        }
-    }
-}
-
-impl Handler for Offline {
-    fn handle(
-        &self,
-        command: Command,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
-        self.commands.handle(command, client, progress)
-    }
-
-    fn extension(&self, request: Value) -> Result<Value, Failure> {
-        self.commands.extension(request)
-    }
-
-    fn stream(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        self.commands.stream(command, item)
     }
 }

@@ -1,0 +1,37 @@
+//! The signal that tells a daemon to stop, and the time it has left to do so.
+
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::runtime::Shutdown;
+
+/// How long a mount that was told to end waits for programs that have files
+/// open there; then their files end with ENOTCONN. Well below the 90 s that
+/// systemd gives a service.
+pub(super) const STOP_BUSY: Duration = Duration::from_secs(30);
+
+/// Since when a daemon has been told to end.
+#[derive(Clone, Default)]
+pub(super) struct Ending {
+    since: Arc<Mutex<Option<Instant>>>,
+    pub(super) told: Shutdown,
+}
+
+impl Ending {
+    pub fn begin(&self) {
+        self.since.lock().get_or_insert_with(Instant::now);
+        self.told.trigger();
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        self.since.lock().map_or(STOP_BUSY, |since| STOP_BUSY.saturating_sub(since.elapsed()))
+    }
+
+    pub(super) fn wait(&self) {
+        while !self.told.wait(Duration::from_mins(1)) {}
+    }
+}
