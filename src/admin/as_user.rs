@@ -6,8 +6,7 @@ use serde_json::Value;
 
 use super::files::access::{denied, find_as, principal};
 use crate::metadata::Principal;
-use crate::protocol::auth::Access;
-use crate::protocol::auth::AsUser;
+use crate::protocol::auth::{Access, AsUser};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::pins::What;
 use crate::protocol::released::command::Command;

@@ -5,8 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::Progress;
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::types::Cid;
 use crate::volume::handle::Volume;
 

@@ -23,6 +23,7 @@ use crate::admin::files::listing;
 use crate::admin::files::names::Through;
 use crate::admin::files::upload::{Sent, SentArchive, remove};
 use crate::admin::fsck::fsck;
+use crate::admin::pin::dispatch;
 use crate::admin::pin::{list, queue};
 use crate::admin::policy::{preview, rules};
 use crate::admin::sql::Questions;
@@ -134,7 +135,7 @@ impl Commands {
             Command::PolicySet { path: None, text, .. } => {
                 rules::set_volume(&volume, &text, progress)
             }
-            Command::Pin { pin } => list::carry_out(&volume, &pin, progress),
+            Command::Pin { pin } => crate::admin::pin::dispatch::carry_out(&volume, &pin, progress),
             Command::Queue { queue } => queue::carry_out(&volume, &queue, progress),
             Command::Requests { request } => {
                 self.requests.carry_out(&volume, &self.through, request)

@@ -4,7 +4,7 @@ pub(crate) mod aliases;
 pub(crate) mod backends;
 mod close;
 pub(crate) mod conflicts;
-mod create;
+pub(crate) mod create;
 pub(crate) mod file_names;
 pub(crate) mod folder_check;
 pub(crate) mod handle;

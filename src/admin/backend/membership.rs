@@ -20,14 +20,13 @@ use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, Events, Registry, block_of_folder};
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid};
-use crate::volume::backends;
 use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::known_backend;
 use crate::volume::membership::{Parts, clear};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
-use crate::volume::{aliases, open};
+use crate::volume::{aliases, backends, open};
 
 /// Contents that are named when they lose their last copy.
 const NAMED: usize = 4096;

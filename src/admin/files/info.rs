@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::protocol::failure::{Failure, failed};
-use crate::protocol::handler::Progress;
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::WriteResult;
 use crate::types::FileKind;
 use crate::volume::handle::Volume;

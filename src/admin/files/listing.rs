@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 
 use super::tree_walk::TreeWalk;
-use crate::admin::pin::list::{EXAMINED, content_of, cursor_error, shown, text_of, usage};
+use crate::admin::pin::cursor::cursor_error;
+use crate::admin::pin::format::{shown, text_of};
+use crate::admin::pin::list::{EXAMINED, usage};
+use crate::admin::pin::select::content_of;
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::list::{content_of, text_of};
+use super::format::text_of;
+use super::select::content_of;
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::{ContentRecord, PinState};
 use crate::protocol::failure::{Failure, failed};

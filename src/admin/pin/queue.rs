@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::list::{cursor_of_key, each_content, humane, key_of_cursor};
+use super::cursor::{cursor_of_key, key_of_cursor};
+use super::format::humane;
+use super::select::each_content;
 use crate::metadata::{EventKind, PinOrder};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;

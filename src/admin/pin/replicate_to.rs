@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
-use super::list::{Failures, WINDOW, each_content, ended};
+use super::batch::{Failures, WINDOW, ended};
+use super::select::each_content;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;

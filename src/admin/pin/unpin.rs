@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 
 use serde_json::{Value, json};
 
-use super::list::{content_of, each_content, pinned, text_of, usage};
+use super::format::text_of;
+use super::select::{content_of, each_content, pinned};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::types::{Cid, Ino};

@@ -1,0 +1,22 @@
+//! Encodes and decodes the pagination cursors of pin and queue listings.
+
+use crate::protocol::failure::{Failure, usage};
+use crate::types::hex;
+
+pub(crate) fn cursor_error() -> Failure {
+    usage("--after is no cursor of this list: leave it out to begin anew")
+}
+
+/// The text of a cursor in an index.
+pub(crate) fn cursor_of_key(key: &[u8]) -> String {
+    format!("k{}", hex(key))
+}
+
+/// The key that a cursor stands for.
+pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>, Failure> {
+    let digits = text.strip_prefix('k').filter(|hex| hex.is_ascii() && hex.len().is_multiple_of(2));
+    let digits = digits.ok_or_else(cursor_error)?;
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+    bytes.ok_or_else(cursor_error)
+}

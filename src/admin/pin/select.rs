@@ -1,0 +1,93 @@
+//! Resolves the paths and CIDs in a request to the contents that they name.
+
+use super::format::text_of;
+use crate::admin::files::tree_walk::TreeWalk;
+use crate::metadata::ContentRecord;
+use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::pins::What;
+use crate::types::{Cid, FileKind, Ino, cid};
+use crate::volume::handle::Volume;
+use crate::volume::lookup::resolve;
+
+/// What a file has now, as it was last committed.
+pub(crate) fn content_of(
+    volume: &Volume,
+    ino: Ino,
+) -> Result<Option<(Cid, ContentRecord)>, Failure> {
+    // Gone meanwhile: it has nothing.
+    let Ok(inode) = volume.namespace.inode(ino) else { return Ok(None) };
+    let Some(root) = inode.content else { return Ok(None) };
+    let record = volume.namespace.content(&root).map_err(failed)?;
+    Ok(record.map(|record| (root, record)))
+}
+
+/// A content that is named by its CID and has a file.
+pub(crate) fn pinned(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Failure> {
+    let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is no CID")))?;
+    let root = known_form(volume, root)?;
+    let not_found = |text: String| Failure::new(ErrorCode::NotFound, text);
+    match volume.namespace.content(&root).map_err(failed)? {
+        Some(record) if record.refs > 0 => Ok((root, record)),
+        Some(_) => Err(not_found(format!(
+            "no file has {root} any more: it is no pin, and `cairn gc` collects it"
+        ))),
+        None => Err(not_found(format!(
+            "{root} is no file's content in this volume; `cairn pin ls` lists them"
+        ))),
+    }
+}
+
+/// A CID of version 0 names what one of version 1 does.
+pub(super) fn known_form(volume: &Volume, root: Cid) -> Result<Cid, Failure> {
+    if volume.namespace.content(&root).map_err(failed)?.is_some() {
+        return Ok(root);
+    }
+    let other = match root.version() {
+        ::cid::Version::V0 => root.into_v1().ok(),
+        ::cid::Version::V1 if root.codec() == cid::DAG_PB => Cid::new_v0(*root.hash()).ok(),
+        ::cid::Version::V1 => None,
+    };
+    match other {
+        Some(other) if volume.namespace.content(&other).map_err(failed)?.is_some() => Ok(other),
+        _ => Ok(root),
+    }
+}
+
+/// Calls `each` for every content that is named, once for each of its files.
+pub(crate) fn each_content(
+    volume: &Volume,
+    of: &[What],
+    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    if of.iter().any(|what| matches!(what, What::Path(_))) {
+        volume.vfs.commit_all().map_err(failed)?;
+    }
+    for what in of {
+        let path = match what {
+            What::Cid(text) => {
+                let (root, record) = pinned(volume, text)?;
+                each(text, root, record)?;
+                continue;
+            }
+            What::Path(path) => path,
+        };
+        let (ino, _) = resolve(volume, path)?;
+        if let Some((root, record)) = content_of(volume, ino)? {
+            each(&text_of(path), root, record)?;
+        }
+        let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
+        if kind != FileKind::Directory {
+            continue;
+        }
+        let mut walk = TreeWalk::below(ino, path.clone());
+        while let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
+            if dentry.kind != FileKind::File {
+                continue;
+            }
+            if let Some((root, record)) = content_of(volume, dentry.ino)? {
+                each(&text_of(&path), root, record)?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! `cairn pin status`: the replicas of the named pins, or totals for the volume.
+
+use serde_json::{Value, json};
+
+use super::format::{shown, text_of};
+use super::select::pinned;
+use crate::protocol::failure::{Failure, failed, usage};
+use crate::protocol::pins::What;
+use crate::types::FileKind;
+use crate::volume::handle::Volume;
+use crate::volume::lookup::{of_vfs, resolve};
+
+/// Counters; no pin is looked at.
+pub(super) fn totals(volume: &Volume) -> Value {
+    let stats = volume.namespace.stats();
+    let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
+    let backends: Vec<Value> = stats
+        .backends
+        .iter()
+        .map(|(id, (copies, bytes))| json!({ "id": id, "copies": copies, "bytes": bytes }))
+        .collect();
+    json!({
+        "pins": {
+            "total": stats.pins, "below_min": below_min, "below_target": below_target,
+            "at_target": at_target, "over_max": over_max, "claimed": stats.unverified,
+            "corrupt": stats.corrupt, "lost": stats.lost,
+        },
+        "copies": volume.registry.fleet().read().places().count(&stats),
+        "backends": backends,
+        "queue": {
+            "pending": stats.queued, "failed": stats.failed,
+            "paused": volume.registry.fleet().read().is_paused(),
+        },
+    })
+}
+
+pub(super) fn status(volume: &Volume, of: &[What]) -> Result<Value, Failure> {
+    let mut pins = Vec::new();
+    for what in of {
+        let (path, content) = match what {
+            What::Cid(text) => (None, Some(pinned(volume, text)?)),
+            What::Path(path) => {
+                let (ino, text) = resolve(volume, path)?;
+                // Seals what is written.
+                let info = volume.vfs.info(ino).map_err(|e| of_vfs(e, &text))?;
+                if info.inode.kind == FileKind::Directory {
+                    return Err(usage(format!(
+                        "{text} is a directory; `cairn pin ls --prefix` lists what is below it"
+                    )));
+                }
+                (Some(path), info.content.map(|record| (info.link.cid, record)))
+            }
+        };
+        let Some(content) = content else {
+            // Empty files and what is no file have no blocks to copy.
+            let path = path.map(|path| text_of(path));
+            pins.push(json!({ "path": path, "cid": null, "copies": [], "missing": "" }));
+            continue;
+        };
+        for pin in volume.replicator.show_pins(&[content]).map_err(failed)? {
+            pins.push(shown(path.map(Vec::as_slice), &pin)?);
+        }
+    }
+    Ok(json!({ "pins": pins }))
+}
