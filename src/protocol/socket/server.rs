@@ -1,68 +1,28 @@
-use std::collections::BTreeMap;
-use std::fs::File;
+//! The server side of the control socket, with one thread per connection.
+
 use std::io::{BufRead, BufReader, Write};
-use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use super::wire::{Answer, Extension, Request, VERSION, short_path};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::Handler;
 
-use super::released::pin_requests::RequestCommand;
-use super::released::pins::{PinCommand, QueueCommand};
-use super::released::snapshots::SnapshotCommand;
-
-use super::failure::{ErrorCode, Failure};
-use super::handler::{Handler, ProgressReport};
-use super::released::command::Command;
-use crate::metadata::EventQuery;
-use crate::types::{AccessTimes, printable_path};
-
-/// Version of the messages.
-const VERSION: u32 = 1;
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 32;
+
 /// Longest request line, in bytes.
 const MAX_REQUEST: u64 = 1 << 20;
+
 /// A client that sends nothing for this long is closed.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A client that takes nothing for this long is closed.
 const WRITE_DEADLINE: Duration = Duration::from_mins(1);
-
-#[derive(Serialize, Deserialize)]
-struct Request<T = Command> {
-    pub(crate) version: u32,
-    pub(crate) request: T,
-}
-
-/// A request that is not a [`Command`]. That enum is released, and cannot get new variants.
-#[derive(Serialize, Deserialize)]
-struct Extension {
-    pub(super) extension: Value,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Answer {
-    Progress(ProgressReport),
-    Item(Value),
-    Ok(Value),
-    Error(Failure),
-}
-
-/// The socket's path through an open directory: a socket address holds 107
-/// bytes, a volume's path may be longer.
-fn short_path(volume: &Path) -> std::io::Result<(File, PathBuf)> {
-    use std::os::fd::AsRawFd;
-    let dir = File::open(volume)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()));
-    Ok((dir, path))
-}
 
 /// Serves commands until the listener's file is removed and the process ends.
 ///
@@ -108,7 +68,7 @@ fn send(mut stream: &UnixStream, answer: &Answer) -> std::io::Result<()> {
     stream.write_all(&line)
 }
 
-fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
+pub(super) fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
     stream.set_read_timeout(Some(READ_DEADLINE))?;
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
@@ -176,74 +136,4 @@ impl<R: BufRead> ReadLineInto for std::io::Take<R> {
     fn read_line_into(mut self, line: &mut String) -> std::io::Result<usize> {
         self.read_line(line)
     }
-}
-
-/// Sends a command to a running volume; `None` when none is running there.
-///
-/// # Errors
-/// The daemon's failure, or that of the connection.
-pub fn connect(
-    volume: &Path,
-    command: &Command,
-    progress: &mut dyn FnMut(ProgressReport),
-) -> Option<Result<Value, Failure>> {
-    let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, command, progress, &mut |_| true))
-}
-
-/// Sends a command that is answered by a stream; `item` ends it by saying false.
-/// `None` when no daemon is running there.
-///
-/// # Errors
-/// As [`connect`].
-pub fn connect_stream(
-    volume: &Path,
-    command: &Command,
-    item: &mut dyn FnMut(Value) -> bool,
-) -> Option<Result<Value, Failure>> {
-    let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, command, &mut |_| {}, item))
-}
-
-/// Sends a request for [`Handler::extension`]; `None` when no daemon is running there.
-pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
-    let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
-}
-
-fn converse(
-    mut stream: &UnixStream,
-    request: &impl Serialize,
-    progress: &mut dyn FnMut(ProgressReport),
-    item: &mut dyn FnMut(Value) -> bool,
-) -> Result<Value, Failure> {
-    let broken = |error: std::io::Error| {
-        Failure::new(
-            ErrorCode::Failed,
-            format!("the daemon went away ({error}); see daemon.log in the volume"),
-        )
-    };
-    let mut line = serde_json::to_vec(&Request { version: VERSION, request })
-        .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
-    line.push(b'\n');
-    stream.write_all(&line).map_err(broken)?;
-    for line in BufReader::new(stream).lines() {
-        let answer: Answer = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
-            Failure::new(ErrorCode::Failed, format!("the daemon's answer does not decode: {e}"))
-        })?;
-        match answer {
-            Answer::Progress(report) => progress(report),
-            Answer::Item(value) => {
-                if !item(value) {
-                    return Ok(Value::Null);
-                }
-            }
-            Answer::Ok(value) => return Ok(value),
-            Answer::Error(failure) => return Err(failure),
-        }
-    }
-    Err(broken(std::io::ErrorKind::UnexpectedEof.into()))
 }

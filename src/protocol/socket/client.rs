@@ -1,0 +1,85 @@
+//! The client side of the control socket.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::server::answer;
+use super::wire::{Answer, Extension, Request, VERSION, short_path};
+use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::released::command::Command;
+
+/// Sends a command to a running volume; `None` when none is running there.
+///
+/// # Errors
+/// The daemon's failure, or that of the connection.
+pub fn connect(
+    volume: &Path,
+    command: &Command,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Option<Result<Value, Failure>> {
+    let (_dir, path) = short_path(volume).ok()?;
+    let stream = UnixStream::connect(path).ok()?;
+    Some(converse(&stream, command, progress, &mut |_| true))
+}
+
+/// Sends a command that is answered by a stream; `item` ends it by saying false.
+/// `None` when no daemon is running there.
+///
+/// # Errors
+/// As [`connect`].
+pub fn connect_stream(
+    volume: &Path,
+    command: &Command,
+    item: &mut dyn FnMut(Value) -> bool,
+) -> Option<Result<Value, Failure>> {
+    let (_dir, path) = short_path(volume).ok()?;
+    let stream = UnixStream::connect(path).ok()?;
+    Some(converse(&stream, command, &mut |_| {}, item))
+}
+
+/// Sends a request for [`Handler::extension`]; `None` when no daemon is running there.
+pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
+    let (_dir, path) = short_path(volume).ok()?;
+    let stream = UnixStream::connect(path).ok()?;
+    Some(converse(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
+}
+
+fn converse(
+    mut stream: &UnixStream,
+    request: &impl Serialize,
+    progress: &mut dyn FnMut(ProgressReport),
+    item: &mut dyn FnMut(Value) -> bool,
+) -> Result<Value, Failure> {
+    let broken = |error: std::io::Error| {
+        Failure::new(
+            ErrorCode::Failed,
+            format!("the daemon went away ({error}); see daemon.log in the volume"),
+        )
+    };
+    let mut line = serde_json::to_vec(&Request { version: VERSION, request })
+        .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
+    line.push(b'\n');
+    stream.write_all(&line).map_err(broken)?;
+    for line in BufReader::new(stream).lines() {
+        let answer: Answer = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
+            Failure::new(ErrorCode::Failed, format!("the daemon's answer does not decode: {e}"))
+        })?;
+        match answer {
+            Answer::Progress(report) => progress(report),
+            Answer::Item(value) => {
+                if !item(value) {
+                    return Ok(Value::Null);
+                }
+            }
+            Answer::Ok(value) => return Ok(value),
+            Answer::Error(failure) => return Err(failure),
+        }
+    }
+    Err(broken(std::io::ErrorKind::UnexpectedEof.into()))
+}

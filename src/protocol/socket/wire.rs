@@ -1,0 +1,46 @@
+//! The messages on the control socket, and the path of the socket.
+
+use std::fs::File;
+use std::io::{BufRead, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::protocol::failure::Failure;
+use crate::protocol::handler::ProgressReport;
+use crate::protocol::released::command::Command;
+
+/// Version of the messages.
+pub(super) const VERSION: u32 = 1;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Request<T = Command> {
+    pub(crate) version: u32,
+    pub(crate) request: T,
+}
+
+/// A request that is not a [`Command`]. That enum is released, and cannot get new variants.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Extension {
+    pub(crate) extension: Value,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Answer {
+    Progress(ProgressReport),
+    Item(Value),
+    Ok(Value),
+    Error(Failure),
+}
+
+/// The socket's path through an open directory: a socket address holds 107
+/// bytes, a volume's path may be longer.
+pub(super) fn short_path(volume: &Path) -> std::io::Result<(File, PathBuf)> {
+    use std::os::fd::AsRawFd;
+    let dir = File::open(volume)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()));
+    Ok((dir, path))
+}
