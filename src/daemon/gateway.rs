@@ -27,7 +27,7 @@ use crate::node::{
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::replication::{BackendState, ReplicationError};
-use crate::runtime::Step;
+use crate::runtime::{Step, Worker};
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
 use crate::volume::handle::Volume;
@@ -273,7 +273,7 @@ impl Tree for Files {
         let step = volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, most));
         if let Some(last) = Arc::into_inner(volume) {
             // It closes meanwhile, which takes long, and may not be done by a runtime's worker.
-            drop(std::thread::Builder::new().name("cairn-close".into()).spawn(move || drop(last)));
+            drop(Worker::new("cairn-close").run(move || drop(last)));
         }
         match step {
             Ok(Step::Done(found)) => Some(found),

@@ -19,7 +19,7 @@ use crate::node::{self, Serve, serve_routes};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Handler;
 use crate::protocol::released::tokens::TokenCommand;
-use crate::runtime::{Shutdown, User};
+use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
 use crate::volume::handle::{Volume, event};
 
@@ -127,7 +127,7 @@ fn listen_at(
             say(Err(error.message));
         }
     };
-    let thread = std::thread::Builder::new().name("cairn-http".into()).spawn(serving);
+    let thread = Worker::new("cairn-http").spawn(serving);
     let thread = thread.map_err(failed)?;
     let hint = "choose another address: --http ADDRESS:PORT, or http.listen in cairn.toml";
     let address = receiver.recv().map_err(failed)?;

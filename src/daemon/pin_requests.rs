@@ -27,7 +27,7 @@ use crate::protocol::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::protocol::released::pin_requests::RequestCommand;
-use crate::runtime::{Bridge, replace_file};
+use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
 use crate::volume::handle::Volume;
@@ -536,7 +536,7 @@ pub(crate) fn start(commands: &Arc<Commands>) -> std::io::Result<()> {
             }
         }
     };
-    std::thread::Builder::new().name("cairn-requests".into()).spawn(work).map(drop)
+    Worker::new("cairn-requests").run(work)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
 use crate::protocol::failure::{Failure, failed};
-use crate::runtime::{Shutdown, failpoint, raise_descriptor_limit};
+use crate::runtime::{Shutdown, Worker, failpoint, raise_descriptor_limit};
 use crate::volume::folder_check::check_folder;
 use crate::volume::handle::Volume;
 use crate::volume::identity::Identity;
@@ -253,7 +253,7 @@ fn wait_for_end(session: fuse::Session, ending: &Ending) -> Result<bool, Failure
         signal.trigger();
         woken.trigger();
     };
-    std::thread::Builder::new().name("cairn-session".into()).spawn(wait).map_err(failed)?;
+    Worker::new("cairn-session").run(wait).map_err(failed)?;
     ending.wait();
     Ok(gone.wait(ending.time_left()))
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::wire::{Answer, Extension, Request, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
+use crate::runtime::Worker;
 
 /// Connections at a time; more are closed at once.
 const MAX_CONNECTIONS: usize = 32;
@@ -38,7 +39,7 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;
     let open = Arc::new(AtomicUsize::new(0));
-    std::thread::Builder::new().name("cairn-control".into()).spawn(move || {
+    Worker::new("cairn-control").run(move || {
         for stream in listener.incoming() {
             let Ok(stream) = stream else { continue };
             if open.fetch_add(1, Ordering::AcqRel) >= MAX_CONNECTIONS {
@@ -47,19 +48,17 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
             }
             let (handler, open) = (Arc::clone(&handler), Arc::clone(&open));
             let counted = Arc::clone(&open);
-            let started =
-                std::thread::Builder::new().name("cairn-command".into()).spawn(move || {
-                    if let Err(error) = answer(&stream, handler.as_ref()) {
-                        tracing::debug!(%error, "a client went away");
-                    }
-                    counted.fetch_sub(1, Ordering::AcqRel);
-                });
+            let started = Worker::new("cairn-command").run(move || {
+                if let Err(error) = answer(&stream, handler.as_ref()) {
+                    tracing::debug!(%error, "a client went away");
+                }
+                counted.fetch_sub(1, Ordering::AcqRel);
+            });
             if started.is_err() {
                 open.fetch_sub(1, Ordering::AcqRel);
             }
         }
-    })?;
-    Ok(())
+    })
 }
 
 fn send(mut stream: &UnixStream, answer: &Answer) -> std::io::Result<()> {

@@ -11,7 +11,7 @@ use crate::metadata::EventKind;
 use crate::replication::{
     BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
 };
-use crate::runtime::{Clock, Shutdown};
+use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::Volume;
 
@@ -31,18 +31,18 @@ pub(crate) fn times(config: &ReplicationConfig) -> Option<(Duration, Duration)> 
     by_itself.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
 }
 
-struct Schedule {
-    pub(crate) collector: Arc<BackendCollector>,
-    pub(crate) registry: Arc<Registry>,
-    pub(crate) events: Events,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) shutdown: Shutdown,
-    pub(crate) upkeep: Arc<RwLock<Upkeep>>,
+struct BackendGcWorker {
+    collector: Arc<BackendCollector>,
+    registry: Arc<Registry>,
+    events: Events,
+    clock: Arc<dyn Clock>,
+    shutdown: Shutdown,
+    upkeep: Arc<RwLock<Upkeep>>,
 }
 
 /// Starts the thread that collects on backends by itself.
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
-    let schedule = Schedule {
+    let worker = BackendGcWorker {
         collector: Arc::clone(&volume.collector),
         registry: Arc::clone(&volume.registry),
         events: volume.events.clone(),
@@ -50,16 +50,19 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         shutdown: volume.shutdown.clone(),
         upkeep: Arc::clone(&volume.upkeep),
     };
-    std::thread::Builder::new().name("cairn-gc".into()).spawn(move || schedule.work()).map(drop)
+    worker.start()
 }
 
-impl Schedule {
-    fn work(self) {
+impl BackendGcWorker {
+    fn start(self) -> std::io::Result<()> {
         let mut due: HashMap<BackendId, Instant> = HashMap::new();
         let mut said: HashMap<BackendId, String> = HashMap::new();
         let mut before = Duration::ZERO;
-        while !self.registry.activity().pause(&self.shutdown, LOOK) {
-            let Some((interval, grace)) = times(&self.upkeep.read().replication) else { continue };
+        let schedule = Schedule::new(LOOK, self.shutdown.clone(), self.registry.activity().clone());
+        Worker::new("cairn-gc").every(schedule, move || {
+            let Some((interval, grace)) = times(&self.upkeep.read().replication) else {
+                return Next::Continue;
+            };
             if interval != before {
                 // What is due by the new one may be so long since.
                 due.clear();
@@ -83,7 +86,7 @@ impl Schedule {
                         let again = report.more || report.waiting_copies > 0;
                         if again { SOON.min(interval) } else { interval }
                     }
-                    Err(ReplicationError::ShuttingDown) => return,
+                    Err(ReplicationError::ShuttingDown) => return Next::Stop,
                     Err(error) => {
                         let why = error.to_string();
                         tracing::warn!(backend = %id, error = %why, "nothing more is collected");
@@ -100,11 +103,12 @@ impl Schedule {
                 };
                 due.insert(id, Instant::now() + rest);
             }
-        }
+            Next::Continue
+        })
     }
 
     /// Until the first pass by this interval: when it is over since the last one.
-    pub(crate) fn first(&self, id: &BackendId, interval: Duration) -> Duration {
+    fn first(&self, id: &BackendId, interval: Duration) -> Duration {
         let Some(last_s) = self.collector.last_pass_s(id) else { return SOON.min(interval) };
         let since = self.clock.now().seconds.saturating_sub(last_s);
         let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::config::EventsConfig;
 use crate::metadata::{EventLog, Retention};
 use crate::replication::{EventFiles, Events};
-use crate::runtime::{Activity, Clock, Shutdown};
+use crate::runtime::{Activity, Clock, Next, Schedule, Shutdown, Worker};
 
 /// Pause between two attempts to upload sealed files.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,14 +35,13 @@ impl Keeper {
     /// backends.
     pub fn start(self) -> std::io::Result<()> {
         let Self { events, log, files, config, clock, shutdown, activity } = self;
-        let (out_log, out_shutdown) = (Arc::clone(&log), shutdown.clone());
-        let out_activity = activity.clone();
-        std::thread::Builder::new().name("cairn-events-out".into()).spawn(move || {
-            while !out_activity.pause(&out_shutdown, UPLOAD_INTERVAL) {
-                files.bring(&out_log);
-            }
+        let upload_log = Arc::clone(&log);
+        let schedule = Schedule::new(UPLOAD_INTERVAL, shutdown.clone(), activity.clone());
+        Worker::new("cairn-events-out").every(schedule, move || {
+            files.bring(&upload_log);
+            Next::Continue
         })?;
-        std::thread::Builder::new().name("cairn-events".into()).spawn(move || {
+        Worker::new("cairn-events").run(move || {
             let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
             let mut kept: Option<Instant> = None;
             while !shutdown.is_triggered() {
@@ -58,8 +57,7 @@ impl Keeper {
                     keep(&log, retention, clock.as_ref());
                 }
             }
-        })?;
-        Ok(())
+        })
     }
 }
 

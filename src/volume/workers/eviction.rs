@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{CacheState, Evictor};
-use crate::runtime::{Activity, Shutdown};
+use crate::runtime::{Activity, Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::ByteSize;
@@ -25,8 +25,8 @@ const SHOWN: Duration = Duration::from_secs(30);
 
 /// Makes room in a cache until the volume ends.
 pub(crate) struct Keeper {
-    pub(crate) evictor: Arc<Evictor>,
-    pub(crate) store: Arc<LocalStore>,
+    evictor: Arc<Evictor>,
+    store: Arc<LocalStore>,
     shutdown: Shutdown,
     activity: Activity,
 }
@@ -46,7 +46,7 @@ impl Keeper {
         if self.store.budget().is_none() {
             return Ok(());
         }
-        std::thread::Builder::new().name("cairn-evict".into()).spawn(move || self.work()).map(drop)
+        Worker::new("cairn-evict").run(move || self.work())
     }
 
     fn work(self) {

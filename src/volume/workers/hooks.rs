@@ -18,7 +18,7 @@ use super::webhook;
 use crate::config::HookConfig;
 use crate::metadata::{EventKind, PathFinder};
 use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
-use crate::runtime::{Bridge, Clock, Shutdown};
+use crate::runtime::{Bridge, Clock, Shutdown, Worker};
 use crate::telemetry::metrics;
 use crate::types::{Timestamp, VolumeId};
 use crate::volume::handle::Volume;
@@ -225,13 +225,12 @@ impl Hooks {
         };
         let shutdown: Shutdown = volume.shutdown.clone();
         let activity = volume.registry.activity().clone();
-        std::thread::Builder::new().name("cairn-hooks".into()).spawn(move || {
+        Worker::new("cairn-hooks").run(move || {
             this.go_on();
             while !activity.pause(&shutdown, LOOK) {
                 this.look();
             }
-        })?;
-        Ok(())
+        })
     }
 
     /// Takes up the alarms of the last life: what no hook was told is told now.

@@ -21,7 +21,7 @@ use crate::content::ContentError;
 use crate::metadata::{ContentRecord, EventKind, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Events, Mark, Replicator, staged_files};
-use crate::runtime::{Clock, Shutdown, failpoint};
+use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
 use crate::store::{CollectReport, LocalStore, MarkSet, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
@@ -96,18 +96,13 @@ impl Collector {
 
     /// Starts the thread, which ends with the volume.
     pub fn start(self) -> std::io::Result<()> {
-        std::thread::Builder::new()
-            .name("cairn-collect".into())
-            .spawn(move || self.work())
-            .map(drop)
-    }
-
-    fn work(self) {
         let (mut last, mut released, mut more) = (Instant::now(), 0, false);
-        let activity = self.replicator.registry().activity();
+        let activity = self.replicator.registry().activity().clone();
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
-        while !activity.pause(&self.shutdown, LOOK.min(self.interval)) {
+        let schedule =
+            Schedule::new(LOOK.min(self.interval), self.shutdown.clone(), activity.clone());
+        Worker::new("cairn-collect").every(schedule, move || {
             let now = self.namespace.released_bytes() + self.store.aside_bytes();
             let (since, given_up) = (last.elapsed(), now - released);
             let commits = self.namespace.commits();
@@ -117,8 +112,7 @@ impl Collector {
                 || (since >= REST && (more || given_up >= self.bytes))
                 || (since >= REST_FULL && (more || given_up > 0) && self.is_short(given_up))
                 || (since >= REST_FULL && given_up > 0 && self.is_cache_full());
-            if !due {
-                continue;
+            if !due { return Next::Continue;
             }
             more = false;
             match self.collect() {
@@ -150,8 +144,7 @@ impl Collector {
                     tracing::warn!(error = %failure, "nothing more was collected; it is tried again");
                 }
             }
-            last = Instant::now();
-        }
+            last = Instant::now(); Next::Continue })
     }
 
     /// What was given up goes before what a cache could still use.

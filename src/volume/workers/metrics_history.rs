@@ -22,8 +22,8 @@ const IDLE_SAVE: Duration = Duration::from_hours(24);
 
 /// Measures every minute.
 pub(crate) struct Measurer {
-    pub(crate) history: Arc<History>,
-    pub(crate) clock: Arc<dyn Clock>,
+    history: Arc<History>,
+    clock: Arc<dyn Clock>,
     measured: Option<Instant>,
     saved: Instant,
     /// Failed calls that were counted already.

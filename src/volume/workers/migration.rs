@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Replicator};
-use crate::runtime::{Shutdown, failpoint};
+use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::Volume;
 use crate::volume::membership::Parts;
@@ -17,9 +17,9 @@ pub(crate) const STEP: Duration = Duration::from_millis(250);
 /// Carries wishes out while the volume is open.
 pub(crate) struct Mover {
     parts: Parts,
-    pub(crate) replicator: Arc<Replicator>,
+    replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
-    pub(crate) shutdown: Shutdown,
+    shutdown: Shutdown,
 }
 
 impl Mover {
@@ -34,22 +34,19 @@ impl Mover {
 
     /// Starts the thread of a mount.
     pub fn start(self) -> std::io::Result<()> {
-        std::thread::Builder::new().name("cairn-move".into()).spawn(move || {
-            let activity = self.replicator.registry().activity();
-            while !activity.pause(&self.shutdown, STEP) {
-                if self.replicator.machine().moves().is_empty() {
-                    continue;
-                }
-                activity.note();
-                if let Err(failure) = self.step() {
-                    tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
-                    if self.shutdown.wait(STEP * 20) {
-                        return;
-                    }
-                }
+        let activity = self.replicator.registry().activity().clone();
+        let schedule = Schedule::new(STEP, self.shutdown.clone(), activity.clone());
+        Worker::new("cairn-move").every(schedule, move || {
+            if self.replicator.machine().moves().is_empty() {
+                return Next::Continue;
             }
-        })?;
-        Ok(())
+            activity.note();
+            if let Err(failure) = self.step() {
+                tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
+                return Next::Backoff(STEP * 20);
+            }
+            Next::Continue
+        })
     }
 
     /// A step of all wishes; those that are done end.

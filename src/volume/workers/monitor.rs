@@ -14,7 +14,7 @@ use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};
 use crate::replication::{AlarmKind, BackendState, BackendStatus, Events, Evictor, Registry};
-use crate::runtime::Shutdown;
+use crate::runtime::{Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::{BackendId, ByteSize, Cid};
@@ -153,15 +153,14 @@ impl Watch {
         let shutdown: Shutdown = volume.shutdown.clone();
         let (mut detector, activity) =
             (IdleDetector::new(volume), volume.registry.activity().clone());
-        std::thread::Builder::new().name("cairn-watch".into()).spawn(move || {
+        Worker::new("cairn-watch").run(move || {
             while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { LOOK }) {
                 detector.poll();
                 if !activity.is_idle() || watch.slow.is_none_or(|at| at.elapsed() >= SLOW) {
                     watch.look();
                 }
             }
-        })?;
-        Ok(())
+        })
     }
 
     fn look(&mut self) {
