@@ -3,14 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::config::{LocalChange, LocalRole};
-use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
 use crate::protocol::conflict::{Comparison, ConflictRequest, Difference, DifferingPath};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
+use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::conflicts::{copy_checkpoint, find};

@@ -1,23 +1,18 @@
 //! Collection on backends: its schedule, `cairn gc` and `cairn trash`.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::RwLock;
 use serde_json::{Value, json};
 
-use crate::config::{ReplicationConfig, Upkeep};
+use crate::config::ReplicationConfig;
 use crate::content::Link;
-use crate::metadata::{ContentRecord, CopyState, EventKind, NewNode, SetAttributes};
+use crate::metadata::{ContentRecord, CopyState, NewNode, SetAttributes};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::replication::{
-    BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
-};
-use crate::runtime::{Clock, Shutdown};
+use crate::replication::CollectMode;
+use crate::runtime::Clock;
 use crate::store::CollectReport;
-use crate::types::{BackendId, ByteSize, Cid, FileKind, printable};
+use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
 use crate::volume::handle::Volume;
 use crate::volume::lookup::{known_backend, names, of_vfs};

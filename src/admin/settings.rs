@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::policy::rules;
-use crate::config::{Config, ConfigError, ReplicationConfig, Upkeep};
+use crate::config::{Config, ConfigError, Upkeep};
 use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;

@@ -1,17 +1,12 @@
 //! Routes each request to the operation that implements it.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::gateway::GatewayRequest;
-use super::pin_requests::Requests;
 use super::state::Commands;
-use super::stop_signal::Ending;
 use super::unmount::{remount, umount};
 use crate::admin::backend::migration::Manner;
 use crate::admin::backend::{drain, heal, loss, membership, migration};
@@ -20,32 +15,22 @@ use crate::admin::checkpoint::{checkpoint, fetch_all};
 use crate::admin::files::access::may_reach;
 use crate::admin::files::info::{info, sync};
 use crate::admin::files::listing;
-use crate::admin::files::names::Through;
 use crate::admin::files::upload::{Sent, SentArchive, remove};
 use crate::admin::fsck::fsck;
-use crate::admin::pin::dispatch;
-use crate::admin::pin::{list, queue};
+use crate::admin::pin::queue;
 use crate::admin::policy::{preview, rules};
-use crate::admin::sql::Questions;
 use crate::admin::status::report::status_json;
 use crate::admin::status::stats::stats;
-use crate::admin::status::summary::verdict;
 use crate::admin::status::{events, history};
 use crate::admin::{as_user, conflict, gc, quota, settings, snapshot};
-use crate::api::Auth;
-use crate::metadata::{EventKind, MetadataError};
+use crate::metadata::EventKind;
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::{Expected, Handler, Progress, ProgressReport, Seen, Upload};
+use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::released::command::Command;
-use crate::replication::WriteResult;
-use crate::types::{AccessTimes, BackendId, Cid, FileKind, Ino, Name, printable_path};
-use crate::vfs::VfsError;
-use crate::volume::file_names;
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::event;
 use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::safety::{Assessor, open_folder_warning};
-use crate::volume::workers::{eviction, hooks};
+use crate::volume::workers::hooks;
 
 impl Commands {
     fn carry_out(

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use super::state::Commands;
-use crate::admin::status::events::{LOOK, PAGE, event_json, known, page, query_with_paths};
+use crate::admin::status::events::{LOOK, PAGE, event_json, known, query_with_paths};
 use crate::metadata::EventQuery;
 use crate::protocol::failure::{ErrorCode, Failure};
 

@@ -8,12 +8,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use super::http;
 use super::state::Commands;
 use super::stop_signal::{Ending, STOP_BUSY};
-use crate::admin::gc;
 use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;

@@ -1,7 +1,5 @@
 //! The signal that tells a daemon to stop, and the time it has left to do so.
 
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,6 @@
 //! The error of an operation as a client receives it.
 
-use std::io::{BufRead, Write};
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::PermissionsExt;
+use std::io::Write;
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,5 @@
 //! The interface through which the socket and the HTTP server reach a volume.
 
-use std::io::{BufRead, Write};
-use std::os::unix::fs::PermissionsExt;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

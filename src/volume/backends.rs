@@ -1,6 +1,5 @@
 //! Parses backend URLs, and opens a backend within a deadline.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Drains and closes a volume: the final commit and checkpoint, then the shutdown of its threads.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalRole, TEMPLATE};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Policy;
-use crate::runtime::{Bridge, SystemClock};
+use crate::runtime::{Bridge, Clock, SystemClock};
 use crate::types::VolumeId;
 
 impl Volume {

@@ -1,6 +1,5 @@
 //! [`Volume`], which owns the components of an open volume.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

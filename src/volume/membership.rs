@@ -1,6 +1,5 @@
 //! Removes a backend from the configuration and the metadata.
 
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 

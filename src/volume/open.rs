@@ -1,26 +1,24 @@
 //! Opens a volume: builds its components from the bottom layer up, and starts replication,
 //! checkpoints and the event log.
 
-use std::collections::BTreeMap;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::backends::{PLACES, parse_backends, reach};
-use super::folder_check::{check_folder, unsupported};
+use super::backends::PLACES;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
-use super::options::{CreateOptions, RecoverOptions, VolumeMode, check_local};
+use super::options::VolumeMode;
+use super::rebuild;
 use super::settings;
 use super::settings::{mark, mount_rule};
 use super::startup::{Attached, StartOptions, Started, Startup, unusable};
 use super::workers::event_log::Keeper;
-use super::{aliases, rebuild, recovery};
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, refuse_overlap};
-use crate::config::{Config, LocalChange, LocalRole, MemoryPlan, Settings, TEMPLATE, Upkeep};
+use crate::backends::Backend;
+use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{
     CopyRecord, CopyState, EventKind, EventLog, History, Namespace, PathFinder, VerifyMethod,
@@ -28,12 +26,12 @@ use crate::metadata::{
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::machine::MachineOptions;
 use crate::replication::{
-    BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Policy,
-    Progress, Recovered, Registry, Replicator, ReplicatorOptions, Session,
+    BackendCollector, Checkpointer, CheckpointerOptions, EventFiles, Events, Evictor, Registry,
+    Replicator, ReplicatorOptions, Session,
 };
-use crate::runtime::{Bridge, Clock, Shutdown, SystemClock, failpoint, within};
+use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::{LocalStore, StoreOptions};
-use crate::types::{AccessTimes, BackendId, Ino, Timestamp, VolumeId, WriterId};
+use crate::types::{BackendId, Ino, Timestamp, WriterId};
 use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
 
 /// How long opening a volume waits for its backends to be claimed and compared.

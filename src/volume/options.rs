@@ -1,6 +1,5 @@
 //! The options for creating, opening and recovering a volume.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 
 use crate::config::{LocalChange, LocalRole};

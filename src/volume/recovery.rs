@@ -1,12 +1,9 @@
 //! `cairn recover`: builds a volume folder from what the backends hold, and writes to none of them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-
-use uuid::Uuid;
 
 use super::backends::{PLACES, reach};
 use super::create::{prepare_folder, write_settings};
@@ -18,14 +15,11 @@ use super::saved_settings::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{
-    BackendRecord, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError, Namespace,
-};
+use crate::metadata::{BackendRecord, Engine, EventKind, EventRecord, MetadataError, Namespace};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
-    BackendNote, LocalHistory, RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version,
-    VolumeSummary, choose_volume, load_newest, recover_events, unreadable, volumes_on_backend,
+    RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version, VolumeSummary, choose_volume,
+    load_newest, recover_events, unreadable, volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::{BackendId, Timestamp};

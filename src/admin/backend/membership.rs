@@ -12,13 +12,12 @@ use serde_json::{Value, json};
 use crate::archive::Shelf;
 use crate::backends::{Backend, BackendSpec, InvalidBackendUrl, public_warning, wrap};
 use crate::config::Config;
-use crate::metadata::{BackendRecord, CopyRecord, EventKind, Namespace};
+use crate::metadata::{BackendRecord, CopyRecord, EventKind};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
-use crate::replication::{BlockSource, Events, Registry, block_of_folder};
-use crate::runtime::failpoint;
+use crate::replication::{BlockSource, block_of_folder};
 use crate::types::{BackendId, Cid};
 use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::known_backend;
@@ -26,7 +25,7 @@ use crate::volume::membership::{Parts, clear};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
-use crate::volume::{aliases, backends, open};
+use crate::volume::{aliases, backends};
 
 /// Contents that are named when they lose their last copy.
 const NAMED: usize = 4096;

@@ -2,7 +2,6 @@
 //! row, the replication core carries it out, and here it is begun, watched and ended.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -12,12 +11,10 @@ use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MoveReport;
-use crate::replication::{Checkpointer, Replicator};
-use crate::runtime::{Shutdown, failpoint};
+use crate::runtime::failpoint;
 use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::{Volume, event};
 use crate::volume::lookup::{known_backend, resolve};
-use crate::volume::membership::Parts;
 use crate::volume::workers::migration::{Mover, STEP, name};
 /// With nothing moved for so long, nothing will.
 const PATIENCE: Duration = Duration::from_secs(30);

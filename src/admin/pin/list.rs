@@ -1,30 +1,19 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
 use crate::admin::files::tree_walk::TreeWalk;
-use crate::metadata::{ContentRecord, CopyState};
-use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
-use crate::protocol::handler::{Progress, ProgressReport};
+use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::pins::What;
 use crate::protocol::released::pins::PinCommand;
-use crate::replication::machine::{Job, Outcome, since};
-use crate::replication::{CopyStatus, PinFilter, PinQuery, ReplicationError, Replicator, ShownPin};
-use crate::types::{BackendId, Cid, FileKind, Ino, cid, hex, printable, printable_path};
+use crate::replication::{PinFilter, PinQuery};
+use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{known_backend, of_vfs, resolve};
+use crate::volume::lookup::{known_backend, resolve};
 
-use super::batch::{Failures, WINDOW, ended};
 use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};
-use super::format::{shown, text_of, with_paths};
-use super::replicate::replicate;
-use super::select::{content_of, each_content, known_form, pinned};
-use super::status::{status, totals};
-use super::verify::verify;
+use super::format::shown;
+use super::select::{content_of, known_form};
 
 /// Entries of the tree that one page looks at.
 pub(crate) const EXAMINED: usize = 4096;

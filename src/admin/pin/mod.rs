@@ -2,7 +2,7 @@
 
 mod batch;
 pub(super) mod cursor;
-mod dispatch;
+pub(crate) mod dispatch;
 pub(super) mod format;
 pub(crate) mod list;
 mod map;

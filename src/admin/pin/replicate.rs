@@ -6,7 +6,6 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 use super::batch::{Failures, WINDOW, ended};
-use super::format::shown;
 use super::select::each_content;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};

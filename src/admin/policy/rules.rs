@@ -10,7 +10,6 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
-use crate::types::cid::sha256;
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::handle::{Volume, event};

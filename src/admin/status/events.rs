@@ -1,18 +1,12 @@
 //! `cairn events`, and the thread that writes, seals and forgets events.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::config::EventsConfig;
-use crate::metadata::{
-    EventKind, EventLog, EventPage, EventQuery, NumberedEvent, PathFinder, Retention,
-};
+use crate::metadata::{EventKind, EventLog, EventPage, EventQuery, NumberedEvent, PathFinder};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::replication::{Alarm, EventFiles, Events};
-use crate::runtime::{Activity, Clock, Shutdown};
+use crate::replication::Alarm;
 use crate::volume::handle::Volume;
 /// Between two looks whether somebody still follows.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);

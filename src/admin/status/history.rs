@@ -1,18 +1,11 @@
 //! `cairn history`, and what is measured for it.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
 use serde_json::{Value, json};
 
-use crate::admin::pin::list::usage;
-use crate::backends::Usage;
-use crate::metadata::{History, HistoryQuery, Metric, Namespace};
+use crate::metadata::{HistoryQuery, Metric};
 use crate::protocol::failure::Failure;
-use crate::replication::{BackendStatus, Registry};
+use crate::protocol::failure::usage;
 use crate::runtime::Clock;
-use crate::types::BackendId;
 use crate::volume::handle::Volume;
 /// A question without `from` is about so many seconds.
 const DAY: i64 = 86_400;

@@ -5,15 +5,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::events;
-use super::stats::stats;
 use super::summary::verdict;
 use crate::admin::backend::migration;
-use crate::admin::checkpoint::checkpoint;
 use crate::types::BackendId;
 use crate::volume::file_names;
 use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, open_folder_warning};
-use crate::volume::workers::eviction;
 use crate::volume::workers::eviction::waits;
 
 /// The fields of `cairn status`. Costs the same whatever the number of files.

@@ -1,9 +1,7 @@
 //! `Command`: every request of release 37b5821 as one enum.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};

@@ -1,14 +1,12 @@
 //! The client side of the control socket.
 
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use serde::Serialize;
 use serde_json::Value;
 
-use super::server::answer;
 use super::wire::{Answer, Extension, Request, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;

@@ -1,8 +1,6 @@
 //! The messages on the control socket, and the path of the socket.
 
 use std::fs::File;
-use std::io::{BufRead, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{CacheState, Evictor};
 use crate::runtime::{Activity, Shutdown, Worker};
