@@ -13,12 +13,12 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{FileKind, Ino};
 use crate::volume::handle::Volume;
-use crate::volume::lookup::names;
+use crate::volume::lookup::split_path;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;
 
 /// `run` executes a command with the owner's rights.
-pub(crate) fn answer(
+pub(crate) fn execute(
     volume: &Volume,
     AsUser { as_user, command }: AsUser,
     run: impl FnOnce(Command) -> Result<Value, Failure>,
@@ -44,7 +44,7 @@ pub(crate) fn answer(
             }
         }
         Command::List { path, .. } => {
-            let (names, what) = names(path)?;
+            let (names, what) = split_path(path)?;
             let top = find_as(volume, &who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
             let record = volume.namespace.inode(top).map_err(failed)?;
             if record.kind == FileKind::Directory
@@ -68,7 +68,7 @@ pub(crate) fn answer(
 
 /// A path's CID depends on everything below it.
 fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<(), Failure> {
-    let (names, what) = names(path)?;
+    let (names, what) = split_path(path)?;
     let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
     if who.may_read_all(&volume.namespace, ino).map_err(failed)? {
         return Ok(());
@@ -85,7 +85,7 @@ fn filter_entry(
     mut entry: Value,
 ) -> Result<Option<Value>, Failure> {
     let path: Vec<u8> = percent_decode_str(entry["href"].as_str().unwrap_or_default()).collect();
-    let (names, what) = names(&path)?;
+    let (names, what) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();
     let ino = match find_as(volume, who, (top, below), LIST, &what) {
         Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => {

@@ -13,9 +13,9 @@ use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::conflicts::{copy_checkpoint, find};
 use crate::volume::create::{prepare_folder, write_settings};
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::identity::Lock;
-use crate::volume::lookup::names;
+use crate::volume::lookup::split_path;
 use crate::volume::options::VolumeMode;
 use crate::volume::rebuild::new_namespace;
 use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
@@ -44,7 +44,7 @@ pub(crate) fn handle(volume: &Volume, request: ConflictRequest) -> Result<Value,
             remove_checkout(&volume.dir, &conflict.id)?;
             volume.checkpointer.discard(&conflict).map_err(failed)?;
             let detail = format!("conflict {} resolved; kept this side", conflict.id);
-            event(volume, EventKind::Recover, "volume", &detail);
+            record_event(volume, EventKind::Recover, "volume", &detail);
             Ok(json!({ "id": conflict.id, "kept": "mine" }))
         }
     }
@@ -116,7 +116,7 @@ fn compare(
     copy_checkpoint(conflict, scratch.path())?;
     let theirs = new_namespace(scratch.path())?;
     load_head(&conflict.head, (&theirs, scratch.path()), true).map_err(failed)?;
-    let (names, shown) = names(path)?;
+    let (names, shown) = split_path(path)?;
     let mut walk =
         Walk { mine: &volume.namespace, theirs: &theirs, limit, found: Comparison::default() };
     let start = [walk.mine, walk.theirs].map(|tree| resolve(tree, &names));

@@ -15,7 +15,7 @@ use crate::volume::handle::Volume;
 use crate::volume::workers::local_gc::Collector;
 
 /// Problems that are listed; the others are counted.
-const LISTED: usize = 1000;
+const MAX_LISTED_PROBLEMS: usize = 1000;
 
 #[derive(Default)]
 struct Report {
@@ -27,14 +27,14 @@ struct Report {
 impl Report {
     fn add(&mut self, problem: String) {
         self.found += 1;
-        if self.listed.len() < LISTED {
+        if self.listed.len() < MAX_LISTED_PROBLEMS {
             self.listed.push(problem);
         }
     }
 
     /// Of a problem that is counted already.
     fn note(&mut self, text: String) {
-        if self.listed.len() < LISTED {
+        if self.listed.len() < MAX_LISTED_PROBLEMS {
             self.listed.push(text);
         }
     }
@@ -58,10 +58,10 @@ pub(crate) fn fsck(
         volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
     report.repaired += if repair { problems } else { 0 };
-    blocks(volume, repair, deep, &mut report, progress)?;
-    contents(volume, deep, &mut report, progress)?;
-    checkpoints(volume, repair, &mut report)?;
-    events(volume, repair, &mut report);
+    check_blocks(volume, repair, deep, &mut report, progress)?;
+    check_contents(volume, deep, &mut report, progress)?;
+    check_checkpoints(volume, repair, &mut report)?;
+    check_events(volume, repair, &mut report);
     let remaining = report.found - report.repaired.min(report.found);
     let answer = json!({
         "problems": report.found, "repaired": report.repaired, "remaining": remaining,
@@ -92,7 +92,7 @@ fn reclaimable(volume: &Volume) -> Option<u64> {
     }
 }
 
-fn blocks(
+fn check_blocks(
     volume: &Volume,
     repair: bool,
     deep: bool,
@@ -130,7 +130,7 @@ fn is_cached(volume: &Volume, record: &ContentRecord) -> bool {
 }
 
 /// Every content must be readable from somewhere.
-fn contents(
+fn check_contents(
     volume: &Volume,
     deep: bool,
     report: &mut Report,
@@ -172,7 +172,7 @@ fn contents(
 }
 
 /// Every event file must be whole.
-fn events(volume: &Volume, repair: bool, report: &mut Report) {
+fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
     let dir = volume.log.dir();
     for file in volume.log.files() {
         let error = match check_event_file(&dir.join(file.name())) {
@@ -197,7 +197,7 @@ fn events(volume: &Volume, repair: bool, report: &mut Report) {
 }
 
 /// The newest local checkpoint must match its CIDs, and load.
-fn checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Failure> {
+fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Failure> {
     let dir = volume.dir.join("checkpoints");
     let mut manifests: Vec<_> = std::fs::read_dir(&dir)
         .map_err(failed)?

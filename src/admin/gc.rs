@@ -15,11 +15,11 @@ use crate::store::CollectReport;
 use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{known_backend, names, of_vfs};
-use crate::volume::workers::backend_gc::{tell, times};
+use crate::volume::lookup::{known_backend, split_path, vfs_failure};
+use crate::volume::workers::backend_gc::{interval_and_grace, report_pass};
 use crate::volume::workers::local_gc::Collector;
 /// Rows of the metadata that one page of the trash looks at.
-const LOOKED_AT: usize = 10_000;
+const MAX_SCANNED_ROWS: usize = 10_000;
 
 /// `cairn gc`.
 pub(crate) fn gc(
@@ -49,8 +49,11 @@ pub(crate) fn gc(
     for (done, id) in ids.iter().enumerate() {
         let what = format!("looked at {id}");
         progress(ProgressReport { what, done: done as u64, total: Some(ids.len() as u64) });
-        let found =
-            if id.is_local() { here(volume, run) } else { there(volume, id, (run, no_grace)) };
+        let found = if id.is_local() {
+            collect_local(volume, run)
+        } else {
+            collect_backend(volume, id, (run, no_grace))
+        };
         match found {
             Ok(value) => places.push(value),
             Err(failure) if ids.len() == 1 => return Err(failure),
@@ -61,7 +64,7 @@ pub(crate) fn gc(
     Ok(json!({ "dry_run": !run, "grace_s": grace_s, "places": places }))
 }
 
-fn here(volume: &Volume, run: bool) -> Result<Value, Failure> {
+fn collect_local(volume: &Volume, run: bool) -> Result<Value, Failure> {
     let collector = Collector::new(volume, volume.shutdown.clone());
     let (blocks, bytes) = collector.survey()?;
     let report = if run {
@@ -72,7 +75,7 @@ fn here(volume: &Volume, run: bool) -> Result<Value, Failure> {
     } else {
         CollectReport::default()
     };
-    let evicted = if run { crate::volume::workers::eviction::make_room(volume)? } else { 0 };
+    let evicted = if run { crate::volume::workers::eviction::evict_now(volume)? } else { 0 };
     Ok(json!({
         "backend": "local", "evicted_bytes": evicted, "dead_blocks": blocks, "dead_bytes": bytes,
         "due_blocks": blocks, "due_bytes": bytes,
@@ -82,7 +85,11 @@ fn here(volume: &Volume, run: bool) -> Result<Value, Failure> {
     }))
 }
 
-fn there(volume: &Volume, id: &BackendId, (run, no_grace): (bool, bool)) -> Result<Value, Failure> {
+fn collect_backend(
+    volume: &Volume,
+    id: &BackendId,
+    (run, no_grace): (bool, bool),
+) -> Result<Value, Failure> {
     let grace_s = if no_grace { 0 } else { volume.upkeep.read().replication.collect_grace_s };
     let grace = Duration::from_secs(grace_s);
     let mode = if run { CollectMode::Delete(grace) } else { CollectMode::Look(grace) };
@@ -96,7 +103,7 @@ fn there(volume: &Volume, id: &BackendId, (run, no_grace): (bool, bool)) -> Resu
         report.released_copies += first.released_copies;
     }
     if run {
-        tell(&volume.events, id, &report);
+        report_pass(&volume.events, id, &report);
     }
     let mut value = serde_json::to_value(&report).map_err(failed)?;
     value["backend"] = json!(id);
@@ -134,7 +141,7 @@ pub(crate) fn trash_list(
                 break;
             }
         }
-        if found.len() >= limit || looked_at >= LOOKED_AT {
+        if found.len() >= limit || looked_at >= MAX_SCANNED_ROWS {
             break true;
         }
     };
@@ -157,11 +164,11 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
         let text = format!("{root} is not known here (any more); `cairn trash ls` shows what is");
         Failure::new(ErrorCode::NotFound, text)
     })?;
-    let (mut parents, what) = names(path)?;
+    let (mut parents, what) = split_path(path)?;
     let name = parents
         .pop()
         .ok_or_else(|| Failure::new(ErrorCode::Usage, "a file needs a new name, not the root"))?;
-    let parent = volume.vfs.resolve(&parents).map_err(|e| of_vfs(e, &what))?;
+    let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &what))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
         let text = format!("{what} exists already: name a path that does not");
         return Err(Failure::new(ErrorCode::Usage, text));
@@ -194,13 +201,15 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
     };
     let times = SetAttributes::default();
     let making = volume.vfs.begin_making(parent, &name);
-    making.graft(parent, &name, &node, &times, &[], Some(content)).map_err(|e| of_vfs(e, &what))?;
+    making
+        .graft(parent, &name, &node, &times, &[], Some(content))
+        .map_err(|e| vfs_failure(e, &what))?;
     drop(making);
     volume.namespace.engine().persist().map_err(failed)?;
     let there = |state: CopyState| record.copies.iter().filter(move |c| c.state == state).count();
     Ok(json!({
         "path": what, "cid": root.to_string(), "size": record.size,
-        "copies_elsewhere": there(CopyState::Verified) + there(CopyState::Claimed),
+        "copies_elsewhere": collect_backend(CopyState::Verified) + collect_backend(CopyState::Claimed),
     }))
 }
 
@@ -212,8 +221,14 @@ mod tests {
     fn backends_are_collected_by_themselves_unless_the_user_says_otherwise() {
         let day = Duration::from_hours(24);
         let config = ReplicationConfig::default();
-        assert_eq!(times(&config), Some((day, day)));
-        assert_eq!(times(&ReplicationConfig { automatic: false, ..config.clone() }), None);
-        assert_eq!(times(&ReplicationConfig { collect_interval_s: 0, ..config }), None);
+        assert_eq!(interval_and_grace(&config), Some((day, day)));
+        assert_eq!(
+            interval_and_grace(&ReplicationConfig { automatic: false, ..config.clone() }),
+            None
+        );
+        assert_eq!(
+            interval_and_grace(&ReplicationConfig { collect_interval_s: 0, ..config }),
+            None
+        );
     }
 }

@@ -6,8 +6,8 @@ use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::printable_path;
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, event};
-use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::handle::{Volume, record_event};
+use crate::volume::lookup::{resolve, vfs_failure};
 
 /// Part of a limit in percent, rounded up: 100 is reached at the limit only.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
@@ -36,7 +36,7 @@ pub(crate) fn set(
     inodes: Option<u64>,
 ) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_at(ino).map_err(|e| of_vfs(e.into(), &what))?;
+    let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &what))?;
     let known = all.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
     let known = known.unwrap_or_default();
     let limit = |given: Option<u64>, known| given.map_or(known, |n| Some(n).filter(|n| *n > 0));
@@ -48,15 +48,15 @@ pub(crate) fn set(
         );
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    let set = volume.vfs.set_quota(ino, limits).map_err(|e| of_vfs(e, &what))?;
-    event(volume, EventKind::QuotaSet, &what, &limits.to_string());
+    let set = volume.vfs.set_quota(ino, limits).map_err(|e| vfs_failure(e, &what))?;
+    record_event(volume, EventKind::QuotaSet, &what, &limits.to_string());
     show_one(volume, &set)
 }
 
 /// The quotas that hold at a path, the nearest first.
 pub(crate) fn show(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_at(ino).map_err(|e| of_vfs(e.into(), &what))?;
+    let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &what))?;
     let quotas: Result<Vec<Value>, Failure> = all.iter().map(|q| show_one(volume, q)).collect();
     Ok(json!({ "path": what, "quotas": quotas? }))
 }
@@ -64,7 +64,7 @@ pub(crate) fn show(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
 /// The quotas at and below a path.
 pub(crate) fn list(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_below(ino).map_err(|e| of_vfs(e.into(), &what))?;
+    let all = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &what))?;
     let quotas: Result<Vec<Value>, Failure> = all.iter().map(|q| show_one(volume, q)).collect();
     Ok(json!({ "path": what, "quotas": quotas? }))
 }
@@ -77,9 +77,9 @@ pub(crate) fn remove(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
             let text = format!("{what} has no quota of its own; `cairn quota ls` lists them");
             Failure::new(ErrorCode::NotFound, text)
         }
-        other => of_vfs(other, &what),
+        other => vfs_failure(other, &what),
     })?;
-    event(volume, EventKind::QuotaRemoved, &what, "");
+    record_event(volume, EventKind::QuotaRemoved, &what, "");
     Ok(json!({ "path": what }))
 }
 

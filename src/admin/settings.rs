@@ -11,8 +11,8 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MachineOptions;
-use crate::volume::handle::{Volume, event};
-use crate::volume::settings::{grace, tell};
+use crate::volume::handle::{Volume, record_event};
+use crate::volume::settings::{apply_to_machine, offline_grace};
 
 /// The volume's policy, and how copies are kept.
 pub(crate) fn show(volume: &Volume) -> Value {
@@ -32,13 +32,13 @@ pub(crate) fn set(
 ) -> Result<Value, Failure> {
     if !policy.is_empty() {
         // Refused before anything is changed.
-        rules::changed(volume, policy)?;
+        rules::changed_policy(volume, policy)?;
     }
     let later: Vec<&String> = values.keys().filter(|key| !Upkeep::has(key)).collect();
     if !values.is_empty() {
         for key in change(volume, values)? {
             let value = values.get(&key).map_or("", String::as_str);
-            event(volume, EventKind::SettingChanged, &key, value);
+            record_event(volume, EventKind::SettingChanged, &key, value);
         }
     }
     let mut shown = match policy {
@@ -63,8 +63,8 @@ fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<Stri
     })?;
     *now = config.upkeep();
     let mut told = Ok(());
-    let grace = grace(&now.replication);
-    volume.replicator.set_times(grace, |options| told = tell(&now, options));
+    let grace = offline_grace(&now.replication);
+    volume.replicator.set_times(grace, |options| told = apply_to_machine(&now, options));
     told.map_err(failed)?;
     Ok(changed)
 }
@@ -76,12 +76,12 @@ mod tests {
     #[test]
     fn by_hand_nothing_is_given_up_read_back_or_sampled() {
         let (mut upkeep, mut options) = (Upkeep::default(), MachineOptions::default());
-        tell(&upkeep, &mut options).unwrap();
-        assert_eq!(grace(&upkeep.replication), Duration::from_mins(15));
+        apply_to_machine(&upkeep, &mut options).unwrap();
+        assert_eq!(offline_grace(&upkeep.replication), Duration::from_mins(15));
         assert_eq!((options.sample_contents, options.scrub_period.as_secs()), (64, 30 * 86_400));
         upkeep.replication.automatic = false;
-        tell(&upkeep, &mut options).unwrap();
-        assert_eq!(grace(&upkeep.replication), Duration::MAX);
+        apply_to_machine(&upkeep, &mut options).unwrap();
+        assert_eq!(offline_grace(&upkeep.replication), Duration::MAX);
         assert_eq!((options.sample_contents, options.scrub_period), (0, Duration::MAX));
     }
 }

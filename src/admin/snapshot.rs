@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use super::backup::transfer::make_new;
+use super::backup::transfer::create_atomically;
 use super::files::tree::each_file;
 use crate::metadata::{EventKind, MetadataError, SnapshotNote, TreeCounts};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -13,14 +13,14 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::types::{Ino, Name, printable};
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, event};
-use crate::volume::lookup::{names, of_vfs, resolve};
+use crate::volume::handle::{Volume, record_event};
+use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// Carries out a command about snapshots.
-pub(crate) fn carry_out(
+pub(crate) fn execute(
     volume: &Volume,
     command: &SnapshotCommand,
     progress: Progress<'_>,
@@ -29,7 +29,8 @@ pub(crate) fn carry_out(
         SnapshotCommand::Create { name, path } => create(volume, name.as_deref(), path, progress),
         SnapshotCommand::List => {
             let all = volume.namespace.snapshots().map_err(failed)?;
-            let all: Vec<Value> = all.iter().map(|(name, _, note)| shown(name, note)).collect();
+            let all: Vec<Value> =
+                all.iter().map(|(name, _, note)| snapshot_json(name, note)).collect();
             Ok(json!({ "snapshots": all }))
         }
         SnapshotCommand::Show { name } => show(volume, name),
@@ -38,7 +39,7 @@ pub(crate) fn carry_out(
     }
 }
 
-fn shown(name: &Name, note: &SnapshotNote) -> Value {
+fn snapshot_json(name: &Name, note: &SnapshotNote) -> Value {
     json!({
         "name": printable(&String::from_utf8_lossy(name.as_bytes())),
         "created": humantime::format_rfc3339_seconds(note.created.to_system()).to_string(),
@@ -60,7 +61,7 @@ fn name_of(text: &str) -> Result<Name, Failure> {
 }
 
 /// Tells how many files are done, and ends with the volume.
-fn counted<'c>(
+fn progress_reporter<'c>(
     volume: &'c Volume,
     progress: Progress<'c>,
 ) -> impl FnMut(&TreeCounts) -> Result<(), MetadataError> + 'c {
@@ -83,7 +84,7 @@ fn create(
     let text = name.map_or_else(|| now.replace(':', "-"), str::to_owned);
     let name = name_of(&text)?;
     let (top, what) = resolve(volume, path)?;
-    let made = volume.vfs.create_snapshot(&name, top, &mut counted(volume, progress));
+    let made = volume.vfs.create_snapshot(&name, top, &mut progress_reporter(volume, progress));
     let note = made.map_err(|error| match error {
         VfsError::Metadata(MetadataError::Exists) => {
             let text = format!("there is a snapshot `{text}` already: choose another name");
@@ -96,10 +97,10 @@ fn create(
             let text = format!("{what} is no directory: name the one that it is in");
             Failure::new(ErrorCode::Usage, text)
         }
-        error => of_vfs(error, &what),
+        error => vfs_failure(error, &what),
     })?;
-    event(volume, EventKind::SnapshotCreated, &text, &note.path);
-    Ok(shown(&name, &note))
+    record_event(volume, EventKind::SnapshotCreated, &text, &note.path);
+    Ok(snapshot_json(&name, &note))
 }
 
 fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote), Failure> {
@@ -120,7 +121,7 @@ fn show(volume: &Volume, text: &str) -> Result<Value, Failure> {
         alone += record.filter(|record| record.refs == 1).map_or(0, |record| record.size);
         Ok(ControlFlow::Continue(()))
     })?;
-    let mut value = shown(&name, &note);
+    let mut value = snapshot_json(&name, &note);
     value["alone_bytes"] = json!(alone);
     Ok(value)
 }
@@ -132,9 +133,9 @@ fn remove(volume: &Volume, text: &str) -> Result<Value, Failure> {
             let text = format!("a file of the snapshot `{text}` is open: close it, and try again");
             Failure::new(ErrorCode::Busy, text)
         }
-        error => of_vfs(error, text),
+        error => vfs_failure(error, text),
     })?;
-    event(volume, EventKind::SnapshotRemoved, text, "");
+    record_event(volume, EventKind::SnapshotRemoved, text, "");
     Ok(json!({ "removed": text }))
 }
 
@@ -146,15 +147,16 @@ fn restore(
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let (_, top, _) = find(volume, text)?;
-    let (inside, what) = names(path)?;
+    let (inside, what) = split_path(path)?;
     let source = inside
         .iter()
         .try_fold(top, |at, name| volume.namespace.lookup(at, name).map(|dentry| dentry.ino));
-    let source = source.map_err(|error| of_vfs(error.into(), &format!("{what} in `{text}`")))?;
+    let source =
+        source.map_err(|error| vfs_failure(error.into(), &format!("{what} in `{text}`")))?;
     let spool = Spool::new(&volume.dir).map_err(failed)?;
-    let (counts, to) = make_new(volume, to, spool, |making, place| {
-        let copied = making.copy_tree(source, place, &mut counted(volume, progress));
-        copied.map_err(|error| of_vfs(error, "restore"))
+    let (counts, to) = create_atomically(volume, to, spool, |making, place| {
+        let copied = making.copy_tree(source, place, &mut progress_reporter(volume, progress));
+        copied.map_err(|error| vfs_failure(error, "restore"))
     })?;
     let TreeCounts { files, directories, bytes } = counts;
     Ok(json!({ "path": to, "files": files, "directories": directories, "bytes": bytes }))

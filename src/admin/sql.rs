@@ -13,31 +13,31 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::handle::Volume;
 
 /// How often who waits for its turn is looked after.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether there is no such process any more. 0: one that we cannot see.
-fn is_gone(pid: i32) -> bool {
+fn has_exited(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
 /// Answers one question after the other: each reads whole tables, and has a database of its own.
 #[derive(Default)]
-pub(crate) struct Questions(Mutex<()>);
+pub(crate) struct SqlRunner(Mutex<()>);
 
-impl Questions {
-    /// `asker`: the process that waits; the question ends with it.
-    pub fn ask(
+impl SqlRunner {
+    /// `client_pid`: the process that waits; the question ends with it.
+    pub fn query(
         &self,
         volume: &Volume,
         sql: &str,
         (limit, seconds): (u32, u32),
-        asker: i32,
+        client_pid: i32,
     ) -> Result<Value, Failure> {
         let until = Instant::now() + Duration::from_secs(seconds.into());
-        let is_over: IsOver = Arc::new(move || Instant::now() >= until || is_gone(asker));
-        let _turn = loop {
-            if let Some(turn) = self.0.try_lock_for(LOOK) {
-                break turn;
+        let is_over: IsOver = Arc::new(move || Instant::now() >= until || has_exited(client_pid));
+        let _guard = loop {
+            if let Some(guard) = self.0.try_lock_for(POLL_INTERVAL) {
+                break guard;
             }
             if is_over() {
                 return Err(Failure::new(

@@ -6,16 +6,16 @@ use std::sync::atomic::Ordering;
 use serde_json::{Value, json};
 
 use super::gateway::GatewayRequest;
-use super::state::Commands;
+use super::state::DaemonState;
 use super::unmount::{remount, umount};
-use crate::admin::backend::migration::Manner;
+use crate::admin::backend::migration::MigrationOptions;
 use crate::admin::backend::{drain, heal, loss, membership, migration};
 use crate::admin::backup::transfer;
 use crate::admin::checkpoint::{checkpoint, fetch_all};
 use crate::admin::files::access::may_reach;
 use crate::admin::files::info::{info, sync};
 use crate::admin::files::listing;
-use crate::admin::files::upload::{Sent, SentArchive, remove};
+use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::fsck::fsck;
 use crate::admin::pin::queue;
 use crate::admin::policy::{preview, rules};
@@ -28,12 +28,12 @@ use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::released::command::Command;
-use crate::volume::handle::event;
-use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::handle::record_event;
+use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::workers::hooks;
 
-impl Commands {
-    fn carry_out(
+impl DaemonState {
+    fn execute(
         &self,
         command: Command,
         client: i32,
@@ -48,7 +48,7 @@ impl Commands {
             }
             Command::Cid { path } => {
                 let (ino, what) = resolve(&volume, &path)?;
-                let link = volume.vfs.link_of(ino).map_err(|e| of_vfs(e, &what))?;
+                let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &what))?;
                 Ok(json!({ "cid": link.cid.to_string() }))
             }
             Command::Sync { path } => sync(&volume, &path, progress),
@@ -76,19 +76,19 @@ impl Commands {
                 transfer::export_backend(&volume, &id, out, version, progress)
             }
             Command::BackendReplace { old, url, wait, stop } => {
-                let manner = Manner { wait, dry_run: false, stop };
+                let options = MigrationOptions { wait, dry_run: false, stop };
                 let (pair, at) = ((old.as_str(), url.as_deref()), self.mountpoint.as_deref());
-                migration::replace(&volume, pair, at, manner, progress)
+                migration::replace(&volume, pair, at, options, progress)
             }
             Command::BackendRebalance { wait, dry_run, stop } => {
-                migration::rebalance(&volume, Manner { wait, dry_run, stop }, progress)
+                migration::rebalance(&volume, MigrationOptions { wait, dry_run, stop }, progress)
             }
             Command::Migrate { from, to, path, wait, dry_run, stop } => {
-                let manner = Manner { wait, dry_run, stop };
-                migration::migrate(&volume, (&from, &to), path.as_deref(), manner, progress)
+                let options = MigrationOptions { wait, dry_run, stop };
+                migration::migrate(&volume, (&from, &to), path.as_deref(), options, progress)
             }
             Command::Query { sql, limit, seconds } => {
-                self.questions.ask(&volume, &sql, (limit, seconds), client)
+                self.sql.query(&volume, &sql, (limit, seconds), client)
             }
             Command::SimulateLoss { ids } => loss::simulate(&volume, &ids, progress),
             Command::Heal { backend, path, wait } => {
@@ -104,7 +104,7 @@ impl Commands {
             Command::PolicyExplain { path } => rules::explain(&volume, &path),
             Command::PolicyShow { path, .. } => {
                 let (ino, what) = resolve(&volume, path.as_deref().unwrap_or_default())?;
-                let policy = volume.vfs.policy_of(ino).map_err(|e| of_vfs(e, &what))?;
+                let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &what))?;
                 Ok(json!({ "policy": policy.to_string(), "values": policy }))
             }
             Command::PolicySet { path: None, text, dry_run: true } => {
@@ -120,12 +120,12 @@ impl Commands {
             Command::PolicySet { path: None, text, .. } => {
                 rules::set_volume(&volume, &text, progress)
             }
-            Command::Pin { pin } => crate::admin::pin::dispatch::carry_out(&volume, &pin, progress),
-            Command::Queue { queue } => queue::carry_out(&volume, &queue, progress),
+            Command::Pin { pin } => crate::admin::pin::dispatch::execute(&volume, &pin, progress),
+            Command::Queue { queue } => queue::execute(&volume, &queue, progress),
             Command::Requests { request } => {
-                self.requests.carry_out(&volume, &self.through, request)
+                self.requests.execute(&volume, &self.name_editor, request)
             }
-            Command::Snapshot { snapshot } => snapshot::carry_out(&volume, &snapshot, progress),
+            Command::Snapshot { snapshot } => snapshot::execute(&volume, &snapshot, progress),
             Command::QuotaSet { path, bytes, inodes } => quota::set(&volume, &path, bytes, inodes),
             Command::QuotaShow { path } => quota::show(&volume, &path),
             Command::QuotaList { path } => quota::list(&volume, &path),
@@ -146,7 +146,7 @@ impl Commands {
             Command::Fsck { repair, deep } => fsck(&volume, repair, deep, progress),
             Command::Events { query, .. } => events::page(&volume, &query),
             Command::History { metrics, from, to, points } => {
-                history::ask(&volume, &metrics, (from, to), points)
+                history::query(&volume, &metrics, (from, to), points)
             }
             // A stream.
             Command::Gateway { .. } | Command::Http { .. } => {
@@ -166,24 +166,24 @@ impl Commands {
             Command::Umount { force, timeout_s } => {
                 let mountpoint = self.mountpoint.as_deref();
                 let answer = umount(&volume, mountpoint, force, timeout_s, progress)?;
-                self.ending.begin();
+                self.stop_signal.begin();
                 Ok(answer)
             }
         }
     }
 }
 
-impl Handler for Commands {
+impl Handler for DaemonState {
     fn handle(
         &self,
         command: Command,
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
-        let asks = command == Command::Status;
-        let answer = self.carry_out(command, client, progress);
-        if !asks {
-            self.ended.fetch_add(1, Ordering::Release);
+        let is_status = command == Command::Status;
+        let answer = self.execute(command, client, progress);
+        if !is_status {
+            self.completed_commands.fetch_add(1, Ordering::Release);
         }
         answer
     }
@@ -193,18 +193,18 @@ impl Handler for Commands {
             let request =
                 serde_json::from_value(request).map_err(crate::protocol::failure::usage)?;
             let run = |command| self.handle(command, 0, &mut |_| {});
-            return as_user::answer(self.volume()?.as_ref(), request, run);
+            return as_user::execute(self.volume()?.as_ref(), request, run);
         }
         let request = serde_json::from_value(request).map_err(crate::protocol::failure::usage)?;
         let answer = conflict::handle(self.volume()?.as_ref(), request);
-        self.ended.fetch_add(1, Ordering::Release);
+        self.completed_commands.fetch_add(1, Ordering::Release);
         answer
     }
 
     fn seen(&self) -> Option<Seen> {
         let volume = self.volume().ok()?;
-        let ended = self.ended.load(Ordering::Acquire);
-        Some([ended, volume.namespace.commits(), volume.vfs.changes()])
+        let completed_commands = self.completed_commands.load(Ordering::Acquire);
+        Some([completed_commands, volume.namespace.commits(), volume.vfs.changes()])
     }
 
     fn stream(
@@ -233,23 +233,23 @@ impl Handler for Commands {
     ) -> Result<Box<dyn Upload>, Failure> {
         let volume = self.volume()?;
         may_reach(&volume, access, path)?;
-        Sent::begin(volume, Arc::clone(&self.through), (path, access), expected)
+        FileUpload::begin(volume, Arc::clone(&self.name_editor), (path, access), expected)
     }
 
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
-        SentArchive::begin(self.volume()?, path)
+        ArchiveUpload::begin(self.volume()?, path)
     }
 
     fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
         let volume = self.volume()?;
         may_reach(&volume, access, path)?;
-        remove(&volume, &self.through, (path, access), expected)
+        remove(&volume, &self.name_editor, (path, access), expected)
     }
 
     fn audit(&self, who: &str, what: &str, outcome: &str) {
         let volume = self.volume.lock().clone();
         if let Some(volume) = volume {
-            event(&volume, EventKind::HttpChange, what, &format!("{who}: {outcome}"));
+            record_event(&volume, EventKind::HttpChange, what, &format!("{who}: {outcome}"));
         }
     }
 }

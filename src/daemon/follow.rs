@@ -5,24 +5,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 
-use super::state::Commands;
-use crate::admin::status::events::{LOOK, PAGE, event_json, known, query_with_paths};
+use super::state::DaemonState;
+use crate::admin::status::events::{
+    FOLLOW_POLL_INTERVAL, PAGE, event_json, query_with_paths, validate_query,
+};
 use crate::metadata::EventQuery;
 use crate::protocol::failure::{ErrorCode, Failure};
 
 /// Who follows at a time: each has a thread.
-const FOLLOWERS: usize = 8;
+const MAX_FOLLOWERS: usize = 8;
 
 /// One of those who follow.
-pub(crate) struct Follower<'c>(pub &'c AtomicUsize);
+pub(crate) struct SlotGuard<'c>(pub &'c AtomicUsize);
 
-impl Drop for Follower<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-impl Commands {
+impl DaemonState {
     /// Sends the events of a page, and then each that comes, until nobody listens
     /// or the volume is unmounted. Holds the volume only while it reads a page.
     pub(crate) fn follow(
@@ -30,15 +32,15 @@ impl Commands {
         query: &EventQuery,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Result<Value, Failure> {
-        known(query)?;
+        validate_query(query)?;
         if self.volume.lock().as_ref().is_some_and(|volume| !volume.is_served()) {
             let text = "nothing happens on a volume that is not mounted: `cairn mount` it first, or leave --follow out";
             return Err(Failure::new(ErrorCode::Usage, text));
         }
         let before = self.followers.fetch_add(1, Ordering::AcqRel);
-        let _one = Follower(&self.followers);
-        if before >= FOLLOWERS {
-            let text = format!("{FOLLOWERS} programs follow already; end one of them");
+        let _one = SlotGuard(&self.followers);
+        if before >= MAX_FOLLOWERS {
+            let text = format!("{MAX_FOLLOWERS} programs follow already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         let mut query = query.clone();
@@ -59,7 +61,7 @@ impl Commands {
             query.after = Some(page.next);
             query.limit = PAGE;
             if !page.more || page.events.is_empty() {
-                events.wait_beyond(page.next, LOOK);
+                events.wait_beyond(page.next, FOLLOW_POLL_INTERVAL);
             }
             drop(events);
             if !item(None) {

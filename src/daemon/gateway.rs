@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::public_cids::PublicCids;
-use super::state::Commands;
+use super::state::DaemonState;
 use crate::admin::files::access::principal;
 use crate::admin::files::names::found;
 use crate::backends::{BackendError, ErrorKind};
@@ -33,17 +33,17 @@ use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
 use crate::volume::handle::Volume;
 
 /// Gateways of a volume at a time.
-const GATEWAYS: usize = 4;
+const MAX_GATEWAYS: usize = 4;
 /// Blocks that are brought from backends at a time.
-const BRINGING: usize = 16;
+const MAX_CONCURRENT_FETCHES: usize = 16;
 /// What no place has is not asked for again for so long.
-const UNKNOWN_FOR: Duration = Duration::from_mins(1);
+const NEGATIVE_CACHE_TTL: Duration = Duration::from_mins(1);
 /// So many of them.
-const UNKNOWN: usize = 10_000;
+const NEGATIVE_CACHE_ENTRIES: usize = 10_000;
 /// Links of one path.
-const LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
-fn ending() -> BackendError {
+fn unmounting_error() -> BackendError {
     BackendError::new(ErrorKind::Unavailable, "the volume is being unmounted")
 }
 
@@ -52,23 +52,23 @@ pub(super) fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError
 }
 
 /// Blocks of a volume, from wherever they are good.
-struct Blocks {
+struct BlockSource {
     volume: Weak<Volume>,
-    bringing: Arc<Semaphore>,
+    fetch_permits: Arc<Semaphore>,
     /// What was nowhere, and when: whoever makes CIDs up costs no more than that.
     unknown: Arc<Cache<Cid, Instant>>,
 }
 
-fn nowhere(id: &Cid) -> BackendError {
+fn block_not_found(id: &Cid) -> BackendError {
     BackendError::new(ErrorKind::NotFound, format!("the volume has no block {id}"))
 }
 
-fn bring(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
+fn fetch_block(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
     volume.replicator.fetch(id).map_err(|error| match error {
         ReplicationError::NoGoodCopy { .. } => {
             let is_up = |state| matches!(state, BackendState::Up | BackendState::ReadOnly);
             if volume.registry.statuses().iter().all(|status| is_up(status.state)) {
-                return nowhere(id);
+                return block_not_found(id);
             }
             let message = format!("block {id} is not here, and not every backend answers");
             BackendError::new(ErrorKind::Unavailable, message)
@@ -78,17 +78,17 @@ fn bring(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
 }
 
 #[async_trait]
-impl Source for Blocks {
+impl Source for BlockSource {
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
-        if self.unknown.get(id).is_some_and(|since| since.elapsed() < UNKNOWN_FOR) {
-            return Err(nowhere(id));
+        if self.unknown.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
+            return Err(block_not_found(id));
         }
         let (weak, id, unknown) = (Weak::clone(&self.volume), *id, Arc::clone(&self.unknown));
-        let turns = Arc::clone(&self.bringing);
-        let turn = turns.acquire_owned().await.map_err(|_| ending())?;
+        let permits = Arc::clone(&self.fetch_permits);
+        let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
-            let _turn = turn;
-            let answer = bring(&*upgrade(&weak)?, &id);
+            let _permit = permit;
+            let answer = fetch_block(&*upgrade(&weak)?, &id);
             if answer.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
                 unknown.insert(id, Instant::now());
             }
@@ -105,13 +105,13 @@ impl Source for Blocks {
 }
 
 /// The tree as it is now.
-struct Files {
+struct FileTree {
     volume: Weak<Volume>,
     /// For whom.
     access: Access,
 }
 
-pub(super) fn of_vfs(error: VfsError) -> BackendError {
+pub(super) fn backend_error(error: VfsError) -> BackendError {
     let kind = match Errno::from_raw_os_error(error.errno().0) {
         Errno::NOENT | Errno::NOTDIR | Errno::STALE => ErrorKind::NotFound,
         Errno::ACCESS | Errno::PERM => ErrorKind::Denied,
@@ -124,8 +124,8 @@ pub(super) fn of_vfs(error: VfsError) -> BackendError {
     BackendError::new(kind, message)
 }
 
-impl Files {
-    fn who(&self) -> Result<Principal, BackendError> {
+impl FileTree {
+    fn principal(&self) -> Result<Principal, BackendError> {
         principal(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why.message))
     }
 
@@ -143,8 +143,8 @@ impl Files {
         node: (Ino, &InodeRecord),
         wanted: u32,
     ) -> Result<(), BackendError> {
-        let may = self.who()?.may(&volume.namespace, node, wanted);
-        if may.map_err(|error| of_vfs(error.into()))? { Ok(()) } else { Err(self.denied()) }
+        let may = self.principal()?.may(&volume.namespace, node, wanted);
+        if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
     /// What [`Tree::quick`] answers; any refusal is an error that nobody reads.
@@ -175,7 +175,8 @@ impl Files {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
         };
-        let (mut at, mut record) = (Ino::ROOT, volume.vfs.attributes(Ino::ROOT).map_err(of_vfs)?);
+        let (mut at, mut record) =
+            (Ino::ROOT, volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?);
         let (mut todo, mut above, mut links) = (parts(path), Vec::new(), 0);
         while let Some(part) = todo.pop() {
             if part.is_empty() || part == b"." {
@@ -187,7 +188,7 @@ impl Files {
             if part == b".." {
                 // Nothing of this machine is above.
                 at = above.pop().ok_or_else(none)?;
-                record = volume.vfs.attributes(at).map_err(of_vfs)?;
+                record = volume.vfs.attributes(at).map_err(backend_error)?;
                 continue;
             }
             self.may(volume, (at, &record), Principal::SEARCH)?;
@@ -196,11 +197,11 @@ impl Files {
             }
             let name = Name::new(part).map_err(|_| none())?;
             let found = volume.vfs.namespace().lookup(at, &name);
-            let found = found.map_err(|error| of_vfs(error.into()))?.ino;
-            let next = volume.vfs.attributes(found).map_err(of_vfs)?;
+            let found = found.map_err(|error| backend_error(error.into()))?.ino;
+            let next = volume.vfs.attributes(found).map_err(backend_error)?;
             if next.kind == FileKind::Symlink {
                 links += 1;
-                if links > LINKS || next.target.starts_with(b"/") {
+                if links > MAX_SYMLINKS || next.target.starts_with(b"/") {
                     let message = "the link leads out of the volume, or in a circle";
                     return Err(BackendError::new(ErrorKind::NotFound, message));
                 }
@@ -214,7 +215,7 @@ impl Files {
     }
 }
 
-impl Tree for Files {
+impl Tree for FileTree {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
@@ -228,7 +229,7 @@ impl Tree for Files {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
         self.may(&volume, (ino, &record), Principal::READ | Principal::SEARCH)?;
-        let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(of_vfs)?;
+        let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(backend_error)?;
         let listed = entries.into_iter().map(|entry| {
             let is_link = entry.name == b"." || entry.name == b"..";
             let found = if is_link || entry.name.starts_with(HIDDEN.as_bytes()) {
@@ -248,15 +249,15 @@ impl Tree for Files {
     fn open(&self, found: &Found) -> Result<Arc<dyn Opened>, BackendError> {
         let volume = upgrade(&self.volume)?;
         let options = OpenOptions::default();
-        let id = volume.vfs.open_file(Ino(found.inode), options).map_err(of_vfs)?;
+        let id = volume.vfs.open_file(Ino(found.inode), options).map_err(backend_error)?;
         Ok(Arc::new(OpenFile { volume: Weak::clone(&self.volume), id }))
     }
 
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
         let volume = upgrade(&self.volume)?;
-        let cid = volume.vfs.link_of(Ino(found.inode)).map_err(of_vfs)?.cid;
-        let may = self.who()?.may_read_all(&volume.namespace, Ino(found.inode));
-        if may.map_err(|error| of_vfs(error.into()))? {
+        let cid = volume.vfs.link_of(Ino(found.inode)).map_err(backend_error)?.cid;
+        let may = self.principal()?.may_read_all(&volume.namespace, Ino(found.inode));
+        if may.map_err(|error| backend_error(error.into()))? {
             return Ok(cid);
         }
         // Its nodes name what is private by CID, and whoever knows one gets the content.
@@ -291,7 +292,7 @@ impl Opened for OpenFile {
     fn read(&self, offset: u64, most: usize) -> Result<Bytes, BackendError> {
         let volume = upgrade(&self.volume)?;
         let mut data = vec![0; most];
-        let len = volume.vfs.read(self.id, offset, &mut data).map_err(of_vfs)?;
+        let len = volume.vfs.read(self.id, offset, &mut data).map_err(backend_error)?;
         data.truncate(len);
         Ok(data.into())
     }
@@ -309,17 +310,17 @@ impl Drop for OpenFile {
 
 /// What a volume has: its blocks, and the files that somebody may read.
 pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
-    let source = Arc::new(Blocks {
+    let source = Arc::new(BlockSource {
         volume: Weak::clone(&volume),
-        bringing: Arc::new(Semaphore::new(BRINGING)),
-        unknown: Arc::new(Cache::new(UNKNOWN)),
+        fetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_FETCHES)),
+        unknown: Arc::new(Cache::new(NEGATIVE_CACHE_ENTRIES)),
     });
-    Gateway { source, tree: Some(Arc::new(Files { volume, access })) }
+    Gateway { source, tree: Some(Arc::new(FileTree { volume, access })) }
 }
 
 /// Admits the CIDs of what anyone may read by path.
 fn public_cids(volume: Weak<Volume>, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
-    let tree = Arc::new(Files { volume: Weak::clone(&volume), access: Access::Others });
+    let tree = Arc::new(FileTree { volume: Weak::clone(&volume), access: Access::Others });
     Arc::new(PublicCids::new(volume, tree, blocks))
 }
 
@@ -332,7 +333,7 @@ pub(super) struct GatewayRequest<'r> {
     pub all: bool,
 }
 
-impl Commands {
+impl DaemonState {
     /// Serves until nobody listens to `item` or the volume is unmounted. Holds the volume
     /// only while something of it is read.
     pub(super) fn gateway(
@@ -345,9 +346,9 @@ impl Commands {
             Failure::new(ErrorCode::Usage, text)
         })?;
         let before = self.gateways.fetch_add(1, Ordering::AcqRel);
-        let _one = super::follow::Follower(&self.gateways);
-        if before >= GATEWAYS {
-            let text = format!("{GATEWAYS} gateways serve already; end one of them");
+        let _one = super::follow::SlotGuard(&self.gateways);
+        if before >= MAX_GATEWAYS {
+            let text = format!("{MAX_GATEWAYS} gateways serve already; end one of them");
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         let volume = self.volume.lock().as_ref().map(Arc::downgrade);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::gateway::gateway_of;
 use super::pin_requests;
-use super::state::Commands;
+use super::state::DaemonState;
 use crate::api;
 use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
 use crate::metadata::EventKind;
@@ -21,12 +21,12 @@ use crate::protocol::handler::Handler;
 use crate::protocol::released::tokens::TokenCommand;
 use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 
 /// How long an address that is in use is waited for.
-const HANDOVER: Duration = Duration::from_secs(2);
+const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a client that may have gone is looked for.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
@@ -67,7 +67,7 @@ fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
 fn wait_for_address(listen: SocketAddr) {
     let (start, pause) = (Instant::now(), Shutdown::default());
     while TcpListener::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        && start.elapsed() < HANDOVER
+        && start.elapsed() < ADDRESS_IN_USE_TIMEOUT
         && !pause.wait(Duration::from_millis(50))
     {}
 }
@@ -77,7 +77,7 @@ fn wait_for_address(listen: SocketAddr) {
 /// # Errors
 /// `Usage` for what would let strangers in; of certificates and the network.
 pub(super) fn start(
-    commands: &Arc<Commands>,
+    daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
     listen: Option<SocketAddr>,
 ) -> Result<Option<JoinHandle<()>>, Failure> {
@@ -86,21 +86,21 @@ pub(super) fn start(
     else {
         return Ok(None);
     };
-    let (thread, url) = listen_at(commands, volume, listen, &Shutdown::default())?;
-    *commands.url.lock() = Some(url);
+    let (thread, url) = listen_at(daemon_state, volume, listen, &Shutdown::default())?;
+    *daemon_state.url.lock() = Some(url);
     Ok(Some(thread))
 }
 
 /// Answers there until `ended` or the volume is being closed; the address for browsers.
 fn listen_at(
-    commands: &Arc<Commands>,
+    daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
     listen: SocketAddr,
     ended: &Shutdown,
 ) -> Result<(JoinHandle<()>, String), Failure> {
     let config = &volume.config.http;
     let serve = Serve { listen, tls: config.tls(), tokens: None, insecure: config.insecure };
-    check(listen, &serve, &commands.auth)?;
+    check(listen, &serve, &daemon_state.auth)?;
     wait_for_address(listen);
     let id = volume.identity.id.to_string();
     let site = Site {
@@ -110,14 +110,19 @@ fn listen_at(
         rate: config.rate,
         gateway: config.gateway.trim_end_matches('/').to_owned(),
     };
-    let handler = Arc::clone(commands) as Arc<dyn Handler>;
+    let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
     let of = Arc::downgrade(volume);
     let files = Files::new(move |access| node::files(gateway_of(Weak::clone(&of), access)));
-    let provider =
-        Provider::new(handler, Arc::clone(&commands.auth), site, files, volume.dir.join("uploads"));
+    let provider = Provider::new(
+        handler,
+        Arc::clone(&daemon_state.auth),
+        site,
+        files,
+        volume.dir.join("uploads"),
+    );
     let app = api::router(Arc::new(provider));
     let (sender, receiver) = sync_channel(1);
-    let (until, ended, options) = (Arc::clone(commands), ended.clone(), serve.clone());
+    let (until, ended, options) = (Arc::clone(daemon_state), ended.clone(), serve.clone());
     let serving = move || {
         // Who asked has gone when the mount was given up meanwhile.
         let say = |said| sender.send(said).unwrap_or_default();
@@ -133,7 +138,7 @@ fn listen_at(
     let address = receiver.recv().map_err(failed)?;
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
     let url = url(address, &serve, &config.hosts);
-    pin_requests::start(commands).map_err(failed)?;
+    pin_requests::start(daemon_state).map_err(failed)?;
     tracing::info!(%url, "the API and the dashboard answer");
     Ok((thread, url))
 }
@@ -149,7 +154,7 @@ fn token_json(token: &Token) -> Value {
     })
 }
 
-impl Commands {
+impl DaemonState {
     /// `cairn token`.
     pub(super) fn token(&self, volume: &Volume, command: TokenCommand) -> Result<Value, Failure> {
         match command {
@@ -159,7 +164,7 @@ impl Commands {
                 }
                 let lasts = lasts_s.map(Duration::from_secs);
                 let (token, secret) = self.auth.create(&name, role, lasts, user)?;
-                event(volume, EventKind::TokenCreated, &name, role.as_str());
+                record_event(volume, EventKind::TokenCreated, &name, role.as_str());
                 let mut value = token_json(&token);
                 value["token"] = secret.expose().into();
                 Ok(value)
@@ -170,7 +175,7 @@ impl Commands {
             }
             TokenCommand::Revoke { name } => {
                 self.auth.revoke(&name)?;
-                event(volume, EventKind::TokenRevoked, &name, "");
+                record_event(volume, EventKind::TokenRevoked, &name, "");
                 Ok(json!({ "name": name }))
             }
         }
@@ -183,7 +188,8 @@ impl Commands {
         listen: SocketAddr,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Result<Value, Failure> {
-        let commands = self.itself.upgrade().ok_or_else(|| failed("the volume is closed"))?;
+        let daemon_state =
+            self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let ended = Shutdown::default();
         let thread = {
             let (volume, mut known) = (self.volume()?, self.url.lock());
@@ -191,12 +197,12 @@ impl Commands {
                 let text = format!("{url} has the dashboard of this volume already: `cairn open`");
                 return Err(Failure::new(ErrorCode::Busy, text));
             }
-            let (thread, url) = listen_at(&commands, &volume, listen, &ended)?;
+            let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
             item(Some(json!({ "url": url })));
             *known = Some(url);
             thread
         };
-        while !thread.is_finished() && item(None) && !ended.wait(LOOK) {}
+        while !thread.is_finished() && item(None) && !ended.wait(POLL_INTERVAL) {}
         let ended_itself = thread.is_finished();
         ended.trigger();
         *self.url.lock() = None;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::state::Commands;
-use super::stop_signal::Ending;
+use super::state::DaemonState;
+use super::stop_signal::StopSignal;
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, Progress};
 use crate::protocol::released::command::Command;
@@ -13,13 +13,13 @@ use crate::volume::handle::Volume;
 
 /// Commands on a volume that this process has opened itself.
 pub struct Offline {
-    commands: Arc<Commands>,
+    daemon_state: Arc<DaemonState>,
 }
 
 /// Carries out commands on a volume that nobody has mounted.
 #[must_use]
 pub fn offline(volume: Volume) -> Offline {
-    Offline { commands: Commands::new(&Arc::new(volume), None, Ending::default()) }
+    Offline { daemon_state: DaemonState::new(&Arc::new(volume), None, StopSignal::default()) }
 }
 
 impl Offline {
@@ -28,7 +28,7 @@ impl Offline {
     /// # Errors
     /// Of the last commit or checkpoint.
     pub fn close(self) -> Result<(), Failure> {
-        let volume = self.commands.volume.lock().take();
+        let volume = self.daemon_state.volume.lock().take();
         match volume.and_then(Arc::into_inner) {
             Some(volume) => volume.close(),
             None => Ok(()),
@@ -43,11 +43,11 @@ impl Handler for Offline {
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value, Failure> {
-        self.commands.handle(command, client, progress)
+        self.daemon_state.handle(command, client, progress)
     }
 
     fn extension(&self, request: Value) -> Result<Value, Failure> {
-        self.commands.extension(request)
+        self.daemon_state.extension(request)
     }
 
     fn stream(
@@ -55,6 +55,6 @@ impl Handler for Offline {
         command: &Command,
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value, Failure>> {
-        self.commands.stream(command, item)
+        self.daemon_state.stream(command, item)
     }
 }

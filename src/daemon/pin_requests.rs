@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::state::Commands;
+use super::state::DaemonState;
 use crate::admin::backup::transfer::import;
 use crate::admin::files::info::{info, sync};
-use crate::admin::files::names::{Place, Through};
-use crate::admin::files::upload::place_of;
+use crate::admin::files::names::{EntryPath, NameEditor};
+use crate::admin::files::upload::resolve_entry;
 use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -31,31 +31,31 @@ use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::of_vfs;
+use crate::volume::lookup::vfs_failure;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;
 /// Requests that are kept: the file is written anew with each change.
-const MOST: usize = 10_000;
+const MAX_REQUESTS: usize = 10_000;
 /// Where what they bring lies.
 const FOLDER: &str = "pinned";
 /// The longest name of a request, in bytes, as the API has it.
-const NAME: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// For so long the addresses of our Kubo are not asked for again.
-const KNOWN: Duration = Duration::from_mins(5);
+const ADDRESS_CACHE_TTL: Duration = Duration::from_mins(5);
 /// To ask for them.
-const ASKING: Duration = Duration::from_secs(5);
+const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
 /// Whoever sends a tree may take so long.
-const FETCHING: Duration = Duration::from_hours(24 * 7);
+const FETCH_DEADLINE: Duration = Duration::from_hours(24 * 7);
 /// After what failed here, and not at who sends.
-const AGAIN: Duration = Duration::from_mins(1);
+const RETRY_DELAY: Duration = Duration::from_mins(1);
 /// Between two looks whether a request still holds.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request, as it is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Kept {
+struct StoredRequest {
     id: String,
     state: RequestState,
     /// Nanoseconds since 1970; no two have the same.
@@ -69,19 +69,19 @@ struct Kept {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Book {
+struct RequestFile {
     format: u32,
-    requests: Vec<Kept>,
+    requests: Vec<StoredRequest>,
 }
 
 /// All of a volume.
-pub(crate) struct Requests {
+pub(crate) struct PinRequestQueue {
     path: PathBuf,
     /// `None` before it is asked for anything.
-    all: Mutex<Option<Vec<Kept>>>,
-    came: Condvar,
+    all: Mutex<Option<Vec<StoredRequest>>>,
+    added_signal: Condvar,
     /// Whether somebody carries them out.
-    begun: AtomicBool,
+    worker_started: AtomicBool,
     addresses: Mutex<Option<(Instant, Vec<String>)>>,
 }
 
@@ -89,11 +89,11 @@ fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
 }
 
-fn none(id: &str) -> Failure {
+fn not_found(id: &str) -> Failure {
     Failure::new(ErrorCode::NotFound, format!("there is no request {}", id.escape_debug()))
 }
 
-fn read(path: &Path) -> Result<Vec<Kept>, Failure> {
+fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
     #[derive(Deserialize)]
     struct Head {
         format: u32,
@@ -114,7 +114,7 @@ fn read(path: &Path) -> Result<Vec<Kept>, Failure> {
         let text = format!("{} has format {format}: use a newer cairn", path.display());
         return Err(failed(text));
     }
-    let Book { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
+    let RequestFile { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
     for request in &mut requests {
         // Who carried it out has died.
         if request.state == RequestState::Pinning {
@@ -124,7 +124,7 @@ fn read(path: &Path) -> Result<Vec<Kept>, Failure> {
     Ok(requests)
 }
 
-fn is_called(name: &str, wanted: &str, matching: NameMatch) -> bool {
+fn name_matches(name: &str, wanted: &str, matching: NameMatch) -> bool {
     match matching {
         NameMatch::Exact => name == wanted,
         NameMatch::Iexact => name.to_lowercase() == wanted.to_lowercase(),
@@ -133,19 +133,19 @@ fn is_called(name: &str, wanted: &str, matching: NameMatch) -> bool {
     }
 }
 
-fn is_same(one: &str, other: &str) -> bool {
+fn is_same_cid(one: &str, other: &str) -> bool {
     match (one.parse::<Cid>(), other.parse::<Cid>()) {
         (Ok(one), Ok(other)) => one.hash() == other.hash(),
         _ => false,
     }
 }
 
-impl Kept {
-    fn is_in(&self, filter: &RequestFilter) -> bool {
+impl StoredRequest {
+    fn matches(&self, filter: &RequestFilter) -> bool {
         let name = self.pin.name.as_deref().unwrap_or_default();
         let meta = self.pin.meta.as_ref();
-        (filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same(cid, &self.pin.cid)))
-            && filter.name.as_ref().is_none_or(|wanted| is_called(name, wanted, filter.matching))
+        (filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same_cid(cid, &self.pin.cid)))
+            && filter.name.as_ref().is_none_or(|wanted| name_matches(name, wanted, filter.matching))
             && filter.states.contains(&self.state)
             && filter.before.is_none_or(|before| self.created < before)
             && filter.after.is_none_or(|after| self.created > after)
@@ -166,14 +166,20 @@ impl Kept {
     }
 }
 
-impl Requests {
+impl PinRequestQueue {
     pub fn new(volume: &Path) -> Self {
         let path = volume.join("pin-requests.json");
         let (all, addresses) = (Mutex::default(), Mutex::default());
-        Self { path, all, came: Condvar::new(), begun: AtomicBool::default(), addresses }
+        Self {
+            path,
+            all,
+            added_signal: Condvar::new(),
+            worker_started: AtomicBool::default(),
+            addresses,
+        }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&[Kept]) -> T) -> Result<T, Failure> {
+    fn with<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T, Failure> {
         let mut all = self.all.lock();
         if all.is_none() {
             *all = Some(read(&self.path)?);
@@ -184,7 +190,7 @@ impl Requests {
     /// Changes them, here and on the disk, or neither.
     fn change<T>(
         &self,
-        work: impl FnOnce(&mut Vec<Kept>) -> Result<T, Failure>,
+        work: impl FnOnce(&mut Vec<StoredRequest>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let mut all = self.all.lock();
         let mut requests = match all.take() {
@@ -193,7 +199,8 @@ impl Requests {
         };
         let before = requests.clone();
         let changed = work(&mut requests).and_then(|value| {
-            let text = serde_json::to_vec(&Book { format: FORMAT, requests: requests.clone() });
+            let text =
+                serde_json::to_vec(&RequestFile { format: FORMAT, requests: requests.clone() });
             replace_file(&self.path, &text.map_err(failed)?, 0o600).map_err(failed)?;
             Ok(value)
         });
@@ -201,10 +208,10 @@ impl Requests {
         changed
     }
 
-    fn set(&self, id: &str, change: impl FnOnce(&mut Kept)) -> Result<(), Failure> {
+    fn set(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<(), Failure> {
         self.change(|all| {
             let request = all.iter_mut().find(|request| request.id == id);
-            request.map(change).ok_or_else(|| none(id))
+            request.map(change).ok_or_else(|| not_found(id))
         })
     }
 
@@ -223,11 +230,13 @@ impl Requests {
     /// Where who asks finds it.
     fn delegates(&self, volume: &Volume) -> Vec<String> {
         let mut known = self.addresses.lock();
-        if let Some((_, all)) = known.as_ref().filter(|(since, _)| since.elapsed() < KNOWN) {
+        if let Some((_, all)) =
+            known.as_ref().filter(|(since, _)| since.elapsed() < ADDRESS_CACHE_TTL)
+        {
             return all.clone();
         }
         let asked = Self::retriever(volume).and_then(|kubo| {
-            volume.bridge.wait(ASKING, kubo.addresses()).map_err(failed)?.map_err(failed)
+            volume.bridge.wait(ADDRESS_DEADLINE, kubo.addresses()).map_err(failed)?.map_err(failed)
         });
         match asked {
             Ok(all) => known.insert((Instant::now(), all)).1.clone(),
@@ -238,11 +247,11 @@ impl Requests {
         }
     }
 
-    fn shown(volume: &Volume, request: &Kept, delegates: &[String]) -> PinRequest {
+    fn to_response(volume: &Volume, request: &StoredRequest, delegates: &[String]) -> PinRequest {
         let mut state = request.state;
         let mut details = request.details.clone();
         // What cannot be found out changes nothing.
-        let is_gone = |path: &String| matches!(unchanged(volume, request, path), Ok(None));
+        let is_gone = |path: &String| matches!(find_if_unchanged(volume, request, path), Ok(None));
         if state == RequestState::Pinned && request.path.as_ref().is_some_and(is_gone) {
             state = RequestState::Failed;
             details = "it was removed, renamed or changed in the volume".into();
@@ -261,108 +270,110 @@ impl Requests {
     }
 
     /// All of them, or none.
-    fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<Kept>, Failure> {
+    fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<StoredRequest>, Failure> {
         if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
             return Err(usage(format!("`{}` is no CID", pin.cid.escape_debug())));
         }
-        if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > NAME) {
-            return Err(usage(format!("a name has at most {NAME} bytes")));
+        if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
+            return Err(usage(format!("a name has at most {MAX_NAME_BYTES} bytes")));
         }
         // Said at once, and not by a request that fails.
         Self::retriever(volume)?;
         let now = volume.clock.now().as_nanos();
         let added = self.change(|all| {
-            if all.len() + pins.len() > MOST {
-                let text = format!("there are {MOST} requests: end some of them");
+            if all.len() + pins.len() > MAX_REQUESTS {
+                let text = format!("there are {MAX_REQUESTS} requests: end some of them");
                 return Err(Failure::new(ErrorCode::Busy, text));
             }
             let last = all.iter().map(|request| request.created).max().unwrap_or_default();
-            let requests = pins.into_iter().zip(now.max(last + 1)..).map(|(pin, created)| Kept {
-                id: Uuid::new_v4().to_string(),
-                state: RequestState::Queued,
-                created,
-                pin,
-                path: None,
-                details: String::new(),
-            });
-            let added: Vec<Kept> = requests.collect();
+            let requests =
+                pins.into_iter().zip(now.max(last + 1)..).map(|(pin, created)| StoredRequest {
+                    id: Uuid::new_v4().to_string(),
+                    state: RequestState::Queued,
+                    created,
+                    pin,
+                    path: None,
+                    details: String::new(),
+                });
+            let added: Vec<StoredRequest> = requests.collect();
             all.extend_from_slice(&added);
             Ok(added)
         })?;
-        self.came.notify_all();
+        self.added_signal.notify_all();
         Ok(added)
     }
 
-    fn remove(&self, volume: &Volume, through: &Through, id: &str) -> Result<(), Failure> {
+    fn remove(&self, volume: &Volume, name_editor: &NameEditor, id: &str) -> Result<(), Failure> {
         let request = self.change(|all| {
-            let at = all.iter().position(|request| request.id == id).ok_or_else(|| none(id))?;
+            let at =
+                all.iter().position(|request| request.id == id).ok_or_else(|| not_found(id))?;
             Ok(all.remove(at))
         })?;
         let Some(path) = &request.path else { return Ok(()) };
-        let _turn = through.turn();
+        let _guard = name_editor.lock();
         // What somebody has changed since is theirs.
-        let Some((place, kind)) = unchanged(volume, &request, path)? else { return Ok(()) };
-        through.remove_all(volume, &place, kind)
+        let Some((entry, kind)) = find_if_unchanged(volume, &request, path)? else { return Ok(()) };
+        name_editor.remove_all(volume, &entry, kind)
     }
 
     /// Answers what is asked about them.
-    pub fn carry_out(
+    pub fn execute(
         &self,
         volume: &Volume,
-        through: &Through,
+        name_editor: &NameEditor,
         command: RequestCommand,
     ) -> Result<Value, Failure> {
         match command {
             RequestCommand::List { filter } => {
                 let mut found = self.with(|all| {
-                    let found = all.iter().filter(|request| request.is_in(&filter)).cloned();
-                    found.collect::<Vec<Kept>>()
+                    let found = all.iter().filter(|request| request.matches(&filter)).cloned();
+                    found.collect::<Vec<StoredRequest>>()
                 })?;
                 found.sort_by_key(|request| std::cmp::Reverse(request.created));
                 let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
                 let count = found.len() as u64;
                 let shown = found.iter().take(filter.limit);
-                let results = shown.map(|one| Self::shown(volume, one, &delegates)).collect();
+                let results = shown.map(|one| Self::to_response(volume, one, &delegates)).collect();
                 serde_json::to_value(PinRequests { count, results }).map_err(failed)
             }
             RequestCommand::Get { id } => {
                 let found = self.with(|all| all.iter().find(|one| one.id == id).cloned())?;
-                let found = found.ok_or_else(|| none(&id))?;
-                let shown = Self::shown(volume, &found, &self.delegates(volume));
+                let found = found.ok_or_else(|| not_found(&id))?;
+                let shown = Self::to_response(volume, &found, &self.delegates(volume));
                 serde_json::to_value(shown).map_err(failed)
             }
             RequestCommand::Add { pin, replaces } => {
                 if let Some(id) = &replaces
                     && !self.with(|all| all.iter().any(|one| one.id == *id))?
                 {
-                    return Err(none(id));
+                    return Err(not_found(id));
                 }
                 let added = self.add(volume, vec![pin])?;
                 if let Some(id) = replaces {
                     // Blocks that both have are still here: a collection waits for a day.
-                    self.remove(volume, through, &id)?;
+                    self.remove(volume, name_editor, &id)?;
                 }
                 let delegates = self.delegates(volume);
-                let shown = added.first().map(|one| Self::shown(volume, one, &delegates));
+                let shown = added.first().map(|one| Self::to_response(volume, one, &delegates));
                 serde_json::to_value(shown).map_err(failed)
             }
             RequestCommand::AddAll { cids } => {
                 let wanted = |cid| WantedPin { cid, name: None, origins: None, meta: None };
                 let added = self.add(volume, cids.into_iter().map(wanted).collect())?;
                 let delegates = self.delegates(volume);
-                let shown = added.iter().map(|one| Self::shown(volume, one, &delegates));
+                let shown = added.iter().map(|one| Self::to_response(volume, one, &delegates));
                 let (count, results) = (added.len() as u64, shown.collect());
                 serde_json::to_value(PinRequests { count, results }).map_err(failed)
             }
             RequestCommand::Remove { id } => {
-                self.remove(volume, through, &id).map(|()| Value::Null)
+                self.remove(volume, name_editor, &id).map(|()| Value::Null)
             }
         }
     }
 
     /// The oldest that waits, which is now under way.
-    fn next(&self) -> Result<Option<Kept>, Failure> {
-        let waits = |request: &&Kept| request.state == RequestState::Queued;
+    fn next(&self) -> Result<Option<StoredRequest>, Failure> {
+        let waits = |request: &&StoredRequest| request.state == RequestState::Queued;
         let next =
             self.with(|all| all.iter().filter(waits).min_by_key(|one| one.created).cloned())?;
         if let Some(next) = &next {
@@ -371,39 +382,39 @@ impl Requests {
         Ok(next)
     }
 
-    fn holds(&self, id: &str) -> bool {
+    fn contains(&self, id: &str) -> bool {
         self.with(|all| all.iter().any(|request| request.id == id)).unwrap_or(false)
     }
 }
 
 /// What stands at a path, if anything does.
-fn there(volume: &Volume, path: &str) -> Result<Option<(Place, FileKind)>, Failure> {
-    let place = match place_of(volume, path.as_bytes()) {
+fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind)>, Failure> {
+    let entry = match resolve_entry(volume, path.as_bytes()) {
         // Nor is its folder there.
         Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
-        place => place?,
+        entry => entry?,
     };
-    match volume.vfs.lookup(place.parent, &place.name) {
-        Ok((_, row)) => Ok(Some((place, row.kind))),
+    match volume.vfs.lookup(entry.parent, &entry.name) {
+        Ok((_, row)) => Ok(Some((entry, row.kind))),
         Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(None),
-        Err(error) => Err(of_vfs(error, &place.what)),
+        Err(error) => Err(vfs_failure(error, &entry.what)),
     }
 }
 
 /// The same, if it is still what the request asked for.
-fn unchanged(
+fn find_if_unchanged(
     volume: &Volume,
-    request: &Kept,
+    request: &StoredRequest,
     path: &str,
-) -> Result<Option<(Place, FileKind)>, Failure> {
-    let Some(found) = there(volume, path)? else { return Ok(None) };
+) -> Result<Option<(EntryPath, FileKind)>, Failure> {
+    let Some(found) = find_entry(volume, path)? else { return Ok(None) };
     let now = info(volume, path.as_bytes())?;
-    let is_it = is_same(now["cid"].as_str().unwrap_or_default(), &request.pin.cid);
+    let is_it = is_same_cid(now["cid"].as_str().unwrap_or_default(), &request.pin.cid);
     Ok(is_it.then_some(found))
 }
 
 /// A path for it that does not exist, in a folder that does.
-fn free_path(volume: &Volume, request: &Kept) -> Result<String, Failure> {
+fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure> {
     let folder = Name::new(FOLDER).map_err(failed)?;
     match volume.vfs.lookup(Ino::ROOT, &folder) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => {
@@ -413,63 +424,66 @@ fn free_path(volume: &Volume, request: &Kept) -> Result<String, Failure> {
                 volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
             // Another may have been faster meanwhile.
             if !matches!(made, Err(VfsError::Metadata(MetadataError::Exists))) {
-                made.map_err(|e| of_vfs(e, FOLDER))?;
+                made.map_err(|e| vfs_failure(e, FOLDER))?;
             }
         }
-        found => found.map(drop).map_err(|e| of_vfs(e, FOLDER))?,
+        found => found.map(drop).map_err(|e| vfs_failure(e, FOLDER))?,
     }
     let name = request.file_name();
     let path = format!("{FOLDER}/{name}");
-    Ok(if there(volume, &path)?.is_none() { path } else { format!("{path} ({})", request.id) })
+    Ok(if find_entry(volume, &path)?.is_none() { path } else { format!("{path} ({})", request.id) })
 }
 
 /// Has the archive come, while the request holds and the volume is mounted.
-fn fetch(commands: &Commands, request: &Kept) -> Result<Option<File>, Failure> {
+fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<File>, Failure> {
     // The volume is not held: an unmount waits for no peer.
     let (kubo, dir) = {
-        let volume = commands.volume()?;
-        (Requests::retriever(&volume)?, volume.dir.clone())
+        let volume = daemon_state.volume()?;
+        (PinRequestQueue::retriever(&volume)?, volume.dir.clone())
     };
     let archive = tempfile::tempfile_in(dir).map_err(failed)?;
     let root: Cid = request.pin.cid.parse().map_err(failed)?;
     let origins = request.pin.origins.clone().unwrap_or_default();
     let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
     let ends = async {
-        while commands.volume.lock().is_some() && commands.requests.holds(&request.id) {
-            tokio::time::sleep(LOOK).await;
+        while daemon_state.volume.lock().is_some() && daemon_state.requests.contains(&request.id) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let comes = async {
         tokio::select! {
-            came = kubo.archive(&root, &origins, &mut to) => Some(came),
+            added_signal = kubo.archive(&root, &origins, &mut to) => Some(added_signal),
             () = ends => None,
         }
     };
     let bridge = Bridge::start(1).map_err(failed)?;
-    match bridge.wait(FETCHING, comes).map_err(failed)? {
+    match bridge.wait(FETCH_DEADLINE, comes).map_err(failed)? {
         None => Ok(None),
-        Some(came) => came.map(|()| Some(archive)).map_err(failed),
+        Some(added_signal) => added_signal.map(|()| Some(archive)).map_err(failed),
     }
 }
 
 /// Brings what is asked for into the tree; its path. `None`: nobody wants it any more.
-fn bring(commands: &Commands, request: &Kept) -> Result<Option<String>, Failure> {
+fn fetch_and_import(
+    daemon_state: &DaemonState,
+    request: &StoredRequest,
+) -> Result<Option<String>, Failure> {
     if let Some(path) = &request.path
-        && unchanged(&*commands.volume()?, request, path)?.is_some()
+        && find_if_unchanged(&*daemon_state.volume()?, request, path)?.is_some()
     {
         // A crash came before that was recorded.
         return Ok(Some(path.clone()));
     }
-    let Some(mut archive) = fetch(commands, request)? else { return Ok(None) };
+    let Some(mut archive) = fetch(daemon_state, request)? else { return Ok(None) };
     archive.rewind().map_err(failed)?;
-    let volume = commands.volume()?;
+    let volume = daemon_state.volume()?;
     let path = free_path(&volume, request)?;
-    commands.requests.set(&request.id, |kept| kept.path = Some(path.clone()))?;
+    daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
     import(&volume, path.as_bytes(), archive, &mut |_| {})?;
     let cid = info(&volume, path.as_bytes())?["cid"].as_str().unwrap_or_default().to_owned();
-    if !is_same(&cid, &request.pin.cid) {
-        if let Some((place, kind)) = there(&volume, &path)? {
-            commands.through.remove_all(&volume, &place, kind)?;
+    if !is_same_cid(&cid, &request.pin.cid) {
+        if let Some((entry, kind)) = find_entry(&volume, &path)? {
+            daemon_state.name_editor.remove_all(&volume, &entry, kind)?;
         }
         let text = format!("its directories are laid out otherwise than here, where it is {cid}");
         return Err(failed(text));
@@ -481,49 +495,49 @@ fn bring(commands: &Commands, request: &Kept) -> Result<Option<String>, Failure>
     Ok(Some(path))
 }
 
-fn carry_out(commands: &Commands, request: &Kept) -> Result<(), Failure> {
-    let (requests, brought) = (&commands.requests, bring(commands, request));
+fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Failure> {
+    let (requests, imported) = (&daemon_state.requests, fetch_and_import(daemon_state, request));
     // After an unmount it begins anew with the next mount.
-    let Ok(volume) = commands.volume() else { return Ok(()) };
-    if !requests.holds(&request.id) {
+    let Ok(volume) = daemon_state.volume() else { return Ok(()) };
+    if !requests.contains(&request.id) {
         // It was ended meanwhile: so is what it brought.
-        if let Ok(Some(path)) = brought
-            && let Some((place, kind)) = unchanged(&volume, request, &path)?
+        if let Ok(Some(path)) = imported
+            && let Some((entry, kind)) = find_if_unchanged(&volume, request, &path)?
         {
-            return commands.through.remove_all(&volume, &place, kind);
+            return daemon_state.name_editor.remove_all(&volume, &entry, kind);
         }
         return Ok(());
     }
-    requests.set(&request.id, |kept| match brought {
+    requests.set(&request.id, |stored| match imported {
         Ok(path) => {
-            kept.state = RequestState::Pinned;
-            kept.path = path;
+            stored.state = RequestState::Pinned;
+            stored.path = path;
         }
         Err(failure) => {
-            tracing::warn!(cid = kept.pin.cid, %failure, "a pin that was asked for fails");
-            kept.state = RequestState::Failed;
-            kept.path = None;
-            kept.details = failure.message;
+            tracing::warn!(cid = stored.pin.cid, %failure, "a pin that was asked for fails");
+            stored.state = RequestState::Failed;
+            stored.path = None;
+            stored.details = failure.message;
         }
     })
 }
 
 /// Carries them out until the volume is unmounted. Who comes second finds it begun.
-pub(crate) fn start(commands: &Arc<Commands>) -> std::io::Result<()> {
-    if commands.requests.begun.swap(true, Ordering::AcqRel) {
+pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
+    if daemon_state.requests.worker_started.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
-    let commands = Arc::downgrade(commands);
+    let daemon_state = Arc::downgrade(daemon_state);
     let work = move || {
-        while let Some(commands) = Weak::upgrade(&commands) {
-            if commands.volume.lock().is_none() {
+        while let Some(daemon_state) = Weak::upgrade(&daemon_state) {
+            if daemon_state.volume.lock().is_none() {
                 return;
             }
-            let done = match commands.requests.next() {
-                Ok(Some(request)) => carry_out(&commands, &request),
+            let done = match daemon_state.requests.next() {
+                Ok(Some(request)) => process(&daemon_state, &request),
                 Ok(None) => {
-                    let mut all = commands.requests.all.lock();
-                    commands.requests.came.wait_for(&mut all, LOOK);
+                    let mut all = daemon_state.requests.all.lock();
+                    daemon_state.requests.added_signal.wait_for(&mut all, POLL_INTERVAL);
                     Ok(())
                 }
                 Err(error) => Err(error),
@@ -531,8 +545,8 @@ pub(crate) fn start(commands: &Arc<Commands>) -> std::io::Result<()> {
             if let Err(error) = done {
                 tracing::error!(%error, "requests to pin wait");
                 // A disk that is full may have room later.
-                let mut all = commands.requests.all.lock();
-                commands.requests.came.wait_for(&mut all, AGAIN);
+                let mut all = daemon_state.requests.all.lock();
+                daemon_state.requests.added_signal.wait_for(&mut all, RETRY_DELAY);
             }
         }
     };
@@ -570,7 +584,7 @@ mod tests {
         };
         let (id, details) = ("x".to_owned(), String::new());
         let mut request =
-            Kept { id, state: RequestState::Pinned, created: 5, pin, path: None, details };
+            StoredRequest { id, state: RequestState::Pinned, created: 5, pin, path: None, details };
         let filter = |change: fn(&mut RequestFilter)| {
             let mut filter =
                 RequestFilter { states: vec![RequestState::Pinned], ..RequestFilter::default() };
@@ -587,7 +601,7 @@ mod tests {
             |f| (f.before, f.after) = (Some(6), Some(4)),
             |f| f.meta = [("a".to_owned(), "b".to_owned())].into(),
         ] {
-            assert!(request.is_in(&filter(change)), "{:?}", filter(change));
+            assert!(request.matches(&filter(change)), "{:?}", filter(change));
         }
         for change in [
             (|f: &mut RequestFilter| f.states = vec![RequestState::Queued])
@@ -598,7 +612,7 @@ mod tests {
             |f| f.after = Some(5),
             |f| f.meta = [("a".to_owned(), "c".to_owned())].into(),
         ] {
-            assert!(!request.is_in(&filter(change)), "{:?}", filter(change));
+            assert!(!request.matches(&filter(change)), "{:?}", filter(change));
         }
         assert_eq!(request.file_name(), "Some_Name");
         for (name, wanted) in

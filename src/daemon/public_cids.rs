@@ -15,7 +15,7 @@ use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::gateway::{of_vfs, upgrade};
+use super::gateway::{backend_error, upgrade};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{Node, inline_block, parse_node, unescape_name};
 use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
@@ -72,7 +72,7 @@ fn too_slow() -> BackendError {
 }
 
 fn of_metadata(error: MetadataError) -> BackendError {
-    of_vfs(error.into())
+    backend_error(error.into())
 }
 
 /// `None` for what was removed meanwhile or may not be read.

@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::http;
-use super::state::Commands;
-use super::stop_signal::{Ending, STOP_BUSY};
+use super::state::DaemonState;
+use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
 use crate::api;
 use crate::fuse::{self, MountOptions};
 use crate::metadata::EventKind;
@@ -23,13 +23,13 @@ use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
 use crate::volume::workers::hooks::Hooks;
 use crate::volume::workers::local_gc::Collector;
-use crate::volume::workers::migration::Mover;
-use crate::volume::workers::monitor::Watch;
+use crate::volume::workers::migration::MigrationWorker;
+use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::{backend_gc, eviction};
 
 /// How long a daemon that was told to stop waits for its queue; the rest goes
 /// on at the next mount.
-const STOP_DRAIN: Duration = Duration::from_secs(5);
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a mount needs.
 #[derive(Debug, Clone)]
@@ -51,9 +51,9 @@ pub struct MountRequest {
 /// A volume with all that works on it while it is served.
 struct Daemon {
     volume: Arc<Volume>,
-    commands: Arc<Commands>,
+    daemon_state: Arc<DaemonState>,
     http: Option<JoinHandle<()>>,
-    ending: Ending,
+    stop_signal: StopSignal,
     /// Where it is served, as events name it.
     at: String,
 }
@@ -82,37 +82,38 @@ impl Daemon {
                 conflict.id, conflict.written
             ));
         }
-        let ending = Ending::default();
-        let commands = Commands::new(&volume, mode.mountpoint.clone(), ending.clone());
-        let http = match http::start(&commands, &volume, http) {
+        let stop_signal = StopSignal::default();
+        let daemon_state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
+        let http = match http::start(&daemon_state, &volume, http) {
             Ok(http) => http,
             Err(failure) => {
-                let daemon = Self { volume, commands, http: None, ending, at: String::new() };
+                let daemon =
+                    Self { volume, daemon_state, http: None, stop_signal, at: String::new() };
                 return Err(daemon.abandon(failure));
             }
         };
         let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
-        let at = at.or_else(|| commands.url.lock().clone()).unwrap_or_default();
-        Ok(Self { volume, commands, http, ending, at })
+        let at = at.or_else(|| daemon_state.url.lock().clone()).unwrap_or_default();
+        Ok(Self { volume, daemon_state, http, stop_signal, at })
     }
 
     /// Answers other processes, and begins what goes on by itself.
     fn start(&self, read_only: bool) -> Result<(), Failure> {
         let volume = &self.volume;
-        let handler = Arc::clone(&self.commands) as Arc<dyn api::Handler>;
+        let handler = Arc::clone(&self.daemon_state) as Arc<dyn api::Handler>;
         api::serve(&volume.dir, handler).map_err(|error| {
             let socket = volume.dir.join("control.sock");
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
         })?;
         volume.events.emit(EventKind::Mount, &self.at, &volume.policy.read().to_string());
         let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
-        Watch::start(volume).map_err(no_thread)?;
+        Monitor::start(volume).map_err(no_thread)?;
         Hooks::start(volume).map_err(no_thread)?;
         // Also where nothing is written: what is read is kept.
-        eviction::Keeper::new(volume).start().map_err(no_thread)?;
+        eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
         if !read_only {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
-            Mover::new(volume).start().map_err(no_thread)?;
+            MigrationWorker::new(volume).start().map_err(no_thread)?;
             backend_gc::start(volume).map_err(no_thread)?;
         }
         Ok(())
@@ -121,9 +122,9 @@ impl Daemon {
     /// Closes the volume after `failure` has stopped the start, so that its next owner need not
     /// wait for this one.
     fn abandon(self, failure: Failure) -> Failure {
-        self.volume.say_ending();
-        drop(self.commands.volume.lock().take());
-        if let Err(error) = wait_for_last(self.volume).close() {
+        self.volume.mark_closing();
+        drop(self.daemon_state.volume.lock().take());
+        if let Err(error) = wait_for_sole_owner(self.volume).close() {
             tracing::error!(%error, "cannot close the volume after the failed start");
         }
         failure
@@ -131,16 +132,16 @@ impl Daemon {
 
     /// Gives copies a moment, and closes the volume.
     fn end(self) -> Result<(), Failure> {
-        let Self { volume, commands, http, at, .. } = self;
+        let Self { volume, daemon_state, http, at, .. } = self;
         failpoint::reach("daemon.end.unmounted");
-        volume.say_ending();
+        volume.mark_closing();
         volume.registry.activity().end();
         // Who comes now finds no daemon to ask, and waits for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
         // No command begins after this; one that runs is waited for.
-        drop(commands.volume.lock().take());
-        let volume = wait_for_last(volume);
-        let drained = volume.drain(Some(STOP_DRAIN), &mut |_| {});
+        drop(daemon_state.volume.lock().take());
+        let volume = wait_for_sole_owner(volume);
+        let drained = volume.drain(Some(STOP_DRAIN_TIMEOUT), &mut |_| {});
         failpoint::reach("daemon.end.drained");
         if let Ok(false) = drained {
             let pending = volume.replicator.progress().pending;
@@ -184,9 +185,9 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
         Err(error) => return Err(daemon.abandon(failed(error))),
     };
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
-    let (ending, mountpoint) = (daemon.ending.clone(), request.mountpoint.clone());
+    let (stop_signal, mountpoint) = (daemon.stop_signal.clone(), request.mountpoint.clone());
     on_signals(volume, move || {
-        ending.begin();
+        stop_signal.begin();
         // Busy mounts are detached: open files end with their programs.
         let unmounted =
             fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));
@@ -195,9 +196,9 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
         }
     });
     if let Err(failure) = daemon.start(mode.read_only) {
-        daemon.ending.begin();
+        daemon.stop_signal.begin();
         let detached = fuse::unmount(&request.mountpoint, true).map_err(failed);
-        if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.ending)) {
+        if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.stop_signal)) {
             tracing::error!(%error, "cannot unmount after the failed start");
         }
         return Err(daemon.abandon(failure));
@@ -208,11 +209,11 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
-    if wait_for_end(session, &daemon.ending)? {
+    if wait_for_end(session, &daemon.stop_signal)? {
         tracing::info!("unmounted; committing what is left");
     } else {
         tracing::warn!(
-            waited_s = STOP_BUSY.as_secs(),
+            waited_s = BUSY_MOUNT_TIMEOUT.as_secs(),
             "programs still have files open; what they wrote so far is committed, and they are cut off"
         );
     }
@@ -230,34 +231,34 @@ pub fn run_serve(
 ) -> Result<(), Failure> {
     let mode = VolumeMode { is_served: true, ..VolumeMode::default() };
     let daemon = Daemon::open(volume, &mode, &StartOptions::of(&mode), Some(listen))?;
-    let ending = daemon.ending.clone();
-    on_signals(&daemon.volume, move || ending.begin());
+    let stop_signal = daemon.stop_signal.clone();
+    on_signals(&daemon.volume, move || stop_signal.begin());
     if let Err(failure) = daemon.start(mode.read_only) {
         return Err(daemon.abandon(failure));
     }
     ready(&daemon.at);
-    daemon.ending.wait();
+    daemon.stop_signal.wait();
     daemon.end()
 }
 
 /// Waits until the mount is gone: true; or false when it was told to end and
 /// programs keep it busy for too long.
-fn wait_for_end(session: fuse::Session, ending: &Ending) -> Result<bool, Failure> {
+fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool, Failure> {
     let gone = Shutdown::default();
-    let (signal, woken) = (gone.clone(), ending.told.clone());
+    let (signal, woken) = (gone.clone(), stop_signal.triggered.clone());
     let wait = move || {
         session.wait();
         signal.trigger();
         woken.trigger();
     };
     Worker::new("cairn-session").run(wait).map_err(failed)?;
-    ending.wait();
-    Ok(gone.wait(ending.time_left()))
+    stop_signal.wait();
+    Ok(gone.wait(stop_signal.time_left()))
 }
 
 /// Commands hold the volume while they run. One that waits for backends (`sync`)
 /// is cut off after a while.
-fn wait_for_last(mut volume: Arc<Volume>) -> Volume {
+fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
     let pause = Shutdown::default();
     let start = Instant::now();
     loop {
@@ -265,7 +266,7 @@ fn wait_for_last(mut volume: Arc<Volume>) -> Volume {
             Ok(volume) => return volume,
             Err(shared) => volume = shared,
         }
-        if start.elapsed() >= STOP_DRAIN {
+        if start.elapsed() >= STOP_DRAIN_TIMEOUT {
             volume.replicator.stop();
         }
         if pause.wait(Duration::from_millis(50)) {

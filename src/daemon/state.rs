@@ -6,10 +6,10 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::pin_requests::Requests;
-use super::stop_signal::Ending;
-use crate::admin::files::names::Through;
-use crate::admin::sql::Questions;
+use super::pin_requests::PinRequestQueue;
+use super::stop_signal::StopSignal;
+use crate::admin::files::names::NameEditor;
+use crate::admin::sql::SqlRunner;
 use crate::api::Auth;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::handle::Volume;
@@ -17,15 +17,15 @@ use crate::volume::handle::Volume;
 const UNMOUNTING: &str = "the volume is being unmounted";
 
 /// Carries out commands on an open volume, mounted or not.
-pub(crate) struct Commands {
+pub(crate) struct DaemonState {
     /// For who answers while the volume is open.
-    pub itself: Weak<Self>,
+    pub weak_self: Weak<Self>,
     /// Gone once the volume is being closed.
     pub volume: Mutex<Option<Arc<Volume>>>,
     /// Where it is mounted.
     pub mountpoint: Option<PathBuf>,
     /// Begins with an unmount.
-    pub ending: Ending,
+    pub stop_signal: StopSignal,
     /// Who follows events.
     pub followers: AtomicUsize,
     /// Who serves over HTTP.
@@ -35,27 +35,31 @@ pub(crate) struct Commands {
     /// Where the dashboard is, when it is.
     pub url: Mutex<Option<String>>,
     /// Changes names that the kernel knows.
-    pub through: Arc<Through>,
+    pub name_editor: Arc<NameEditor>,
     /// What others ask to be kept.
-    pub requests: Requests,
+    pub requests: PinRequestQueue,
     /// Who asks the tables.
-    pub questions: Questions,
+    pub sql: SqlRunner,
     /// Commands that were carried out.
-    pub ended: AtomicU64,
+    pub completed_commands: AtomicU64,
 }
 
-impl Commands {
+impl DaemonState {
     /// On an open volume.
-    pub fn new(volume: &Arc<Volume>, mountpoint: Option<PathBuf>, ending: Ending) -> Arc<Self> {
-        Arc::new_cyclic(|itself| Self {
-            itself: itself.clone(),
-            through: Arc::new(Through::new(mountpoint.clone())),
-            requests: Requests::new(&volume.dir),
-            questions: Questions::default(),
-            ended: AtomicU64::new(0),
+    pub fn new(
+        volume: &Arc<Volume>,
+        mountpoint: Option<PathBuf>,
+        stop_signal: StopSignal,
+    ) -> Arc<Self> {
+        Arc::new_cyclic(|weak_self| Self {
+            weak_self: weak_self.clone(),
+            name_editor: Arc::new(NameEditor::new(mountpoint.clone())),
+            requests: PinRequestQueue::new(&volume.dir),
+            sql: SqlRunner::default(),
+            completed_commands: AtomicU64::new(0),
             volume: Mutex::new(Some(Arc::clone(volume))),
             mountpoint,
-            ending,
+            stop_signal,
             followers: AtomicUsize::new(0),
             gateways: AtomicUsize::new(0),
             auth: Arc::new(Auth::new(&volume.dir, Arc::clone(&volume.clock))),

@@ -10,26 +10,28 @@ use crate::runtime::Shutdown;
 /// How long a mount that was told to end waits for programs that have files
 /// open there; then their files end with ENOTCONN. Well below the 90 s that
 /// systemd gives a service.
-pub(super) const STOP_BUSY: Duration = Duration::from_secs(30);
+pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Since when a daemon has been told to end.
 #[derive(Clone, Default)]
-pub(super) struct Ending {
+pub(super) struct StopSignal {
     since: Arc<Mutex<Option<Instant>>>,
-    pub(super) told: Shutdown,
+    pub(super) triggered: Shutdown,
 }
 
-impl Ending {
+impl StopSignal {
     pub fn begin(&self) {
         self.since.lock().get_or_insert_with(Instant::now);
-        self.told.trigger();
+        self.triggered.trigger();
     }
 
     pub(super) fn time_left(&self) -> Duration {
-        self.since.lock().map_or(STOP_BUSY, |since| STOP_BUSY.saturating_sub(since.elapsed()))
+        self.since
+            .lock()
+            .map_or(BUSY_MOUNT_TIMEOUT, |since| BUSY_MOUNT_TIMEOUT.saturating_sub(since.elapsed()))
     }
 
     pub(super) fn wait(&self) {
-        while !self.told.wait(Duration::from_mins(1)) {}
+        while !self.triggered.wait(Duration::from_mins(1)) {}
     }
 }

@@ -15,16 +15,16 @@ use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
 use crate::volume::handle::Volume;
 
 /// Without movement for so long, the caller is told what it waits for.
-const STUCK: Duration = Duration::from_secs(3);
+const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long `--force` waits for the last checkpoint to reach the backends.
 const FORCED_CHECKPOINT: Duration = Duration::from_secs(5);
 /// Files named; the others are counted by their contents.
-const NAMED: usize = 20;
+const MAX_LISTED_FILES: usize = 20;
 /// Pending contents that names are looked for.
-const ROOTS: usize = 4096;
+const MAX_SEARCHED_ROOTS: usize = 4096;
 /// The search for names ends after so many entries or so long.
-const ENTRIES: usize = 200_000;
-const SEARCH: Duration = Duration::from_secs(2);
+const MAX_SEARCHED_ENTRIES: usize = 200_000;
+const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
 
 /// What waits for copies.
 struct Pending {
@@ -40,11 +40,16 @@ struct Pending {
 impl Pending {
     fn of(volume: &Volume) -> Result<Self, Failure> {
         let contents = volume.replicator.progress().pending;
-        let files = if contents == 0 { Vec::new() } else { files(volume)? };
-        Ok(Self { contents, places: places(volume), why: why(volume)?, files })
+        let files = if contents == 0 { Vec::new() } else { pending_paths(volume)? };
+        Ok(Self {
+            contents,
+            places: unavailable_backends(volume),
+            why: queue_errors(volume)?,
+            files,
+        })
     }
 
-    fn among_them(&self) -> String {
+    fn files_suffix(&self) -> String {
         if self.files.is_empty() {
             return String::new();
         }
@@ -54,8 +59,8 @@ impl Pending {
 }
 
 /// What the rows of the queue say, each reason once.
-fn why(volume: &Volume) -> Result<Vec<String>, Failure> {
-    let rows = volume.namespace.queue_page(None, NAMED).map_err(failed)?;
+fn queue_errors(volume: &Volume) -> Result<Vec<String>, Failure> {
+    let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
     let mut why: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
     why.retain(|reason| !reason.is_empty());
     why.sort();
@@ -75,7 +80,7 @@ fn reasons(places: &[String], why: &[String]) -> String {
 }
 
 /// Backends that take no writes, or failed lately.
-fn places(volume: &Volume) -> Vec<String> {
+fn unavailable_backends(volume: &Volume) -> Vec<String> {
     if let Some(refusal) = volume.registry.write_refusal() {
         return vec![refusal];
     }
@@ -93,8 +98,8 @@ fn places(volume: &Volume) -> Vec<String> {
 
 /// Paths of some files whose contents are in the queue. Contents do not know
 /// their files, so the tree is searched, for a bounded time.
-fn files(volume: &Volume) -> Result<Vec<String>, Failure> {
-    let rows = volume.namespace.queue_page(None, ROOTS).map_err(failed)?;
+fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
+    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
     let (start, mut seen, mut found) = (Instant::now(), 0, Vec::new());
     let mut stack = vec![(Ino::ROOT, String::new())];
@@ -105,7 +110,10 @@ fn files(volume: &Volume) -> Result<Vec<String>, Failure> {
             after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
             for (name, dentry) in page.entries {
                 seen += 1;
-                if found.len() == NAMED || seen > ENTRIES || start.elapsed() > SEARCH {
+                if found.len() == MAX_LISTED_FILES
+                    || seen > MAX_SEARCHED_ENTRIES
+                    || start.elapsed() > SEARCH_DEADLINE
+                {
                     return Ok(found);
                 }
                 let text = String::from_utf8_lossy(name.as_bytes());
@@ -153,11 +161,11 @@ pub(super) fn umount(
             }
         };
         last = Some((now.pending, since));
-        if waiting.is_none() && now.pending > 0 && since.elapsed() >= STUCK {
+        if waiting.is_none() && now.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(format!(
                 "waiting: {} contents have too few copies, because of {}; with --force they stay queued for the next mount",
                 now.pending,
-                reasons(&places(volume), &why(volume).unwrap_or_default()),
+                reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
         let what = waiting.clone().unwrap_or_else(|| "contents copied".to_owned());
@@ -175,7 +183,7 @@ pub(super) fn umount(
                 "{} contents still wait for copies: {}.{} Everything is durable locally. Unmount with --force: they stay queued, and the next mount goes on with them",
                 pending.contents,
                 reasons(&pending.places, &pending.why),
-                pending.among_them(),
+                pending.files_suffix(),
             );
             return Err(Failure::new(ErrorCode::Degraded, text));
         }
@@ -209,7 +217,7 @@ pub(super) fn umount(
             "{} contents stay queued and wait for copies: {}.{} The next mount goes on with them",
             pending.contents,
             reasons(&pending.places, &pending.why),
-            pending.among_them(),
+            pending.files_suffix(),
         )
     });
     let note = match (given_up, note) {

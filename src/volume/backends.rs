@@ -12,7 +12,7 @@ use crate::runtime::within;
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Folder of a volume for what is known of places with packs: a cache.
-pub(crate) const PLACES: &str = "places";
+pub(crate) const PACK_INDEX_DIR: &str = "places";
 
 /// Reads backend URLs; each gets an id of its own.
 pub(crate) fn parse_backends(
@@ -36,7 +36,7 @@ pub(crate) fn parse_backends(
 ///
 /// # Errors
 /// `Usage` for an overlap.
-pub(crate) fn reach(
+pub(crate) fn open_backend(
     spec: &BackendSpec,
     volume: &Path,
     mountpoint: Option<&Path>,
@@ -54,7 +54,7 @@ pub(crate) fn reach(
                 refused => refused.map_err(usage)?,
             }
         }
-        Ok(open_in(&wanted, create, Some(&volume.join(PLACES))))
+        Ok(open_in(&wanted, create, Some(&volume.join(PACK_INDEX_DIR))))
     };
     within(OPEN_DEADLINE, work).map_err(failed)?.unwrap_or_else(|| {
         let text = format!("no answer within {OPEN_DEADLINE:?}: does its disk hang?");

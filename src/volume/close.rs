@@ -10,7 +10,7 @@ use crate::runtime::{Shutdown, failpoint};
 
 /// How long a volume that is closed waits for its last checkpoint to reach the
 /// backends; the next opening goes on with it.
-const LAST_CHECKPOINT: Duration = Duration::from_secs(5);
+const FINAL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(5);
 
 impl Volume {
     /// Commits everything and waits for the queue; false when some is left.
@@ -35,9 +35,9 @@ impl Volume {
         let committed = self.vfs.close();
         failpoint::reach("daemon.end.committed");
         self.events.flush();
-        let written = self.checkpointer.checkpoint_within(false, LAST_CHECKPOINT);
+        let written = self.checkpointer.checkpoint_within(false, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
-        super::spending::keep(
+        super::spending::save_if_changed(
             &self.namespace,
             &self.registry,
             &mut super::spending::Spending::new(),

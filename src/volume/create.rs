@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::aliases;
-use super::backends::{parse_backends, reach};
+use super::backends::{open_backend, parse_backends};
 use super::folder_check::{check_folder, unsupported};
 use super::handle::Volume;
 use super::identity::Identity;
@@ -30,7 +30,7 @@ impl Volume {
         let bridge = Bridge::start(1).map_err(failed)?;
         let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
         for spec in specs {
-            let backend = reach(&spec, dir, None, true)?;
+            let backend = open_backend(&spec, dir, None, true)?;
             let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
             let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
                 aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)

@@ -67,7 +67,7 @@ impl Volume {
     }
 
     /// The mount is gone: who wants the volume waits until it is closed.
-    pub(crate) fn say_ending(&self) {
+    pub(crate) fn mark_closing(&self) {
         if let Err(error) = self.lock.say_ending() {
             tracing::warn!(%error, "a mount that follows at once will be refused");
         }
@@ -87,7 +87,7 @@ impl Volume {
 }
 
 /// What somebody did; it is in the tree when this returns.
-pub(crate) fn event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
+pub(crate) fn record_event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
     volume.events.emit(kind, subject, detail);
     volume.events.flush();
 }

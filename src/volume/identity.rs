@@ -17,9 +17,9 @@ use crate::types::{Timestamp, VolumeId, WriterId};
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 /// How long one who wants the lock waits for a holder that is ending.
-const ENDING_PATIENCE: Duration = Duration::from_mins(1);
+const CLOSING_TIMEOUT: Duration = Duration::from_mins(1);
 /// What a holder that is ending writes after its pid.
-const ENDING: &str = "ending";
+const CLOSING_MARKER: &str = "ending";
 /// The newest format of a volume's folder. 2: `meta/` has a log that fjall does not know.
 const FORMAT: u32 = 2;
 
@@ -176,12 +176,12 @@ impl Lock {
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
             let mut words = holder.split_whitespace();
             let pid = words.next().unwrap_or("?");
-            let ending = words.next() == Some(ENDING);
+            let ending = words.next() == Some(CLOSING_MARKER);
             if ending && !said {
                 tracing::info!(volume = %volume.display(), pid, "the last mount is ending; it is waited for");
                 said = true;
             }
-            let patient = number < LOCK_TRIES || (ending && start.elapsed() < ENDING_PATIENCE);
+            let patient = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
             if !patient || pause.wait(LOCK_PAUSE) {
                 return Err(Self::refusal(volume, pid, ending));
             }
@@ -215,7 +215,7 @@ impl Lock {
     /// # Errors
     /// Of writing the file.
     pub fn say_ending(&self) -> std::io::Result<()> {
-        self.write(&format!("{} {ENDING}\n", std::process::id()))
+        self.write(&format!("{} {CLOSING_MARKER}\n", std::process::id()))
     }
 
     /// Whether somebody holds the volume.

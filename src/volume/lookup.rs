@@ -6,7 +6,7 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::types::{BackendId, Ino, Name, printable_path};
 use crate::vfs::VfsError;
 
-pub(crate) fn of_vfs(error: VfsError, what: &str) -> Failure {
+pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
         VfsError::Replication(crate::replication::ReplicationError::BelowLevel { .. }) => {
@@ -18,7 +18,7 @@ pub(crate) fn of_vfs(error: VfsError, what: &str) -> Failure {
 }
 
 /// A path's names; `what` shows it.
-pub(crate) fn names(path: &[u8]) -> Result<(Vec<Name>, String), Failure> {
+pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String), Failure> {
     let what = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
     let names: Result<Vec<Name>, _> = parts.map(Name::new).collect();
@@ -27,8 +27,8 @@ pub(crate) fn names(path: &[u8]) -> Result<(Vec<Name>, String), Failure> {
 }
 
 pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Failure> {
-    let (names, what) = names(path)?;
-    let ino = volume.vfs.resolve(&names).map_err(|e| of_vfs(e, &what))?;
+    let (names, what) = split_path(path)?;
+    let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &what))?;
     Ok((ino, what))
 }
 

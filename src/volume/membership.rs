@@ -12,15 +12,15 @@ use crate::runtime::failpoint;
 use crate::types::BackendId;
 
 /// What is needed to let a backend go; holds the volume open no longer than itself.
-pub(crate) struct Parts {
+pub(crate) struct Membership {
     pub(crate) dir: PathBuf,
     pub namespace: Arc<Namespace>,
     pub registry: Arc<Registry>,
     pub events: Events,
 }
 
-impl Parts {
-    pub fn of(volume: &Volume) -> Self {
+impl Membership {
+    pub fn new(volume: &Volume) -> Self {
         Self {
             dir: volume.dir.clone(),
             namespace: Arc::clone(&volume.namespace),
@@ -38,7 +38,7 @@ impl Parts {
         Config::set_backends(&self.dir, &specs).map_err(failed)?;
         self.registry.remove(id);
         failpoint::reach("daemon.remove.configured");
-        clear(&self.namespace, id)?;
+        clear_backend_records(&self.namespace, id)?;
         self.events.emit(EventKind::BackendRemoved, id.as_str(), "");
         self.events.flush();
         Ok(())
@@ -46,7 +46,7 @@ impl Parts {
 }
 
 /// Nothing is known of a backend of this name: no copies there, no state.
-pub(crate) fn clear(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
+pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
     namespace.forget_backend(id).map_err(failed)?;
     namespace.set_backend_record(id, None).map_err(failed)?;
     namespace.engine().persist().map_err(failed)

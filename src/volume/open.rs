@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::backends::PLACES;
+use super::backends::PACK_INDEX_DIR;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
 use super::rebuild;
 use super::settings;
-use super::settings::{mark, mount_rule};
-use super::startup::{Attached, StartOptions, Started, Startup, unusable};
-use super::workers::event_log::Keeper;
+use super::settings::{mount_rule, policy_fingerprint};
+use super::startup::{Attached, StartOptions, Started, Startup, metadata_failure};
+use super::workers::event_log::EventLogWorker;
 use crate::backends::Backend;
 use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
@@ -67,7 +67,7 @@ impl Volume {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let shutdown = Shutdown::default();
         let identity = identity.upgrade(dir)?;
-        let grace = settings::grace(&config.replication);
+        let grace = settings::offline_grace(&config.replication);
         let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(&clock)));
         if !start.intent.writes() {
             registry.forbid_writes();
@@ -91,7 +91,7 @@ impl Volume {
         let (log, activity) = (Arc::new(log), registry.activity().clone());
         let events =
             Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity.clone());
-        let events = events.map_err(|e| unusable(dir, &e))?;
+        let events = events.map_err(|e| metadata_failure(dir, &e))?;
         let cache = config.store.role == LocalRole::Cache;
         // While records may still say that all is here, nothing goes.
         let evicts = cache && (!mode.read_only || namespace.is_cache_noted().map_err(failed)?);
@@ -106,12 +106,12 @@ impl Volume {
         let store = Arc::new(LocalStore::open(&dir.join("store"), index, options).map_err(failed)?);
         let upkeep = config.upkeep();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
-        settings::tell(&upkeep, &mut machine).map_err(usage)?;
+        settings::apply_to_machine(&upkeep, &mut machine).map_err(usage)?;
         let paused = namespace.is_queue_paused().map_err(failed)?;
         registry.fleet().write().set_paused(None, paused);
         registry.fleet().write().set_local_cache(cache);
         registry.fleet().write().set_newest_proofs(namespace.stats().newest);
-        let new_role = !mode.read_only && take_role(&namespace, cache, &events)?;
+        let new_role = !mode.read_only && apply_store_role(&namespace, cache, &events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {
             registry.add(spec, record, opened);
@@ -132,7 +132,7 @@ impl Volume {
                 sending_bytes: memory.sending as usize,
                 ahead_bytes: memory.ahead,
                 events: events.clone(),
-                places_dir: Some(dir.join(PLACES)),
+                places_dir: Some(dir.join(PACK_INDEX_DIR)),
                 machine,
                 ..ReplicatorOptions::default()
             },
@@ -141,13 +141,13 @@ impl Volume {
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
         if new_role {
             if !cache {
-                look_here(&namespace, &store, clock.now())?;
+                record_cached_replicas(&namespace, &store, clock.now())?;
             }
             // What counts is another number now, and what lacks is queued.
             replicator.replan().map_err(failed)?;
             namespace.note_cache(cache).map_err(failed)?;
         }
-        let mark = mark(&policy, &definitions);
+        let mark = policy_fingerprint(&policy, &definitions);
         if !mode.read_only && namespace.noted_policies().map_err(failed)? != Some(mark) {
             // Changed by hand, or of a version that kept no numbers.
             namespace.request_walk(Ino::ROOT).map_err(failed)?;
@@ -200,7 +200,7 @@ impl Volume {
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
         vfs.start_commit_timer(intervals).map_err(failed)?;
-        let keeper = Keeper {
+        let event_log_worker = EventLogWorker {
             events: events.clone(),
             log: Arc::clone(&log),
             files: EventFiles::new(
@@ -214,7 +214,7 @@ impl Volume {
             shutdown: shutdown.clone(),
             activity,
         };
-        keeper.start().map_err(failed)?;
+        event_log_worker.start().map_err(failed)?;
         let collector = Arc::new(BackendCollector::new(
             &replicator,
             Arc::clone(&checkpointer),
@@ -269,7 +269,7 @@ impl Volume {
 /// Brings the records in line with what the local store is now; true when it was
 /// something else. Before a cache lets go of anything no record says that it is here;
 /// a crash amid this repeats it.
-fn take_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool, Failure> {
+fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool, Failure> {
     if namespace.is_cache_noted().map_err(failed)? == cache {
         return Ok(false);
     }
@@ -287,7 +287,11 @@ fn take_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool
 
 /// After a cache some contents are all here, perhaps nowhere else: each whose root is
 /// here has a copy that is to be looked at before it counts.
-fn look_here(namespace: &Namespace, store: &LocalStore, at: Timestamp) -> Result<(), Failure> {
+fn record_cached_replicas(
+    namespace: &Namespace,
+    store: &LocalStore,
+    at: Timestamp,
+) -> Result<(), Failure> {
     let looked = namespace.update_all_contents(&mut |root, record, _| {
         let known = record.copies.iter().any(|copy| copy.backend.is_local());
         if record.refs > 0 && !known && store.contains(root).unwrap_or(true) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backends::{PLACES, reach};
+use super::backends::{PACK_INDEX_DIR, open_backend};
 use super::create::{prepare_folder, write_settings};
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
@@ -46,7 +46,7 @@ pub(crate) fn open_readers(
     dir: &Path,
 ) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let open = |spec: &BackendSpec| {
-        let opened = reach(&spec.read_only(), dir, None, false);
+        let opened = open_backend(&spec.read_only(), dir, None, false);
         match opened.and_then(|opened| opened.map_err(failed)) {
             Ok(backend) => Some((spec.id.clone(), backend)),
             Err(error) => {
@@ -93,7 +93,7 @@ pub(crate) fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovery, 
     let lock = Lock::take(dir)?;
     let loaded = load(dir, options);
     if loaded.is_err() {
-        for left in ["meta", "checkpoints", "events", PLACES] {
+        for left in ["meta", "checkpoints", "events", PACK_INDEX_DIR] {
             match std::fs::remove_dir_all(dir.join(left)) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(failed(error));
@@ -141,7 +141,7 @@ fn load(
     let not_found =
         |error: &dyn std::fmt::Display| Failure::new(ErrorCode::NotFound, error.to_string());
     let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
-    let backend = reach(&named.read_only(), dir, None, false)?.map_err(failed)?;
+    let backend = open_backend(&named.read_only(), dir, None, false)?.map_err(failed)?;
     let bridge = Bridge::start(2).map_err(failed)?;
     let source = RecoverSource { backend, volume: options.volume_id };
     let volume = choose_volume(&source, &bridge).map_err(|error| not_found(&error))?;
@@ -210,7 +210,8 @@ fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<Backend
             break;
         }
         // Pack indexes are cached by id, and an id may be that of the named backend.
-        let opened = open_readers(&new, &dir.join(PLACES).join(format!(".{}", tried.len())));
+        let opened =
+            open_readers(&new, &dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len())));
         for one in Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends {
             addresses.extend(new.iter().find(|spec| spec.id == one.id).cloned());
             survey.backends.push(one);

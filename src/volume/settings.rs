@@ -9,11 +9,11 @@ use crate::replication::machine::MachineOptions;
 use crate::types::cid::sha256;
 
 /// Largest daily sample of contents.
-const SAMPLE_MOST: u64 = 4096;
+const MAX_SAMPLE_CONTENTS: u64 = 4096;
 
 /// After this copies at a place that is away stop counting: never by themselves where the user
 /// asks for that.
-pub(crate) fn grace(config: &ReplicationConfig) -> Duration {
+pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
     if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
 }
 
@@ -21,9 +21,12 @@ pub(crate) fn grace(config: &ReplicationConfig) -> Duration {
 ///
 /// # Errors
 /// What to write.
-pub(crate) fn tell(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<(), String> {
+pub(crate) fn apply_to_machine(
+    upkeep: &Upkeep,
+    options: &mut MachineOptions,
+) -> Result<(), String> {
     let config = &upkeep.replication;
-    let samples = config.sample_contents.min(SAMPLE_MOST) as usize;
+    let samples = config.sample_contents.min(MAX_SAMPLE_CONTENTS) as usize;
     let scrub = Duration::from_hours(24 * config.scrub_days);
     options.cost_ceiling = upkeep.capacity.ceiling()?;
     options.probe_interval = Duration::from_secs(config.probe_interval_s);
@@ -38,7 +41,7 @@ pub(crate) fn tell(upkeep: &Upkeep, options: &mut MachineOptions) -> Result<(), 
 }
 
 /// Of the settings that contents follow: another one when they change.
-pub(crate) fn mark(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
+pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
     let mut text = policy.to_string();
     for (name, definition) in definitions {
         text.extend(["\n", name, "=", definition]);

@@ -25,7 +25,7 @@ pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
 }
 
 /// Stores it when it changed.
-pub(crate) fn keep(namespace: &Namespace, registry: &Registry, kept: &mut Spending) {
+pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, kept: &mut Spending) {
     registry.settle_spending();
     let spent = registry.fleet().read().spent();
     if spent == *kept {

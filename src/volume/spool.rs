@@ -12,19 +12,19 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::handle::Volume;
-use super::lookup::of_vfs;
+use super::lookup::vfs_failure;
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 
-/// The newest format of `place.json`.
+/// The newest format of `target.json`.
 const FORMAT: u32 = 1;
 
-/// `place.json`: where an import makes its tree.
+/// `target.json`: where an import makes its tree.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Place {
+struct ImportTarget {
     format: u32,
     parent: u64,
     name: String,
@@ -33,7 +33,7 @@ struct Place {
 /// One folder, removed when it is dropped.
 pub(crate) struct Spool(TempDir);
 
-fn folder_of(volume: &Path) -> PathBuf {
+fn spool_dir(volume: &Path) -> PathBuf {
     volume.join("spool")
 }
 
@@ -43,7 +43,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 
 impl Spool {
     pub fn new(volume: &Path) -> io::Result<Self> {
-        let folder = folder_of(volume);
+        let folder = spool_dir(volume);
         match fs::create_dir(&folder) {
             Ok(()) => sync_dir(volume)?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -58,9 +58,9 @@ impl Spool {
 
     /// Before `name` is made in `parent`.
     pub fn record(&self, parent: Ino, name: &str) -> io::Result<()> {
-        let place = Place { format: FORMAT, parent: parent.0, name: name.to_owned() };
+        let target = ImportTarget { format: FORMAT, parent: parent.0, name: name.to_owned() };
         let mut file = File::create_new(self.path().join("place.json"))?;
-        file.write_all(&serde_json::to_vec(&place)?)?;
+        file.write_all(&serde_json::to_vec(&target)?)?;
         file.sync_all()?;
         sync_dir(self.path())?;
         self.path().parent().map_or(Ok(()), sync_dir)
@@ -75,19 +75,19 @@ impl Spool {
 impl Volume {
     /// Removes what ended exports and imports have left.
     pub(crate) fn clear_spool(&self) -> Result<(), Failure> {
-        let entries = match fs::read_dir(folder_of(&self.dir)) {
+        let entries = match fs::read_dir(spool_dir(&self.dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             entries => entries.map_err(failed)?,
         };
         for entry in entries {
             let path = entry.map_err(failed)?.path();
-            if let Some(place) = recorded(&path)? {
+            if let Some(target) = read_target(&path)? {
                 tracing::info!(
-                    name = place.name,
+                    name = target.name,
                     "the part of an import that ended early is removed"
                 );
-                let name = Name::new(place.name.into_bytes()).map_err(failed)?;
-                self.remove_import(Ino(place.parent), &name)?;
+                let name = Name::new(target.name.into_bytes()).map_err(failed)?;
+                self.remove_import(Ino(target.parent), &name)?;
             }
             fs::remove_dir_all(&path).map_err(failed)?;
         }
@@ -104,7 +104,7 @@ impl Volume {
 
     /// Removes a file or a directory with all in it, where the kernel knows nothing of it.
     pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
-        let fs_error = |e| of_vfs(e, "clean-up of an import");
+        let fs_error = |e| vfs_failure(e, "clean-up of an import");
         let (top, row) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),
             found => found.map_err(fs_error)?,
@@ -133,7 +133,7 @@ impl Volume {
 }
 
 /// `None`: no name was made yet. It was synced before, so a cut one says so, too.
-fn recorded(folder: &Path) -> Result<Option<Place>, Failure> {
+fn read_target(folder: &Path) -> Result<Option<ImportTarget>, Failure> {
     let path = folder.join("place.json");
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -141,12 +141,12 @@ fn recorded(folder: &Path) -> Result<Option<Place>, Failure> {
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
         text => text.map_err(failed)?,
     };
-    match serde_json::from_slice::<Place>(&text) {
-        Ok(place) if place.format <= FORMAT => Ok(Some(place)),
-        Ok(place) => Err(failed(format!(
+    match serde_json::from_slice::<ImportTarget>(&text) {
+        Ok(target) if target.format <= FORMAT => Ok(Some(target)),
+        Ok(target) => Err(failed(format!(
             "{} has format {}; this Cairn knows {FORMAT}: use a newer one",
             path.display(),
-            place.format
+            target.format
         ))),
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "an import ended before it made a name");
@@ -163,18 +163,18 @@ mod tests {
     fn a_place_is_read_back_and_what_is_cut_or_missing_is_none() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path()).unwrap();
-        assert_eq!(recorded(spool.path()).unwrap(), None);
+        assert_eq!(read_target(spool.path()).unwrap(), None);
         spool.record(Ino(7), ".cairn-import-x").unwrap();
-        let place = Place { format: 1, parent: 7, name: ".cairn-import-x".into() };
-        assert_eq!(recorded(spool.path()).unwrap(), Some(place));
+        let target = ImportTarget { format: 1, parent: 7, name: ".cairn-import-x".into() };
+        assert_eq!(read_target(spool.path()).unwrap(), Some(target));
         let file = spool.path().join("place.json");
         assert_eq!(
             fs::read_to_string(&file).unwrap(),
             r#"{"format":1,"parent":7,"name":".cairn-import-x"}"#
         );
         fs::write(&file, r#"{"format":1,"par"#).unwrap();
-        assert_eq!(recorded(spool.path()).unwrap(), None);
+        assert_eq!(read_target(spool.path()).unwrap(), None);
         fs::write(&file, r#"{"format":2,"parent":7,"name":"x"}"#).unwrap();
-        assert!(recorded(spool.path()).is_err());
+        assert!(read_target(spool.path()).is_err());
     }
 }

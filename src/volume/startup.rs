@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::aliases;
-use super::backends::reach;
+use super::backends::open_backend;
 use super::conflicts;
 use super::identity::Identity;
 use super::options::VolumeMode;
@@ -106,7 +106,7 @@ impl Startup<'_> {
                 ReplicationError::Behind { .. } => {
                     Failure::new(ErrorCode::Damaged, error.to_string())
                 }
-                ReplicationError::Metadata(error) => unusable(self.dir, &error),
+                ReplicationError::Metadata(error) => metadata_failure(self.dir, &error),
                 other => failed(other),
             },
         )?;
@@ -146,9 +146,9 @@ impl Startup<'_> {
     fn open_namespace(&self) -> Result<Arc<Namespace>, Failure> {
         let (meta, memory) = (self.dir.join("meta"), self.memory);
         let engine = EmbeddedEngine::open_sized(&meta, memory.engine_cache, memory.memtable());
-        let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| unusable(self.dir, &e))?);
+        let engine: Arc<dyn Engine> = Arc::new(engine.map_err(|e| metadata_failure(self.dir, &e))?);
         let namespace = Namespace::open(engine, SystemClock.now());
-        Ok(Arc::new(namespace.map_err(|e| unusable(self.dir, &e))?))
+        Ok(Arc::new(namespace.map_err(|e| metadata_failure(self.dir, &e))?))
     }
 
     fn session(
@@ -186,7 +186,8 @@ impl Startup<'_> {
             let record = known.get(&spec.id).cloned().unwrap_or_default();
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
-            let opened = reach(&as_opened, self.dir, self.mode.mountpoint.as_deref(), false)?;
+            let opened =
+                open_backend(&as_opened, self.dir, self.mode.mountpoint.as_deref(), false)?;
             let opened = opened.map(|backend| wrap::standard(backend, deadline, &spec.settings()));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
             let marker = opened.as_ref().ok().and_then(|backend| backend.id());
@@ -309,7 +310,7 @@ impl Startup<'_> {
 }
 
 /// Why the metadata cannot be used.
-pub(crate) fn unusable(volume: &Path, error: &MetadataError) -> Failure {
+pub(crate) fn metadata_failure(volume: &Path, error: &MetadataError) -> Failure {
     let text = format!("{}: {error}", volume.join("meta").display());
     match error {
         MetadataError::Unopenable(_) => Failure::new(ErrorCode::Damaged, text),

@@ -8,13 +8,13 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::types::{BackendId, ByteSize};
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
 
 /// Between two looks at what is left.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// With nothing moved for so long, and nothing under way, nothing will.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Begins or ends to move all copies away from a backend, and waits when asked to.
 pub(crate) fn drain(
@@ -32,30 +32,30 @@ pub(crate) fn drain(
     volume.namespace.set_backend_record(&id, record.as_ref()).map_err(failed)?;
     volume.namespace.engine().persist().map_err(failed)?;
     let said = if stop { "it is used again" } else { "" };
-    event(volume, EventKind::BackendDraining, id.as_str(), said);
+    record_event(volume, EventKind::BackendDraining, id.as_str(), said);
     if wait && !stop {
-        until_empty(volume, &id, progress)?;
-        event(volume, EventKind::BackendDrained, id.as_str(), "");
+        wait_until_empty(volume, &id, progress)?;
+        record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
     let eta = volume.replicator.pace().filter(|_| !stop).map(|(_, left)| left.as_secs());
     Ok(json!({
-        "id": id, "draining": !stop, "copies_left": copies(volume, &id), "eta_s": eta,
+        "id": id, "draining": !stop, "copies_left": replica_count(volume, &id), "eta_s": eta,
     }))
 }
 
-fn copies(volume: &Volume, id: &BackendId) -> u64 {
+fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
     volume.namespace.stats().backends.get(id).map_or(0, |(copies, _)| *copies)
 }
 
-fn until_empty(
+fn wait_until_empty(
     volume: &Volume,
     id: &BackendId,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<(), Failure> {
-    let all = copies(volume, id);
+    let all = replica_count(volume, id);
     let (mut last, mut moved) = (all, Instant::now());
     loop {
-        let left = copies(volume, id);
+        let left = replica_count(volume, id);
         if left == 0 {
             return Ok(());
         }
@@ -67,8 +67,8 @@ fn until_empty(
         if left != last || !volume.replicator.is_idle() {
             (last, moved) = (left, Instant::now());
         }
-        if moved.elapsed() >= PATIENCE || volume.shutdown.wait(LOOK) {
-            let why = reason(volume, id)?;
+        if moved.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
+            let why = stall_reason(volume, id)?;
             let text = format!("{left} copies are still at {id}{why}; it goes on by itself");
             return Err(Failure::new(ErrorCode::Degraded, text));
         }
@@ -76,7 +76,7 @@ fn until_empty(
 }
 
 /// Why the first of the contents that wait, and have a copy there, do.
-fn reason(volume: &Volume, id: &BackendId) -> Result<String, Failure> {
+fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String, Failure> {
     let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
     let mut said = rows.into_iter().map(|(_, row)| row.last_error);
     let first = said.find(|error| error.contains(id.as_str()));

@@ -13,20 +13,20 @@ use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
 use crate::types::{BackendId, Cid, Ino};
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
 
 /// Contents that are looked at together.
 const PAGE: usize = 512;
 /// Contents below a path that are not counted twice; beyond, some may be.
-const REMEMBERED: usize = 1 << 18;
+const MAX_DEDUPLICATED: usize = 1 << 18;
 /// Between two looks at least, and ten times as long as a look took.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// With nothing moved for so long, and nothing under way, nothing will.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A backend that answers and proves nothing for so long does not.
-const PROOF_PATIENCE: Duration = Duration::from_mins(10);
+const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
@@ -82,7 +82,7 @@ impl Scope {
             Self::Below(top, _) => {
                 let (mut seen, mut page) = (HashSet::new(), Vec::with_capacity(PAGE));
                 each_file(volume, *top, &mut |_, root| {
-                    if seen.len() < REMEMBERED && !seen.insert(root) {
+                    if seen.len() < MAX_DEDUPLICATED && !seen.insert(root) {
                         return Ok(ControlFlow::Continue(()));
                     }
                     page.push(root);
@@ -123,15 +123,15 @@ pub(crate) fn heal(
         volume.replicator.machine().give_up(grace);
     }
     volume.replicator.look_at_all();
-    make_well(volume, &scope, wait, progress)
+    heal_scope(volume, &scope, wait, progress)
 }
 
 /// Gives up what is more than the policies let stay, as far as enough others are proven.
 pub(crate) fn trim(volume: &Volume, wait: bool, progress: Progress<'_>) -> Result<Value, Failure> {
-    make_well(volume, &Scope::Surplus, wait, progress)
+    heal_scope(volume, &Scope::Surplus, wait, progress)
 }
 
-fn make_well(
+fn heal_scope(
     volume: &Volume,
     scope: &Scope,
     wait: bool,
@@ -142,17 +142,17 @@ fn make_well(
     let first = found.clone();
     if first.due > 0 {
         let detail = format!("{} contents, {} bytes", first.due, first.due_bytes);
-        event(volume, EventKind::HealStarted, &scope.name(), &detail);
+        record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
     if wait && first.due > 0 {
-        found = until_healed(volume, scope, &first, progress)?;
+        found = wait_until_healed(volume, scope, &first, progress)?;
         let detail = format!("{} contents; {} are left", first.due, found.due);
-        event(volume, EventKind::HealFinished, &scope.name(), &detail);
+        record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    answer(volume, scope, &first, &found, wait)
+    response(volume, scope, &first, &found, wait)
 }
 
-fn answer(
+fn response(
     volume: &Volume,
     scope: &Scope,
     first: &Ailing,
@@ -187,7 +187,7 @@ fn answer(
     }))
 }
 
-fn until_healed(
+fn wait_until_healed(
     volume: &Volume,
     scope: &Scope,
     first: &Ailing,
@@ -214,7 +214,9 @@ fn until_healed(
         if state != last {
             (last, moved) = (state, Instant::now());
         }
-        if moved.elapsed() >= PATIENCE || volume.shutdown.wait(LOOK.max(start.elapsed() * 10)) {
+        if moved.elapsed() >= STALL_TIMEOUT
+            || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 10))
+        {
             return Ok(now);
         }
     }
@@ -235,7 +237,12 @@ pub(crate) fn recover(
         Failure::new(ErrorCode::Degraded, text)
     })?;
     volume.checkpointer.doubt(&id);
-    event(volume, EventKind::BackendBack, id.as_str(), "recovered by hand; its copies are proven");
+    record_event(
+        volume,
+        EventKind::BackendBack,
+        id.as_str(),
+        "recovered by hand; its copies are proven",
+    );
     let mut proven = volume.replicator.proven_at(&id).map_err(failed)?;
     let (all, mut moved) = (proven.waiting, Instant::now());
     while wait && proven.waiting > 0 {
@@ -250,7 +257,7 @@ pub(crate) fn recover(
             .iter()
             .any(|one| one.id == id && one.state == BackendState::Down);
         let (start, before) = (Instant::now(), proven);
-        if down || moved.elapsed() >= PROOF_PATIENCE || volume.shutdown.wait(LOOK) {
+        if down || moved.elapsed() >= VERIFY_STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let why = if down { "it went away again" } else { "nothing moves" };
             let text = format!(
                 "{} copies at {id} are not proven, {why}; it goes on by itself when it answers",
@@ -262,7 +269,7 @@ pub(crate) fn recover(
         if proven != before {
             moved = Instant::now();
         }
-        let rest = start.elapsed().saturating_mul(5).saturating_sub(LOOK);
+        let rest = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
         if !rest.is_zero() && volume.shutdown.wait(rest) {
             break;
         }
@@ -280,7 +287,7 @@ pub(crate) fn read_only(volume: &Volume, id: &str, off: bool) -> Result<Value, F
     volume.replicator.set_read_only(&id, !off).map_err(failed)?;
     let said = if off { "it takes writes again" } else { "set by hand" };
     let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };
-    event(volume, kind, id.as_str(), said);
+    record_event(volume, kind, id.as_str(), said);
     let state = volume.registry.statuses().into_iter().find(|one| one.id == id);
     Ok(json!({ "id": id, "read_only": !off, "state": state.map(|one| one.state) }))
 }

@@ -18,9 +18,9 @@ use crate::volume::lookup::known_backend;
 /// Contents of a page.
 const PAGE: usize = 1024;
 /// Paths that are named.
-const PATHS: usize = 20;
+const MAX_LISTED_PATHS: usize = 20;
 /// Files that are looked at for them.
-const SEARCHED: u64 = 2_000_000;
+const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
@@ -59,7 +59,7 @@ pub(crate) fn simulate(
     }
     let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
     let (paths, searched_all) = paths(volume, &affected)?;
-    Ok(answer(volume, &gone, &loss, &paths, searched_all))
+    Ok(response(volume, &gone, &loss, &paths, searched_all))
 }
 
 fn harm_name(harm: Harm) -> &'static str {
@@ -77,20 +77,20 @@ pub(crate) fn paths(
     wanted: &HashMap<Cid, Harm>,
 ) -> Result<(Vec<(Harm, String)>, bool), Failure> {
     let Some(worst) = wanted.values().min().copied() else { return Ok((Vec::new(), true)) };
-    let enough = wanted.values().filter(|harm| **harm == worst).count().min(PATHS);
+    let enough = wanted.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
     let (mut found, mut searched): (Vec<(Harm, Ino)>, u64) = (Vec::new(), 0);
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
         if let Some(harm) = wanted.get(&root)
-            && (found.len() < PATHS || *harm == worst)
+            && (found.len() < MAX_LISTED_PATHS || *harm == worst)
         {
             found.push((*harm, ino));
             found.sort_unstable();
-            found.truncate(PATHS);
+            found.truncate(MAX_LISTED_PATHS);
         }
         let have = found.iter().filter(|(harm, _)| *harm == worst).count();
-        let done = have >= PATHS || (have >= enough && found.len() >= PATHS);
-        let over = searched >= SEARCHED;
+        let done = have >= MAX_LISTED_PATHS || (have >= enough && found.len() >= MAX_LISTED_PATHS);
+        let over = searched >= MAX_SEARCHED_FILES;
         Ok(if done || over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     let mut paths = Vec::new();
@@ -100,18 +100,18 @@ pub(crate) fn paths(
             paths.push((harm, String::from_utf8_lossy(&path).into_owned()));
         }
     }
-    Ok((paths, searched < SEARCHED))
+    Ok((paths, searched < MAX_SEARCHED_FILES))
 }
 
 fn tally(tally: &Tally) -> Value {
     json!({ "contents": tally.contents, "bytes": tally.bytes })
 }
 
-fn money(micros: u64) -> String {
+fn format_cost(micros: u64) -> String {
     Micros(micros).to_string()
 }
 
-fn answer(
+fn response(
     volume: &Volume,
     gone: &[BackendId],
     loss: &Loss,
@@ -171,7 +171,7 @@ fn answer(
             "unplaced_copies": loss.unplaced.copies, "unplaced_bytes": loss.unplaced.bytes,
             "unplaced_because": why,
         },
-        "cost": { "once": money(once), "per_month": money(month) },
+        "cost": { "once": format_cost(once), "per_month": format_cost(month) },
         "paths": paths.iter()
             .map(|(harm, path)| json!({ "harm": harm_name(*harm), "path": path }))
             .collect::<Vec<_>>(),

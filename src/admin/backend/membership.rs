@@ -19,16 +19,16 @@ use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
 use crate::types::{BackendId, Cid};
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
-use crate::volume::membership::{Parts, clear};
+use crate::volume::membership::{Membership, clear_backend_records};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
 use crate::volume::{aliases, backends};
 
 /// Contents that are named when they lose their last copy.
-const NAMED: usize = 4096;
+const MAX_LISTED_CONTENTS: usize = 4096;
 
 /// The result of adding a backend URL.
 enum Addition {
@@ -83,7 +83,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         Some(_) => as_opened.read_only(),
         None => as_opened,
     };
-    let opened = match backends::reach(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
+    let opened = match backends::open_backend(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
         Ok(opened) => opened,
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
@@ -115,15 +115,15 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         specs.push(spec.clone());
         // Of another that had this name: a removal that a crash cut off, or work that ended
         // late.
-        clear(&volume.namespace, &spec.id)?;
+        clear_backend_records(&volume.namespace, &spec.id)?;
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
-        let opened = wrapped(volume, opened, &spec);
+        let opened = wrap_backend(volume, opened, &spec);
         volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
     }
     volume.replicator.look_at_space();
     volume.checkpointer.serve_backends();
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
-    event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
+    record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
     Ok(Addition::Done(json!({
@@ -140,16 +140,22 @@ fn relocate(
 ) -> Result<Value, Failure> {
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
-    let opened = backends::reach(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
+    let opened =
+        backends::open_backend(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
     {
         let _alone = volume.registry.arrange();
         let mut specs = volume.registry.specs();
         specs.iter_mut().filter(|one| one.id == spec.id).for_each(|one| one.clone_from(spec));
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
-        volume.registry.change(spec.clone(), Ok(wrapped(volume, opened, spec)));
+        volume.registry.change(spec.clone(), Ok(wrap_backend(volume, opened, spec)));
     }
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
-    event(volume, EventKind::BackendBack, spec.id.as_str(), &format!("moved to {}", spec.url));
+    record_event(
+        volume,
+        EventKind::BackendBack,
+        spec.id.as_str(),
+        &format!("moved to {}", spec.url),
+    );
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(json!({
         "id": spec.id, "url": spec.url, "contents_considered": contents, "same_place_as": null,
@@ -157,7 +163,7 @@ fn relocate(
     }))
 }
 
-fn wrapped(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
+fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -> Arc<dyn Backend> {
     let deadline = Duration::from_secs(volume.config.replication.call_deadline_s);
     wrap::standard(opened, deadline, &spec.settings())
 }
@@ -186,12 +192,12 @@ pub(crate) fn set(
     let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
     let closed = closed || volume.registry.write_refusal().is_some();
     let wanted = if closed { changed.read_only() } else { changed.clone() };
-    let opened = match backends::reach(&wanted, &volume.dir, mountpoint, false)? {
+    let opened = match backends::open_backend(&wanted, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => {
             let text = format!("{error}\nNothing was changed: it answers as it is set now");
             return Err(Failure::new(ErrorCode::Failed, text));
         }
-        opened => opened.map(|opened| wrapped(volume, opened, &changed)),
+        opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
     spec.clone_from(&changed);
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
@@ -199,7 +205,7 @@ pub(crate) fn set(
     let keys: Vec<&String> = values.keys().collect();
     for key in &keys {
         // A value may name a file with a secret: only where it is, and events are kept long.
-        event(volume, EventKind::SettingChanged, id.as_str(), key);
+        record_event(volume, EventKind::SettingChanged, id.as_str(), key);
     }
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(json!({ "id": id, "url": changed.url, "changed": keys, "contents_considered": contents }))
@@ -259,7 +265,7 @@ pub(crate) fn remove(volume: &Volume, id: &str, force: bool) -> Result<Value, Fa
             let holds = record.good_copies().any(|copy| copy.backend == id);
             if holds && !record.copies.iter().any(|copy| copy.backend != id && proven(copy)) {
                 last_copies += 1;
-                if dying.len() < NAMED {
+                if dying.len() < MAX_LISTED_CONTENTS {
                     dying.insert(*root, Harm::Lost);
                 }
             }
@@ -278,7 +284,7 @@ pub(crate) fn remove(volume: &Volume, id: &str, force: bool) -> Result<Value, Fa
         );
         return Err(Failure::new(ErrorCode::Busy, text));
     }
-    Parts::of(volume).forget(&id)?;
+    Membership::new(volume).forget(&id)?;
     volume.replicator.replan().map_err(failed)?;
     let cids: Vec<String> = dying.keys().map(ToString::to_string).collect();
     Ok(json!({
@@ -329,7 +335,7 @@ pub(crate) fn import(
     })?;
     if found.adopted > 0 && !dry_run {
         let detail = format!("{} contents, {} bytes adopted", found.adopted, found.bytes);
-        event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
+        record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
     }
     Ok(json!({
         "id": id, "dry_run": dry_run, "looked": found.looked, "known": found.known,

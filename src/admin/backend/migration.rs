@@ -13,17 +13,17 @@ use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;
 use crate::types::{BackendId, ByteSize};
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{known_backend, resolve};
-use crate::volume::workers::migration::{Mover, STEP, name};
+use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
 /// With nothing moved for so long, nothing will.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// What is asked of a wish.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Manner {
+pub(crate) struct MigrationOptions {
     pub wait: bool,
     pub dry_run: bool,
     pub stop: bool,
@@ -37,7 +37,7 @@ pub(crate) fn moves_json(volume: &Volume) -> Value {
 
 fn move_json(record: &MoveRecord, report: &MoveReport) -> Value {
     json!({
-        "what": name(record), "kind": record.kind, "from": record.from, "to": record.to,
+        "what": job_name(record), "kind": record.kind, "from": record.from, "to": record.to,
         "below": record.below, "since": humantime::format_rfc3339_seconds(record.since.to_system()).to_string(),
         "moved": record.contents, "moved_bytes": record.bytes,
         "left": report.contents, "left_bytes": report.bytes,
@@ -50,7 +50,7 @@ pub(crate) fn migrate(
     volume: &Volume,
     (from, to): (&str, &str),
     path: Option<&[u8]>,
-    manner: Manner,
+    options: MigrationOptions,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let from = known_backend(volume, from)?;
@@ -68,13 +68,13 @@ pub(crate) fn migrate(
         contents: 0,
         bytes: 0,
     };
-    carry_out(volume, wish, manner, progress)
+    execute(volume, wish, options, progress)
 }
 
 /// `cairn backend rebalance`.
 pub(crate) fn rebalance(
     volume: &Volume,
-    manner: Manner,
+    options: MigrationOptions,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let wish = MoveRecord {
@@ -90,7 +90,7 @@ pub(crate) fn rebalance(
     let places = volume.replicator.machine().places();
     let blind = places.all.iter().filter(|place| place.available && place.room.is_none());
     let blind: Vec<&BackendId> = blind.map(|place| &place.id).filter(|id| !id.is_local()).collect();
-    let mut answer = carry_out(volume, wish, manner, progress)?;
+    let mut answer = execute(volume, wish, options, progress)?;
     answer["room_not_known"] = json!(blind);
     Ok(answer)
 }
@@ -100,7 +100,7 @@ pub(crate) fn replace(
     volume: &Volume,
     (old, url): (&str, Option<&str>),
     mountpoint: Option<&Path>,
-    manner: Manner,
+    options: MigrationOptions,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let old = known_backend(volume, old)?;
@@ -110,7 +110,7 @@ pub(crate) fn replace(
     });
     let wish = match (under_way, url) {
         (Some((_, record, _)), _) => record,
-        (None, _) if manner.stop => {
+        (None, _) if options.stop => {
             let text = format!("`{old}` is not being replaced");
             return Err(Failure::new(ErrorCode::NotFound, text));
         }
@@ -119,7 +119,7 @@ pub(crate) fn replace(
             return Err(Failure::new(ErrorCode::Usage, text));
         }
         (None, Some(url)) => {
-            refuse_second(volume, &[&old])?;
+            refuse_overlapping_job(volume, &[&old])?;
             let new = membership::add_or_known(volume, url, mountpoint)?;
             if new == old {
                 return Err(Failure::new(ErrorCode::Usage, "OLD and NEW are one place"));
@@ -136,11 +136,11 @@ pub(crate) fn replace(
             }
         }
     };
-    carry_out(volume, wish, manner, progress)
+    execute(volume, wish, options, progress)
 }
 
 /// Two wishes for the same places could go in circles.
-fn refuse_second(volume: &Volume, ids: &[&BackendId]) -> Result<(), Failure> {
+fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<(), Failure> {
     let moves = volume.replicator.machine().moves();
     let other = moves.iter().find(|(_, record, _)| {
         let involved =
@@ -150,37 +150,37 @@ fn refuse_second(volume: &Volume, ids: &[&BackendId]) -> Result<(), Failure> {
     other.map_or(Ok(()), |(_, record, _)| {
         let text = format!(
             "`{}` is under way: wait for its end (`cairn status`), or end it with --stop",
-            name(record)
+            job_name(record)
         );
         Err(Failure::new(ErrorCode::Busy, text))
     })
 }
 
-fn same(a: &MoveRecord, b: &MoveRecord) -> bool {
+fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
     (a.kind, &a.from, &a.to, a.below) == (b.kind, &b.from, &b.to, b.below)
 }
 
-fn carry_out(
+fn execute(
     volume: &Volume,
     wish: MoveRecord,
-    manner: Manner,
+    options: MigrationOptions,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let machine = volume.replicator.machine();
-    if manner.dry_run {
+    if options.dry_run {
         let report = machine.survey_move(&wish).map_err(failed)?;
         let mut answer = move_json(&wish, &report);
         answer["dry_run"] = true.into();
         return Ok(answer);
     }
-    let known = machine.moves().into_iter().find(|(_, record, _)| same(record, &wish));
-    if manner.stop {
+    let known = machine.moves().into_iter().find(|(_, record, _)| is_same_job(record, &wish));
+    if options.stop {
         let Some((number, record, report)) = known else {
-            let text = format!("there is no `{}` under way", name(&wish));
+            let text = format!("there is no `{}` under way", job_name(&wish));
             return Err(Failure::new(ErrorCode::NotFound, text));
         };
         volume.replicator.end_move(number, &record).map_err(failed)?;
-        event(volume, EventKind::MoveFinished, &name(&record), "ended by hand");
+        record_event(volume, EventKind::MoveFinished, &job_name(&record), "ended by hand");
         let mut answer = move_json(&record, &report);
         answer["stopped"] = true.into();
         return Ok(answer);
@@ -190,15 +190,15 @@ fn carry_out(
     } else {
         if wish.kind != MoveKind::Replace {
             let ids: Vec<&BackendId> = wish.from.iter().chain(&wish.to).collect();
-            refuse_second(volume, &ids)?;
+            refuse_overlapping_job(volume, &ids)?;
         }
         let number = volume.replicator.begin_move(&wish).map_err(failed)?;
-        event(volume, EventKind::MoveStarted, &name(&wish), "");
+        record_event(volume, EventKind::MoveStarted, &job_name(&wish), "");
         failpoint::reach("daemon.move.begun");
         number
     };
-    if manner.wait {
-        return until_moved(volume, number, &wish, progress);
+    if options.wait {
+        return wait_until_moved(volume, number, &wish, progress);
     }
     let report = match (wish.kind, &wish.from) {
         (MoveKind::Replace, Some(from)) => {
@@ -211,14 +211,14 @@ fn carry_out(
     Ok(move_json(&wish, &report))
 }
 
-fn until_moved(
+fn wait_until_moved(
     volume: &Volume,
     number: u32,
     wish: &MoveRecord,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     // A mount has a thread for it; else this is the only one.
-    let own = (!volume.is_served()).then(|| Mover::new(volume));
+    let own = (!volume.is_served()).then(|| MigrationWorker::new(volume));
     let (mut last, mut moved, mut most) = (None, Instant::now(), 0);
     let mut known = (wish.clone(), MoveReport::default());
     loop {
@@ -243,21 +243,21 @@ fn until_moved(
         } else {
             record.contents
         };
-        let what = format!("contents moved ({}){eta}", name(&record));
+        let what = format!("contents moved ({}){eta}", job_name(&record));
         progress(ProgressReport { what, done, total: Some(most.max(done)) });
         let state = Some((record.clone(), report.clone(), bytes));
         if state != last {
             (last, moved) = (state, Instant::now());
         }
         known = (record, report);
-        if moved.elapsed() >= PATIENCE || volume.shutdown.wait(STEP) {
+        if moved.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let why: Vec<String> =
                 known.1.waits.iter().map(|(why, n)| format!("{n} wait: {why}")).collect();
             let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
             let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
             let text = format!(
                 "`{}` does not get on ({}); it goes on by itself, --stop ends it",
-                name(&known.0),
+                job_name(&known.0),
                 why.into_iter().chain(row).collect::<Vec<_>>().join("; ")
             );
             return Err(Failure::new(ErrorCode::Degraded, text));

@@ -21,7 +21,7 @@ use crate::store::PackTicket;
 use crate::types::{Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{known_backend, names, of_vfs, resolve};
+use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
 /// Blocks appended to the store at a time while importing, in bytes.
@@ -58,7 +58,7 @@ pub(crate) fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile,
     Ok(ArchiveFile { file, client: Some(path) })
 }
 
-fn of_archive(error: ArchiveError) -> Failure {
+fn archive_failure(error: ArchiveError) -> Failure {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
     Failure::new(code, error.to_string())
 }
@@ -76,12 +76,13 @@ pub(crate) fn export(
     // The tree as it is now stays readable, whatever is removed meanwhile.
     let _hold = volume.store.hold();
     volume.vfs.forget_directory_cids();
-    let link = volume.vfs.link_of(ino).map_err(|e| of_vfs(e, &what))?;
+    let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &what))?;
     let mut roots = vec![link.cid];
     if metadata {
         let rows = subtree_rows(volume, ino)?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let (root, blocks) = archive::encode_metadata(&rows, spool.path()).map_err(of_archive)?;
+        let (root, blocks) =
+            archive::encode_metadata(&rows, spool.path()).map_err(archive_failure)?;
         volume.store.append(&blocks).map_err(failed)?;
         roots.push(root);
     }
@@ -181,7 +182,7 @@ fn write(
             progress(ProgressReport { what: "blocks".into(), done, total: Some(total) });
         },
     )
-    .map_err(of_archive)?;
+    .map_err(archive_failure)?;
     out.flush().map_err(failed)?;
     // A pipe cannot be synced; a file is.
     match file.sync_all() {
@@ -233,12 +234,15 @@ fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Failure> {
 }
 
 /// Where something new is to be: its directory, its name, and the path for people.
-pub(crate) fn new_place(volume: &Volume, path: &[u8]) -> Result<(Ino, Name, String), Failure> {
-    let (mut names, what) = names(path)?;
+pub(crate) fn resolve_new_entry(
+    volume: &Volume,
+    path: &[u8],
+) -> Result<(Ino, Name, String), Failure> {
+    let (mut names, what) = split_path(path)?;
     let name = names.pop().ok_or_else(|| {
         Failure::new(ErrorCode::Usage, "it needs a new name, which the root is not")
     })?;
-    let parent = volume.vfs.resolve(&names).map_err(|e| of_vfs(e, &what))?;
+    let parent = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &what))?;
     if volume.vfs.lookup(parent, &name).is_ok() {
         let text = format!("{what} exists already: nothing is replaced, name a path that is new");
         return Err(Failure::new(ErrorCode::Usage, text));
@@ -249,13 +253,13 @@ pub(crate) fn new_place(volume: &Volume, path: &[u8]) -> Result<(Ino, Name, Stri
 /// Makes a tree at a path that does not exist: under a hidden name until it is whole, and
 /// gone if it does not become so, also after a crash. `make` gets the directory and that
 /// name.
-pub(crate) fn make_new<T>(
+pub(crate) fn create_atomically<T>(
     volume: &Volume,
     path: &[u8],
     spool: Spool,
     make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T, Failure>,
 ) -> Result<(T, String), Failure> {
-    let (parent, name, what) = new_place(volume, path)?;
+    let (parent, name, what) = resolve_new_entry(volume, path)?;
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
@@ -265,7 +269,7 @@ pub(crate) fn make_new<T>(
         failpoint::reach("daemon.import.grafted");
         let (from, to) = ((parent, &hidden), (parent, &name));
         let rename = volume.vfs.rename(from, to, crate::metadata::RenameMode::NoReplace);
-        rename.map_err(|e| of_vfs(e, &what))?;
+        rename.map_err(|e| vfs_failure(e, &what))?;
         drop(making);
         failpoint::reach("daemon.import.named");
         // Who is told that it is there finds it after a loss of power.
@@ -290,7 +294,7 @@ pub(crate) fn import(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
     // Before all of it is read.
-    new_place(volume, path)?;
+    resolve_new_entry(volume, path)?;
     let ArchiveFile { file, client } = input.into();
     let interruption = Interruption::new(volume, client);
     let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
@@ -298,15 +302,15 @@ pub(crate) fn import(
     let read = Archive::read_within(file, spool.path(), &allowance, &mut |done| {
         progress(ProgressReport { what: "blocks checked".into(), done, total: None });
     })
-    .map_err(of_archive)?;
-    let tree = Tree::of(&read).map_err(of_archive)?;
-    let names = rehearse(&tree, progress)?;
+    .map_err(archive_failure)?;
+    let tree = Tree::of(&read).map_err(archive_failure)?;
+    let names = validate_tree(&tree, progress)?;
     // No row refers to its blocks until all of it is grafted.
     let _hold = volume.store.hold();
     store_blocks(volume, &read, progress)?;
     // The closure owns the tree, whose files must go before the spool does.
-    let (files, what) = make_new(volume, path, spool, move |making, place| {
-        graft(volume, place, making, (&tree, names), progress)
+    let (files, what) = create_atomically(volume, path, spool, move |making, place| {
+        create_tree(volume, place, making, (&tree, names), progress)
     })?;
     let root = read.roots().first().map(ToString::to_string);
     Ok(json!({ "path": what, "cid": root, "nodes": files, "blocks": read.blocks() }))
@@ -314,7 +318,10 @@ pub(crate) fn import(
 
 /// Walks the tree without making it, so that a bad entry is found before anything is stored.
 /// Returns the number of names.
-fn rehearse(tree: &Tree<'_>, progress: &mut dyn FnMut(ProgressReport)) -> Result<u64, Failure> {
+fn validate_tree(
+    tree: &Tree<'_>,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<u64, Failure> {
     let mut done = 0u64;
     let walked = tree.walk(None, &mut |step| {
         if !matches!(step, Step::Filled { .. }) {
@@ -325,7 +332,7 @@ fn rehearse(tree: &Tree<'_>, progress: &mut dyn FnMut(ProgressReport)) -> Result
         }
         Ok(done)
     });
-    walked.map(|_| done).map_err(of_archive)
+    walked.map(|_| done).map_err(archive_failure)
 }
 
 fn store_blocks(
@@ -339,7 +346,7 @@ fn store_blocks(
         while bytes < IMPORT_BATCH
             && let Some(cid) = ids.next()
         {
-            let data = read.load(&cid).map_err(of_archive)?;
+            let data = read.load(&cid).map_err(archive_failure)?;
             bytes += size_of::<Block>() + data.len();
             batch.push(Block { cid, data });
         }
@@ -357,7 +364,7 @@ fn store_blocks(
 }
 
 /// Makes the tree, which has `names` names. Returns the number of nodes.
-fn graft(
+fn create_tree(
     volume: &Volume,
     (parent, hidden): (Ino, &Name),
     making: &Making,
@@ -419,9 +426,9 @@ fn graft(
         };
         made.map_err(|error| {
             // Only ends the walk; `failure` is what is reported.
-            failure = Some(of_vfs(error, "import"));
+            failure = Some(vfs_failure(error, "import"));
             ArchiveError::Io(std::io::ErrorKind::Other.into())
         })
     });
-    failure.map_or_else(|| walked.map(|_| nodes).map_err(of_archive), Err)
+    failure.map_or_else(|| walked.map(|_| nodes).map_err(archive_failure), Err)
 }

@@ -1,7 +1,7 @@
 //! Who may read and write files over HTTP: judged by their modes and access lists, as the kernel
 //! judges the programs of the mount.
 
-use super::names::Place;
+use super::names::EntryPath;
 use crate::metadata::{InodeRecord, MetadataError, Principal};
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -9,7 +9,7 @@ use crate::runtime::User;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{names, of_vfs};
+use crate::volume::lookup::{split_path, vfs_failure};
 
 /// Only who owns a file, or its directory, removes it there.
 const STICKY: u32 = 0o1000;
@@ -44,7 +44,8 @@ pub(crate) fn find_as(
     wanted: u32,
     what: &str,
 ) -> Result<Ino, Failure> {
-    let (namespace, fail) = (&volume.namespace, |error: MetadataError| of_vfs(error.into(), what));
+    let (namespace, fail) =
+        (&volume.namespace, |error: MetadataError| vfs_failure(error.into(), what));
     names.iter().try_fold(top, |at, name| {
         let record = namespace.inode(at).map_err(fail)?;
         if record.kind == FileKind::Directory
@@ -64,7 +65,7 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }
-    let (names, what) = names(path)?;
+    let (names, what) = split_path(path)?;
     match find_as(volume, &principal(access)?, (Ino::ROOT, &names), Principal::SEARCH, &what) {
         Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
         _ => Ok(()),
@@ -98,28 +99,28 @@ pub(crate) fn may_replace(
 pub(crate) fn may_change(
     volume: &Volume,
     access: &Access,
-    place: &Place,
+    entry: &EntryPath,
 ) -> Result<Option<(u32, u32)>, Failure> {
     let who = principal(access)?;
     let Principal::User(user) = &who else { return Ok(None) };
     let denied = |why: &str| {
         let Access::User(name) = access else { return failed(why) };
-        Failure::new(ErrorCode::Denied, format!("{}: {name} {why}", place.what))
+        Failure::new(ErrorCode::Denied, format!("{}: {name} {why}", entry.what))
     };
     let mut at = Ino::ROOT;
-    for name in &place.parents {
+    for name in &entry.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
         if !who.may(&volume.namespace, (at, &record), Principal::SEARCH).map_err(failed)? {
             return Err(denied("may not enter a directory above it"));
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
-    let above = volume.namespace.inode(place.parent).map_err(failed)?;
+    let above = volume.namespace.inode(entry.parent).map_err(failed)?;
     let wanted = Principal::WRITE | Principal::SEARCH;
-    if !who.may(&volume.namespace, (place.parent, &above), wanted).map_err(failed)? {
+    if !who.may(&volume.namespace, (entry.parent, &above), wanted).map_err(failed)? {
         return Err(denied("may not write into its directory"));
     }
-    let there = match volume.vfs.lookup(place.parent, &place.name) {
+    let there = match volume.vfs.lookup(entry.parent, &entry.name) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
         there => Some(there.map_err(failed)?.1),
     };

@@ -7,11 +7,11 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::WriteResult;
 use crate::types::FileKind;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::lookup::{resolve, vfs_failure};
 
 pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| of_vfs(e, &what))?;
+    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &what))?;
     let directory = info.inode.kind == FileKind::Directory;
     let copies: Vec<Value> = info
         .content
@@ -43,9 +43,9 @@ pub(crate) fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Resu
         .sync(ino, &mut |done, total| {
             progress(ProgressReport { what: "files".into(), done, total: Some(total) });
         })
-        .map_err(|e| of_vfs(e, &what))?;
+        .map_err(|e| vfs_failure(e, &what))?;
     if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {
-        let policy = volume.vfs.policy_of(ino).map_err(|e| of_vfs(e, &what))?;
+        let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &what))?;
         let local_counts = !volume.registry.is_local_cache();
         let wanted = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
         if wanted > usize::from(local_counts) {

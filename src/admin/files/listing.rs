@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use super::tree_walk::TreeWalk;
 use crate::admin::pin::cursor::cursor_error;
-use crate::admin::pin::format::{shown, text_of};
-use crate::admin::pin::list::EXAMINED;
+use crate::admin::pin::format::{display_path, pin_json};
+use crate::admin::pin::list::MAX_EXAMINED;
 use crate::admin::pin::select::content_of;
 use crate::protocol::failure::usage;
 use crate::protocol::failure::{Failure, failed};
@@ -37,7 +37,9 @@ pub(crate) fn list(
         None => entries(volume, (ino, path), limit, after)?,
         Some(name) => search(volume, (ino, path), name, limit, after)?,
     };
-    Ok(json!({ "path": text_of(path), "entries": described(volume, rows)?, "next": next }))
+    Ok(
+        json!({ "path": display_path(path), "entries": describe_entries(volume, rows)?, "next": next }),
+    )
 }
 
 fn entries(
@@ -82,7 +84,7 @@ fn search(
         }
     };
     let mut rows = Vec::new();
-    for _ in 0..EXAMINED {
+    for _ in 0..MAX_EXAMINED {
         let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
             return Ok((rows, None));
         };
@@ -98,7 +100,7 @@ fn search(
     Ok((rows, Some(format!("t{}", position.join(".")))))
 }
 
-fn described(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
+fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
@@ -112,7 +114,7 @@ fn described(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
         contents.extend(content);
         let modified = humantime::format_rfc3339_seconds(inode.mtime.to_system()).to_string();
         let entry = json!({
-            "name": printable_path(name), "path": text_of(&path), "href": path_in_url(&path),
+            "name": printable_path(name), "path": display_path(&path), "href": path_in_url(&path),
             "kind": inode.kind, "size": inode.size, "modified": modified, "pin": null,
         });
         entries.push((entry, has_pin));
@@ -122,7 +124,7 @@ fn described(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failure> {
     let mut all = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {
         if has_pin && let Some(pin) = pins.next() {
-            entry["pin"] = shown(None, &pin)?;
+            entry["pin"] = pin_json(None, &pin)?;
         }
         all.push(entry);
     }

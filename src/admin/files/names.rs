@@ -18,17 +18,17 @@ use crate::protocol::handler::Expected;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::of_vfs;
+use crate::volume::lookup::vfs_failure;
 
 /// The mount, for who changes names of it over HTTP.
-pub(crate) struct Through {
+pub(crate) struct NameEditor {
     mountpoint: Option<PathBuf>,
     /// Of two that change one file at a time, one comes second and sees what it has become.
-    turn: Mutex<()>,
+    lock: Mutex<()>,
 }
 
 /// A name and the directories above it.
-pub(crate) struct Place {
+pub(crate) struct EntryPath {
     pub parents: Vec<Name>,
     /// The number of the last of them.
     pub parent: Ino,
@@ -51,7 +51,7 @@ fn refused(errno: Errno, what: &str) -> Failure {
     Failure::new(code, format!("{what}: {why}"))
 }
 
-impl Place {
+impl EntryPath {
     /// What stands there, if it is what is `expected`.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Place {
         let what = &self.what;
         let there = match volume.vfs.lookup(self.parent, &self.name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
-            there => Some(there.map_err(|e| of_vfs(e, what))?),
+            there => Some(there.map_err(|e| vfs_failure(e, what))?),
         };
         let changed = |why: &str| Err(Failure::new(ErrorCode::Changed, format!("{what} {why}")));
         match (&there, expected) {
@@ -88,78 +88,83 @@ impl Place {
     }
 }
 
-impl Through {
+impl NameEditor {
     pub fn new(mountpoint: Option<PathBuf>) -> Self {
-        Self { mountpoint, turn: Mutex::default() }
+        Self { mountpoint, lock: Mutex::default() }
     }
 
     /// To be held from the look at what is there to its change.
-    pub fn turn(&self) -> MutexGuard<'_, ()> {
-        self.turn.lock()
+    pub fn lock(&self) -> MutexGuard<'_, ()> {
+        self.lock.lock()
     }
 
     /// The directory of a place in the mount, by no link, and by nothing that is mounted on the
     /// way. `None`: no kernel knows a name.
-    fn directory(&self, place: &Place) -> Result<Option<OwnedFd>, Failure> {
+    fn directory(&self, entry: &EntryPath) -> Result<Option<OwnedFd>, Failure> {
         let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
-        let refused = |errno| refused(errno, &place.what);
+        let refused = |errno| refused(errno, &entry.what);
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::openat(CWD, mountpoint, flags, Mode::empty());
         let mut path = PathBuf::from(".");
-        for name in &place.parents {
+        for name in &entry.parents {
             path.push(OsStr::from_bytes(name.as_bytes()));
         }
         let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
         let root = root.map_err(refused)?;
         let directory = rustix::fs::openat2(root, path, flags, Mode::empty(), within);
         let directory = directory.map_err(refused)?;
-        if rustix::fs::fstat(&directory).map_err(refused)?.st_ino == place.parent.0 {
+        if rustix::fs::fstat(&directory).map_err(refused)?.st_ino == entry.parent.0 {
             return Ok(Some(directory));
         }
-        Err(failed(format!("{}: something else is mounted over the volume", place.what)))
+        Err(failed(format!("{}: something else is mounted over the volume", entry.what)))
     }
 
     /// Puts what has another name in the same directory there.
-    pub fn replace(&self, volume: &Volume, from: &Name, place: &Place) -> Result<(), Failure> {
-        let renamed = if let Some(at) = self.directory(place)? {
-            rustix::fs::renameat(&at, from.as_bytes(), &at, place.name.as_bytes())
+    pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
+        let renamed = if let Some(at) = self.directory(entry)? {
+            rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
         } else {
-            let (from, to) = ((place.parent, from), (place.parent, &place.name));
+            let (from, to) = ((entry.parent, from), (entry.parent, &entry.name));
             volume.vfs.rename(from, to, RenameMode::Replace).map_err(errno)
         };
-        renamed.map_err(|errno| refused(errno, &place.what))
+        renamed.map_err(|errno| refused(errno, &entry.what))
     }
 
     /// Removes a file or a directory with all in it. Links in it are removed and not followed.
     pub fn remove_all(
         &self,
         volume: &Volume,
-        place: &Place,
+        entry: &EntryPath,
         kind: FileKind,
     ) -> Result<(), Failure> {
         if kind != FileKind::Directory {
-            return self.remove(volume, place, kind);
+            return self.remove(volume, entry, kind);
         }
-        let Some(above) = self.directory(place)? else {
-            return volume.remove_tree(place.parent, &place.name);
+        let Some(above) = self.directory(entry)? else {
+            return volume.remove_tree(entry.parent, &entry.name);
         };
         let path = PathBuf::from(format!("/proc/self/fd/{}", above.as_raw_fd()));
-        let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(place.name.as_bytes())));
-        removed.map_err(|error| failed(format!("{}: {error}", place.what)))
+        let removed = std::fs::remove_dir_all(path.join(OsStr::from_bytes(entry.name.as_bytes())));
+        removed.map_err(|error| failed(format!("{}: {error}", entry.what)))
     }
 
     /// Removes a file or an empty directory.
-    pub fn remove(&self, volume: &Volume, place: &Place, kind: FileKind) -> Result<(), Failure> {
+    pub fn remove(
+        &self,
+        volume: &Volume,
+        entry: &EntryPath,
+        kind: FileKind,
+    ) -> Result<(), Failure> {
         let is_directory = kind == FileKind::Directory;
-        let removed = if let Some(at) = self.directory(place)? {
+        let removed = if let Some(at) = self.directory(entry)? {
             let flags = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-            rustix::fs::unlinkat(at, place.name.as_bytes(), flags)
+            rustix::fs::unlinkat(at, entry.name.as_bytes(), flags)
         } else if is_directory {
-            volume.vfs.remove_directory(place.parent, &place.name).map_err(errno)
+            volume.vfs.remove_directory(entry.parent, &entry.name).map_err(errno)
         } else {
-            volume.vfs.unlink(place.parent, &place.name).map_err(errno)
+            volume.vfs.unlink(entry.parent, &entry.name).map_err(errno)
         };
-        removed.map_err(|errno| refused(errno, &place.what))
+        removed.map_err(|errno| refused(errno, &entry.what))
     }
 }
 

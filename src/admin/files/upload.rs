@@ -2,7 +2,7 @@
 //!
 //! A file is written below a hidden name, as an import is, and named when it is whole: a
 //! connection that breaks leaves nothing. What it replaces goes through the mount
-//! (`through.rs`).
+//! (`name_editor.rs`).
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::access::{may_change, may_replace};
 use super::info::{info, sync};
-use super::names::{Place, Through, found};
-use crate::admin::backup::transfer::{import, new_place};
+use super::names::{EntryPath, NameEditor, found};
+use crate::admin::backup::transfer::{import, resolve_new_entry};
 use crate::metadata::RenameMode;
 use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -21,19 +21,19 @@ use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{names, of_vfs, resolve};
+use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
 /// A file that is being sent.
-pub(crate) struct Sent {
+pub(crate) struct FileUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
     /// Who sends it.
     access: Access,
-    place: Place,
+    entry: EntryPath,
     /// What may stand there when it is whole, and how that is replaced.
     expected: Expected,
-    through: Arc<Through>,
+    name_editor: Arc<NameEditor>,
     hidden: Name,
     handle: Option<HandleId>,
     at: u64,
@@ -43,8 +43,8 @@ pub(crate) struct Sent {
 }
 
 /// Where a path leads, which may be nothing yet.
-pub(crate) fn place_of(volume: &Volume, path: &[u8]) -> Result<Place, Failure> {
-    let (mut parents, what) = names(path)?;
+pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath, Failure> {
+    let (mut parents, what) = split_path(path)?;
     let name = parents
         .pop()
         .ok_or_else(|| Failure::new(ErrorCode::Usage, "a file needs a name, not the root"))?;
@@ -52,44 +52,44 @@ pub(crate) fn place_of(volume: &Volume, path: &[u8]) -> Result<Place, Failure> {
         let text = format!("names that begin with {HIDDEN} are cairn's own");
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    let parent = volume.vfs.resolve(&parents).map_err(|e| of_vfs(e, &what))?;
-    Ok(Place { parents, parent, name, what })
+    let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &what))?;
+    Ok(EntryPath { parents, parent, name, what })
 }
 
-impl Sent {
+impl FileUpload {
     /// Begins a file, in place of what is `expected` there.
     pub fn begin(
         volume: Arc<Volume>,
-        through: Arc<Through>,
+        name_editor: Arc<NameEditor>,
         (path, access): (&[u8], &Access),
         expected: Expected,
     ) -> Result<Box<dyn Upload>, Failure> {
-        let place = place_of(&volume, path)?;
-        let owner = may_change(&volume, access, &place)?;
-        let before = place.check(&volume, &expected)?;
+        let entry = resolve_entry(&volume, path)?;
+        let owner = may_change(&volume, access, &entry)?;
+        let before = entry.check(&volume, &expected)?;
         if before.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
-            let text = format!("{} is no file: only files are replaced", place.what);
+            let text = format!("{} is no file: only files are replaced", entry.what);
             return Err(Failure::new(ErrorCode::Busy, text));
         }
-        may_replace(owner, before.as_ref().map(|(_, row)| row), &place.what)?;
-        let (parent, what) = (place.parent, &place.what);
+        may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
+        let (parent, what) = (entry.parent, &entry.what);
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
         spool.record(parent, &hidden).map_err(failed)?;
         let hidden = Name::new(hidden).map_err(failed)?;
-        let making = volume.vfs.begin_making(parent, &place.name);
+        let making = volume.vfs.begin_making(parent, &entry.name);
         let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = owner.unwrap_or_else(us);
         let made = volume.vfs.make(parent, &hidden, FileKind::File, (0o644, 0), owner, b"");
-        let made = made.map_err(|e| of_vfs(e, what))?;
+        let made = made.map_err(|e| vfs_failure(e, what))?;
         let dressed =
             before.as_ref().map_or(Ok(()), |(ino, row)| making.dress(made.ino, (*ino, row)));
         let mut sent = Self {
             path: path.to_vec(),
             access: access.clone(),
-            place,
+            entry,
             expected,
-            through,
+            name_editor,
             hidden,
             handle: None,
             at: 0,
@@ -97,10 +97,10 @@ impl Sent {
             spool: Some(spool),
             volume,
         };
-        dressed.map_err(|e| of_vfs(e, &sent.place.what))?;
+        dressed.map_err(|e| vfs_failure(e, &sent.entry.what))?;
         let options = OpenOptions { write: true, ..OpenOptions::default() };
         let handle = sent.volume.vfs.open_file(made.ino, options);
-        sent.handle = Some(handle.map_err(|e| of_vfs(e, &sent.place.what))?);
+        sent.handle = Some(handle.map_err(|e| vfs_failure(e, &sent.entry.what))?);
         Ok(Box::new(sent))
     }
 
@@ -110,28 +110,28 @@ impl Sent {
 
     /// Closes it: then it has the copies that the policy waits for. True when it is the first
     /// of its name.
-    fn named(&mut self) -> Result<bool, Failure> {
-        let (vfs, handle, place) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.place);
-        vfs.flush(handle).map_err(|e| of_vfs(e, &place.what))?;
+    fn close_and_rename(&mut self) -> Result<bool, Failure> {
+        let (vfs, handle, entry) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.entry);
+        vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         self.handle = None;
-        vfs.release(handle).map_err(|e| of_vfs(e, &place.what))?;
-        let turn = self.through.turn();
+        vfs.release(handle).map_err(|e| vfs_failure(e, &entry.what))?;
+        let lock = self.name_editor.lock();
         // It may be another file by now.
-        let owner = may_change(&self.volume, &self.access, place)?;
-        let there = place.check(&self.volume, &self.expected)?;
-        may_replace(owner, there.as_ref().map(|(_, row)| row), &place.what)?;
+        let owner = may_change(&self.volume, &self.access, entry)?;
+        let there = entry.check(&self.volume, &self.expected)?;
+        may_replace(owner, there.as_ref().map(|(_, row)| row), &entry.what)?;
         let is_new = there.is_none();
         if is_new {
-            let (from, to) = ((place.parent, &self.hidden), (place.parent, &place.name));
+            let (from, to) = ((entry.parent, &self.hidden), (entry.parent, &entry.name));
             if let Err(error) = vfs.rename(from, to, RenameMode::NoReplace) {
                 // A program of the mount was faster.
-                place.check(&self.volume, &Expected::Nothing)?;
-                return Err(of_vfs(error, &place.what));
+                entry.check(&self.volume, &Expected::Nothing)?;
+                return Err(vfs_failure(error, &entry.what));
             }
         } else {
-            self.through.replace(&self.volume, &self.hidden, place)?;
+            self.name_editor.replace(&self.volume, &self.hidden, entry)?;
         }
-        drop(turn);
+        drop(lock);
         self.making = None;
         self.spool = None;
         // Who is told that it is there finds it after a loss of power.
@@ -143,51 +143,51 @@ impl Sent {
 /// Removes a file or an empty directory that is what is `expected`.
 pub(crate) fn remove(
     volume: &Volume,
-    through: &Through,
+    name_editor: &NameEditor,
     (path, access): (&[u8], &Access),
     expected: &Expected,
 ) -> Result<(), Failure> {
-    let place = place_of(volume, path)?;
-    may_change(volume, access, &place)?;
-    let turn = through.turn();
-    let there = place.check(volume, expected)?;
-    let none = || Failure::new(ErrorCode::NotFound, format!("{} does not exist", place.what));
+    let entry = resolve_entry(volume, path)?;
+    may_change(volume, access, &entry)?;
+    let lock = name_editor.lock();
+    let there = entry.check(volume, expected)?;
+    let none = || Failure::new(ErrorCode::NotFound, format!("{} does not exist", entry.what));
     let (_, row) = there.ok_or_else(none)?;
-    through.remove(volume, &place, row.kind)?;
-    drop(turn);
+    name_editor.remove(volume, &entry, row.kind)?;
+    drop(lock);
     // Who is told that it is gone does not find it after a loss of power.
     volume.namespace.engine().persist().map_err(failed)
 }
 
 /// What is there now, when it has the copies that its policy waits for.
-fn told(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
+fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
     let reached = sync(volume, path, &mut |_| {})?;
     let mut info = info(volume, path)?;
     info["result"] = json!(reached["result"]);
     let (ino, what) = resolve(volume, path)?;
-    let row = volume.vfs.attributes(ino).map_err(|e| of_vfs(e, &what))?;
+    let row = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
     let tag = found(ino, &row).filter(|found| !found.is_directory).map(|found| found.tag());
     Ok(Written { info, tag, is_new })
 }
 
 /// A CAR archive that is being sent. All of it is on the disk before any of it is in the tree.
-pub(crate) struct SentArchive {
+pub(crate) struct ArchiveUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
     /// Has no name: it is gone when it is closed.
     file: File,
 }
 
-impl SentArchive {
+impl ArchiveUpload {
     /// Begins a tree at a path that does not exist.
     pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
-        new_place(&volume, path)?;
+        resolve_new_entry(&volume, path)?;
         let file = tempfile::tempfile_in(&volume.dir).map_err(failed)?;
         Ok(Box::new(Self { volume, path: path.to_vec(), file }))
     }
 }
 
-impl Upload for SentArchive {
+impl Upload for ArchiveUpload {
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         self.file.write_all(data).map_err(failed)
     }
@@ -200,25 +200,28 @@ impl Upload for SentArchive {
             ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
             _ => failure,
         })?;
-        told(&volume, &path, true)
+        written_response(&volume, &path, true)
     }
 }
 
-impl Upload for Sent {
+impl Upload for FileUpload {
     fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         let handle = self.handle()?;
-        self.volume.vfs.write(handle, self.at, data).map_err(|e| of_vfs(e, &self.place.what))?;
+        self.volume
+            .vfs
+            .write(handle, self.at, data)
+            .map_err(|e| vfs_failure(e, &self.entry.what))?;
         self.at += data.len() as u64;
         Ok(())
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
-        let is_new = self.named()?;
-        told(&self.volume, &self.path, is_new)
+        let is_new = self.close_and_rename()?;
+        written_response(&self.volume, &self.path, is_new)
     }
 }
 
-impl Drop for Sent {
+impl Drop for FileUpload {
     fn drop(&mut self) {
         let Some(spool) = self.spool.take() else { return };
         if let Some(handle) = self.handle.take()
@@ -226,7 +229,7 @@ impl Drop for Sent {
         {
             tracing::warn!(%error, "a file that was sent in part does not close");
         }
-        if let Err(left) = self.volume.remove_import(self.place.parent, &self.hidden) {
+        if let Err(left) = self.volume.remove_import(self.entry.parent, &self.hidden) {
             tracing::error!(%left, "a part of a file that was sent cannot be removed now");
             spool.leave();
         }

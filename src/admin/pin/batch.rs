@@ -6,13 +6,13 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::handle::Volume;
 
 /// Contents that are in hand at a time.
-pub(crate) const WINDOW: usize = 256;
+pub(crate) const MAX_IN_FLIGHT: usize = 256;
 
 /// Between two looks at what is in hand.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Failures that a message names.
-const NAMED: usize = 4;
+const MAX_LISTED_FAILURES: usize = 4;
 
 /// What could not be done, with the first few by name.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Failures {
 impl Failures {
     pub fn add(&mut self, what: &str, why: &str) {
         self.count += 1;
-        if self.named.len() < NAMED {
+        if self.named.len() < MAX_LISTED_FAILURES {
             self.named.push(if why.is_empty() { what.into() } else { format!("{what} ({why})") });
         }
     }
@@ -36,8 +36,8 @@ impl Failures {
     }
 }
 
-pub(crate) fn ended(volume: &Volume) -> Result<(), Failure> {
-    if volume.shutdown.wait(LOOK) {
+pub(crate) fn sleep_unless_closing(volume: &Volume) -> Result<(), Failure> {
+    if volume.shutdown.wait(POLL_INTERVAL) {
         return Err(Failure::new(ErrorCode::Busy, "the volume is being unmounted"));
     }
     Ok(())

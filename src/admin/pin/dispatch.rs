@@ -15,7 +15,7 @@ use crate::protocol::released::pins::PinCommand;
 use crate::volume::handle::Volume;
 
 /// Carries out a command about pins.
-pub(crate) fn carry_out(
+pub(crate) fn execute(
     volume: &Volume,
     command: &PinCommand,
     progress: Progress<'_>,
@@ -32,7 +32,7 @@ pub(crate) fn carry_out(
             verify(volume, of, which, (*audit, waits(wait)), progress)
         }
         PinCommand::Replicate { of, to: Some(to), wait } => {
-            super::replicate_to::place(volume, of, to, waits(wait), progress)
+            super::replicate_to::replicate_to(volume, of, to, waits(wait), progress)
         }
         PinCommand::Replicate { of, wait, .. } => replicate(volume, of, waits(wait), progress),
         PinCommand::Unpin { of, files, dry_run } => {

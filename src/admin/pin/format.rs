@@ -19,24 +19,24 @@ pub(super) fn with_paths(volume: &Volume, mut answer: Value) -> Result<Value, Fa
     Ok(answer)
 }
 
-pub(crate) fn text_of(path: &[u8]) -> String {
+pub(crate) fn display_path(path: &[u8]) -> String {
     let text = printable_path(path);
     if text.starts_with('/') { text } else { format!("/{text}") }
 }
 
-pub(crate) fn shown(path: Option<&[u8]>, pin: &ShownPin) -> Result<Value, Failure> {
+pub(crate) fn pin_json(path: Option<&[u8]>, pin: &ShownPin) -> Result<Value, Failure> {
     let mut value = serde_json::to_value(pin).map_err(failed)?;
-    humane(&mut value, &["created"]);
-    value["path"] = path.map_or(Value::Null, |path| text_of(path).into());
+    format_timestamps(&mut value, &["created"]);
+    value["path"] = path.map_or(Value::Null, |path| display_path(path).into());
     for copy in value["copies"].as_array_mut().into_iter().flatten() {
-        humane(copy, &["at"]);
+        format_timestamps(copy, &["at"]);
     }
-    humane(&mut value["queue"], &["since", "next_try"]);
+    format_timestamps(&mut value["queue"], &["since", "next_try"]);
     Ok(value)
 }
 
 /// Times as RFC 3339.
-pub(crate) fn humane(value: &mut Value, fields: &[&str]) {
+pub(crate) fn format_timestamps(value: &mut Value, fields: &[&str]) {
     for field in fields {
         let Some(seconds) = value[*field]["seconds"].as_i64() else { continue };
         let at = crate::types::Timestamp { seconds, nanoseconds: 0 };

@@ -12,20 +12,20 @@ use crate::volume::handle::Volume;
 use crate::volume::lookup::{known_backend, resolve};
 
 use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};
-use super::format::shown;
-use super::select::{content_of, known_form};
+use super::format::pin_json;
+use super::select::{content_of, stored_cid_version};
 
 /// Entries of the tree that one page looks at.
-pub(crate) const EXAMINED: usize = 4096;
+pub(crate) const MAX_EXAMINED: usize = 4096;
 /// Pins of files that are planned at a time.
-const PLANNED: usize = 64;
+const PLAN_BATCH: usize = 64;
 /// Of CIDs in text (multibase `b`).
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 /// The bytes of CIDs that begin with a text: from, and up to.
 fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     if let Ok(cid) = Cid::try_from(text) {
-        let bytes = known_form(volume, cid)?.to_bytes();
+        let bytes = stored_cid_version(volume, cid)?.to_bytes();
         let end = [bytes.as_slice(), &[0]].concat();
         return Ok((bytes, end));
     }
@@ -90,7 +90,8 @@ pub(super) fn list(volume: &Volume, command: &PinCommand) -> Result<Value, Failu
         return Err(cursor_error());
     }
     let found = volume.replicator.list_pins(&query).map_err(failed)?;
-    let pins: Result<Vec<Value>, Failure> = found.pins.iter().map(|pin| shown(None, pin)).collect();
+    let pins: Result<Vec<Value>, Failure> =
+        found.pins.iter().map(|pin| pin_json(None, pin)).collect();
     Ok(json!({
         "pins": pins?, "examined": found.examined,
         "next": found.next.map(|key| cursor_of_key(&key)),
@@ -115,7 +116,7 @@ fn list_below(
         {
             let found = replicator.show_pins(&[(root, record)]).map_err(failed)?;
             for pin in found.iter().filter(|pin| query.matches(pin)) {
-                pins.push(shown(Some(path), pin)?);
+                pins.push(pin_json(Some(path), pin)?);
             }
         }
         return Ok(json!({ "pins": pins, "examined": 1, "next": null }));
@@ -135,7 +136,7 @@ fn list_below(
     let next = loop {
         // Those that may be wanted are planned together.
         let (mut paths, mut found, mut ended) = (Vec::new(), Vec::new(), false);
-        while found.len() < PLANNED.min(limit - pins.len()) && examined < EXAMINED {
+        while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
                 ended = true;
                 break;
@@ -152,13 +153,13 @@ fn list_below(
         }
         for (pin, path) in replicator.show_pins(&found).map_err(failed)?.iter().zip(&paths) {
             if query.matches(pin) {
-                pins.push(shown(Some(path), pin)?);
+                pins.push(pin_json(Some(path), pin)?);
             }
         }
         if ended {
             break None;
         }
-        if pins.len() >= limit || examined >= EXAMINED {
+        if pins.len() >= limit || examined >= MAX_EXAMINED {
             let position: Vec<String> = walk.position().iter().map(ToString::to_string).collect();
             break Some(format!("t{}", position.join(".")));
         }

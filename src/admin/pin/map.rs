@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::format::text_of;
+use super::format::display_path;
 use super::select::content_of;
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::{ContentRecord, PinState};
@@ -19,9 +19,9 @@ const COLUMNS: [&str; 6] = ["below_min", "below_target", "day", "week", "month",
 /// The longest ages of the columns after the first two but the last, in seconds.
 const AGES: [u64; 3] = [86_400, 7 * 86_400, 30 * 86_400];
 /// Rows; what follows them is counted together.
-const ROWS: usize = 200;
+const MAX_ROWS: usize = 200;
 /// Entries between two words of how far it is.
-const SAID: u64 = 4096;
+const PROGRESS_EVERY: u64 = 4096;
 
 struct Row {
     name: String,
@@ -56,15 +56,15 @@ pub(crate) fn map(
     let (mut rows, mut last, mut seen) = (Vec::<Row>::new(), None, 0u64);
     while let Some((at, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
         seen += 1;
-        if seen.is_multiple_of(SAID) {
+        if seen.is_multiple_of(PROGRESS_EVERY) {
             progress(ProgressReport { what: "entries".into(), done: seen, total: None });
         }
         let first = at.split(|byte| *byte == b'/').next().unwrap_or_default();
         // All below one entry follows it.
         if last.as_deref() != Some(first) {
             last = Some(first.to_vec());
-            if rows.len() <= ROWS {
-                let is_named = rows.len() < ROWS;
+            if rows.len() <= MAX_ROWS {
+                let is_named = rows.len() < MAX_ROWS;
                 let name = printable(&String::from_utf8_lossy(first));
                 let name = if is_named { name } else { "all others".to_owned() };
                 let is_directory = is_named && dentry.kind == FileKind::Directory;
@@ -86,7 +86,7 @@ pub(crate) fn map(
         json!({ "name": row.name, "directory": row.is_directory, "files": row.files, "counts": row.counts })
     });
     Ok(json!({
-        "path": text_of(path), "time": humantime::format_rfc3339_seconds(now.to_system()).to_string(),
+        "path": display_path(path), "time": humantime::format_rfc3339_seconds(now.to_system()).to_string(),
         "files": files, "columns": COLUMNS, "rows": rows.collect::<Vec<_>>(),
     }))
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::cursor::{cursor_of_key, key_of_cursor};
-use super::format::humane;
+use super::format::format_timestamps;
 use super::select::each_content;
 use crate::metadata::{EventKind, PinOrder};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -11,14 +11,14 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::protocol::released::pins::QueueCommand;
 use crate::types::Cid;
-use crate::volume::handle::{Volume, event};
+use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
 
 /// Rows that are read at a time.
 const PAGE: usize = 512;
 
 /// Carries out a command about the queue.
-pub(crate) fn carry_out(
+pub(crate) fn execute(
     volume: &Volume,
     command: &QueueCommand,
     progress: &mut dyn FnMut(ProgressReport),
@@ -53,10 +53,10 @@ fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<Value, Failu
     for item in &found.items {
         let mut value = serde_json::to_value(item).map_err(failed)?;
         for copy in value["copies"].as_array_mut().into_iter().flatten() {
-            humane(copy, &["at"]);
+            format_timestamps(copy, &["at"]);
         }
-        humane(&mut value["queue"], &["since", "next_try"]);
-        humane(&mut value, &["created"]);
+        format_timestamps(&mut value["queue"], &["since", "next_try"]);
+        format_timestamps(&mut value, &["created"]);
         items.push(value);
     }
     Ok(json!({
@@ -80,7 +80,7 @@ fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<Value, F
     volume.replicator.pauses_changed();
     let subject = id.as_ref().map_or("volume", |id| id.as_str());
     let kind = if pause { EventKind::QueuePaused } else { EventKind::QueueResumed };
-    event(volume, kind, subject, "");
+    record_event(volume, kind, subject, "");
     Ok(json!({ "backend": id, "paused": paused(volume) }))
 }
 

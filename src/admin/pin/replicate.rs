@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::batch::{Failures, WINDOW, ended};
+use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
 use super::select::each_content;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -22,10 +22,10 @@ pub(super) fn replicate(
 ) -> Result<Value, Failure> {
     let (mut contents, mut complete, mut short) = (0u64, 0u64, Failures::default());
     let mut window: VecDeque<(String, Cid, Instant)> = VecDeque::new();
-    let mut look = |window: &mut VecDeque<(String, Cid, Instant)>| -> Result<(), Failure> {
+    let mut poll = |window: &mut VecDeque<(String, Cid, Instant)>| -> Result<(), Failure> {
         for _ in 0..window.len() {
             let Some((what, root, asked)) = window.pop_front() else { break };
-            match target_holds(volume, &root)? {
+            match target_shortfall(volume, &root)? {
                 None => window.push_back((what, root, asked)),
                 Some(why) if why.is_empty() => complete += 1,
                 Some(why) => short.add(&what, &why),
@@ -42,15 +42,15 @@ pub(super) fn replicate(
     each_content(volume, of, &mut |what, root, _| {
         contents += 1;
         page.push((what.to_owned(), root));
-        if page.len() < WINDOW {
+        if page.len() < MAX_IN_FLIGHT {
             return Ok(());
         }
         let asked = submit(&mut page)?;
         if wait {
             window.extend(asked.into_iter().map(|(what, root)| (what, root, Instant::now())));
-            while window.len() >= WINDOW {
-                look(&mut window)?;
-                ended(volume)?;
+            while window.len() >= MAX_IN_FLIGHT {
+                poll(&mut window)?;
+                sleep_unless_closing(volume)?;
             }
         }
         progress(ProgressReport { what: "contents".into(), done: contents, total: None });
@@ -60,11 +60,11 @@ pub(super) fn replicate(
     if wait {
         window.extend(asked.into_iter().map(|(what, root)| (what, root, Instant::now())));
         while !window.is_empty() {
-            look(&mut window)?;
+            poll(&mut window)?;
             let done = contents - window.len() as u64;
             progress(ProgressReport { what: "contents".into(), done, total: Some(contents) });
             if !window.is_empty() {
-                ended(volume)?;
+                sleep_unless_closing(volume)?;
             }
         }
     }
@@ -81,7 +81,7 @@ pub(super) fn replicate(
 
 /// Empty when a content has its target's copies; the reason when it gets no more now;
 /// `None` while work is under way.
-fn target_holds(volume: &Volume, root: &Cid) -> Result<Option<String>, Failure> {
+fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>, Failure> {
     let Some(record) = volume.namespace.content(root).map_err(failed)? else {
         return Ok(Some(String::new()));
     };

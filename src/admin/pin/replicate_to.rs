@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use serde_json::{Value, json};
 
-use super::batch::{Failures, WINDOW, ended};
+use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
 use super::select::each_content;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -39,7 +39,7 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
 }
 
 /// What is under way, and what came of the rest.
-struct Placing<'v> {
+struct Placement<'v> {
     volume: &'v Volume,
     id: BackendId,
     window: VecDeque<(String, Cid)>,
@@ -47,9 +47,9 @@ struct Placing<'v> {
     short: Failures,
 }
 
-impl Placing<'_> {
+impl Placement<'_> {
     /// Takes out what is over.
-    fn settle(&mut self) -> Result<(), Failure> {
+    fn reap_finished(&mut self) -> Result<(), Failure> {
         for _ in 0..self.window.len() {
             let Some((what, root)) = self.window.pop_front() else { break };
             let record = self.volume.namespace.content(&root).map_err(failed)?;
@@ -69,7 +69,7 @@ impl Placing<'_> {
 }
 
 /// Makes a copy of each content there. One that is there already is enough.
-pub(crate) fn place(
+pub(crate) fn replicate_to(
     volume: &Volume,
     of: &[What],
     to: &str,
@@ -79,7 +79,7 @@ pub(crate) fn place(
     let id = known_backend(volume, to)?;
     let machine = volume.replicator.machine();
     let (mut contents, mut there) = (0u64, 0u64);
-    let mut placing = Placing {
+    let mut placement = Placement {
         volume,
         id: id.clone(),
         window: VecDeque::new(),
@@ -95,40 +95,40 @@ pub(crate) fn place(
         // In hand already, or no room: what is asked for before comes first.
         loop {
             if let Some(why) = refusal(volume, &id, &record) {
-                placing.short.add(what, &why);
+                placement.short.add(what, &why);
                 return Ok(());
             }
             let ids = std::slice::from_ref(&id);
             if machine.ask_for_proofs(ids, Job::Send, (&root, &record), false) {
                 break;
             }
-            placing.settle()?;
-            ended(volume)?;
+            placement.reap_finished()?;
+            sleep_unless_closing(volume)?;
         }
         volume.replicator.wake();
-        placing.window.push_back((what.to_owned(), root));
-        while placing.window.len() >= WINDOW {
-            placing.settle()?;
-            ended(volume)?;
+        placement.window.push_back((what.to_owned(), root));
+        while placement.window.len() >= MAX_IN_FLIGHT {
+            placement.reap_finished()?;
+            sleep_unless_closing(volume)?;
         }
         progress(ProgressReport { what: format!("copies to {id}"), done: contents, total: None });
         Ok(())
     })?;
-    while wait && !placing.window.is_empty() {
-        placing.settle()?;
-        let done = contents - placing.window.len() as u64;
+    while wait && !placement.window.is_empty() {
+        placement.reap_finished()?;
+        let done = contents - placement.window.len() as u64;
         let what = format!("copies to {id}");
         progress(ProgressReport { what, done, total: Some(contents) });
-        ended(volume)?;
+        sleep_unless_closing(volume)?;
     }
-    if placing.short.count > 0 {
+    if placement.short.count > 0 {
         let text = format!(
             "{} contents get no copy at {id}: {}",
-            placing.short.count,
-            placing.short.text()
+            placement.short.count,
+            placement.short.text()
         );
         return Err(Failure::new(ErrorCode::Degraded, text));
     }
-    let placed = wait.then_some(placing.placed);
+    let placed = wait.then_some(placement.placed);
     Ok(json!({ "contents": contents, "to": id, "there_before": there, "complete": placed }))
 }

@@ -1,6 +1,6 @@
 //! Resolves the paths and CIDs in a request to the contents that they name.
 
-use super::format::text_of;
+use super::format::display_path;
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
@@ -22,9 +22,9 @@ pub(crate) fn content_of(
 }
 
 /// A content that is named by its CID and has a file.
-pub(crate) fn pinned(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Failure> {
+pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Failure> {
     let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is no CID")))?;
-    let root = known_form(volume, root)?;
+    let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Failure::new(ErrorCode::NotFound, text);
     match volume.namespace.content(&root).map_err(failed)? {
         Some(record) if record.refs > 0 => Ok((root, record)),
@@ -38,7 +38,7 @@ pub(crate) fn pinned(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)
 }
 
 /// A CID of version 0 names what one of version 1 does.
-pub(super) fn known_form(volume: &Volume, root: Cid) -> Result<Cid, Failure> {
+pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Failure> {
     if volume.namespace.content(&root).map_err(failed)?.is_some() {
         return Ok(root);
     }
@@ -65,7 +65,7 @@ pub(crate) fn each_content(
     for what in of {
         let path = match what {
             What::Cid(text) => {
-                let (root, record) = pinned(volume, text)?;
+                let (root, record) = find_pin(volume, text)?;
                 each(text, root, record)?;
                 continue;
             }
@@ -73,7 +73,7 @@ pub(crate) fn each_content(
         };
         let (ino, _) = resolve(volume, path)?;
         if let Some((root, record)) = content_of(volume, ino)? {
-            each(&text_of(path), root, record)?;
+            each(&display_path(path), root, record)?;
         }
         let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
         if kind != FileKind::Directory {
@@ -85,7 +85,7 @@ pub(crate) fn each_content(
                 continue;
             }
             if let Some((root, record)) = content_of(volume, dentry.ino)? {
-                each(&text_of(&path), root, record)?;
+                each(&display_path(&path), root, record)?;
             }
         }
     }

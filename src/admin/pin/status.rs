@@ -2,13 +2,13 @@
 
 use serde_json::{Value, json};
 
-use super::format::{shown, text_of};
-use super::select::pinned;
+use super::format::{display_path, pin_json};
+use super::select::find_pin;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::pins::What;
 use crate::types::FileKind;
 use crate::volume::handle::Volume;
-use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::lookup::{resolve, vfs_failure};
 
 /// Counters; no pin is looked at.
 pub(super) fn totals(volume: &Volume) -> Value {
@@ -38,11 +38,11 @@ pub(super) fn status(volume: &Volume, of: &[What]) -> Result<Value, Failure> {
     let mut pins = Vec::new();
     for what in of {
         let (path, content) = match what {
-            What::Cid(text) => (None, Some(pinned(volume, text)?)),
+            What::Cid(text) => (None, Some(find_pin(volume, text)?)),
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
                 // Seals what is written.
-                let info = volume.vfs.info(ino).map_err(|e| of_vfs(e, &text))?;
+                let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &text))?;
                 if info.inode.kind == FileKind::Directory {
                     return Err(usage(format!(
                         "{text} is a directory; `cairn pin ls --prefix` lists what is below it"
@@ -53,12 +53,12 @@ pub(super) fn status(volume: &Volume, of: &[What]) -> Result<Value, Failure> {
         };
         let Some(content) = content else {
             // Empty files and what is no file have no blocks to copy.
-            let path = path.map(|path| text_of(path));
+            let path = path.map(|path| display_path(path));
             pins.push(json!({ "path": path, "cid": null, "copies": [], "missing": "" }));
             continue;
         };
         for pin in volume.replicator.show_pins(&[content]).map_err(failed)? {
-            pins.push(shown(path.map(Vec::as_slice), &pin)?);
+            pins.push(pin_json(path.map(Vec::as_slice), &pin)?);
         }
     }
     Ok(json!({ "pins": pins }))

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 
 use serde_json::{Value, json};
 
-use super::format::text_of;
-use super::select::{content_of, each_content, pinned};
+use super::format::display_path;
+use super::select::{content_of, each_content, find_pin};
 use crate::admin::files::tree::each_file_of_all;
 use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
@@ -14,15 +14,15 @@ use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::types::{Cid, Ino};
-use crate::volume::handle::{Volume, event};
-use crate::volume::lookup::{of_vfs, resolve};
+use crate::volume::handle::{Volume, record_event};
+use crate::volume::lookup::{resolve, vfs_failure};
 
 /// What holds at a path that is unpinned: one proven copy.
-const UNPINNED: &str = "min=1,target=1,max=1,tiers=";
+const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
 /// Files that CIDs stand for at most: each gets a policy of its own.
-const FILES: usize = 1000;
+const MAX_FILES: usize = 1000;
 /// Paths that a refusal names.
-const SHOWN: usize = 4;
+const MAX_LISTED_PATHS: usize = 4;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
@@ -37,22 +37,23 @@ pub(crate) fn unpin(
     let mut roots: Vec<Cid> = Vec::new();
     for what in of {
         match what {
-            What::Cid(text) => roots.push(pinned(volume, text)?.0),
+            What::Cid(text) => roots.push(find_pin(volume, text)?.0),
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
-                volume.vfs.check_rule(ino, UNPINNED).map_err(|e| of_vfs(e, &text))?;
+                volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
             }
         }
     }
     roots.sort_unstable();
     roots.dedup();
-    let having = files_of(volume, &roots, if files { FILES + 1 } else { SHOWN }, progress)?;
+    let having =
+        files_of(volume, &roots, if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS }, progress)?;
     if let (false, Some(root)) = (files, roots.first()) {
         return Err(refusal(volume, root, &having)?);
     }
-    if having.values().map(Vec::len).sum::<usize>() > FILES {
+    if having.values().map(Vec::len).sum::<usize>() > MAX_FILES {
         let text = format!(
-            "more than {FILES} files have these contents, and each would get a policy of its own: unpin the directories that they are in (`cairn pin unpin PATH`)"
+            "more than {MAX_FILES} files have these contents, and each would get a policy of its own: unpin the directories that they are in (`cairn pin unpin PATH`)"
         );
         return Err(usage(text));
     }
@@ -133,9 +134,9 @@ fn refusal(
 ) -> Result<Failure, Failure> {
     let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
     let mut named = Vec::new();
-    for ino in having.get(root).into_iter().flatten().take(SHOWN) {
+    for ino in having.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
         if let Ok(Some(path)) = volume.namespace.path_of(*ino) {
-            named.push(text_of(&path));
+            named.push(display_path(&path));
         }
     }
     if named.is_empty() {
@@ -169,7 +170,7 @@ fn unpin_path(
         copies += elsewhere.count() as u64;
         contents
     };
-    let text = text_of(path);
+    let text = display_path(path);
     let (ino, _) = resolve(volume, path)?;
     if let Some(root) = found_by {
         let has = content_of(volume, ino)?.filter(|(now, _)| now == root);
@@ -189,13 +190,13 @@ fn unpin_path(
     }
     let before = volume.namespace.inode(ino).map_err(failed)?.policy;
     if !dry_run {
-        rules::set_path(volume, path, UNPINNED, progress)?;
-        event(volume, EventKind::PinRemoved, &text, "");
+        rules::set_path(volume, path, UNPINNED_POLICY, progress)?;
+        record_event(volume, EventKind::PinRemoved, &text, "");
     }
     let before = if before.is_empty() { "''".to_owned() } else { before };
     Ok(json!({
         "path": text, "cid": found_by.map(ToString::to_string),
         "contents": contents, "copies_elsewhere": copies, "shared": shared,
-        "policy": UNPINNED, "undo": format!("cairn policy set {before} PATH"),
+        "policy": UNPINNED_POLICY, "undo": format!("cairn policy set {before} PATH"),
     }))
 }

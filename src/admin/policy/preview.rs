@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::rules::changed;
+use super::rules::changed_policy;
 use crate::metadata::{ContentRecord, PinState};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
@@ -39,7 +39,7 @@ pub(crate) fn preview(
     text: &str,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
-    let (policy, definitions) = changed(volume, text)?;
+    let (policy, definitions) = changed_policy(volume, text)?;
     let book = volume.replicator.policies().tried(&policy, &definitions).map_err(failed)?;
     let (mut before, mut after) = (Counts::default(), Counts::default());
     let (mut made, mut made_bytes, mut given_up, mut contents) = (0u64, 0u64, 0u64, 0u64);

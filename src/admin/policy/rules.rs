@@ -12,12 +12,12 @@ use crate::protocol::handler::ProgressReport;
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, event};
-use crate::volume::lookup::{of_vfs, resolve};
-use crate::volume::settings::{mark, mount_rule};
+use crate::volume::handle::{Volume, record_event};
+use crate::volume::lookup::{resolve, vfs_failure};
+use crate::volume::settings::{mount_rule, policy_fingerprint};
 
 /// Paths that a refusal names.
-const SHOWN: usize = 10;
+const MAX_LISTED_PATHS: usize = 10;
 
 type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
@@ -25,24 +25,24 @@ fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
 }
 
-fn of_rule(error: VfsError, what: &str) -> Failure {
+fn rule_failure(error: VfsError, what: &str) -> Failure {
     match error {
         VfsError::InvalidPolicy(text) => usage(text),
-        error => of_vfs(error, what),
+        error => vfs_failure(error, what),
     }
 }
 
-fn counted(progress: Progress<'_>) -> impl FnMut(u64) {
+fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
     |done| progress(ProgressReport { what: "contents".into(), done, total: None })
 }
 
-fn texts(volume: &Volume) -> BTreeMap<String, String> {
+fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
     let known = volume.replicator.policies().definitions();
     known.into_iter().map(|(name, definition)| (name, definition.text)).collect()
 }
 
 /// The settings are these from now on, for new and for old contents; how many.
-pub(crate) fn take(
+pub(crate) fn apply_policies(
     volume: &Volume,
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
@@ -53,12 +53,15 @@ pub(crate) fn take(
 }
 
 /// All contents have what the settings say.
-fn followed(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
-    volume.namespace.note_policies(mark(policy, &texts(volume))).map_err(failed)
+fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
+    volume
+        .namespace
+        .note_policies(policy_fingerprint(policy, &definitions_of(volume)))
+        .map_err(failed)
 }
 
 /// The volume's policy with these parts, when it holds below what is set above it.
-pub(crate) fn changed(
+pub(crate) fn changed_policy(
     volume: &Volume,
     text: &str,
 ) -> Result<(Policy, BTreeMap<String, String>), Failure> {
@@ -69,7 +72,7 @@ pub(crate) fn changed(
         return Err(usage(text));
     }
     let policy = volume.policy.read().overridden_by(text).map_err(usage)?;
-    let definitions = texts(volume);
+    let definitions = definitions_of(volume);
     for (name, text) in &definitions {
         check_definition(&policy, name, text).map_err(|error| {
             usage(format!("the policy `{name}` would not hold over it: {error}"))
@@ -84,17 +87,18 @@ pub(crate) fn set_volume(
     text: &str,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
-    let (policy, definitions) = changed(volume, text)?;
+    let (policy, definitions) = changed_policy(volume, text)?;
     let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
-    take(volume, &policy, &definitions).map_err(usage)?;
+    apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.policy.write().clone_from(&policy);
     volume.vfs.set_policy(mounted);
-    let contents = volume.vfs.converge(Ino::ROOT, &mut counted(progress)).map_err(failed)?;
+    let contents =
+        volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress)).map_err(failed)?;
     // Of what no file refers to any more, too.
     volume.replicator.replan().map_err(failed)?;
-    followed(volume, &policy)?;
-    event(volume, EventKind::PolicySet, "volume", &policy.to_string());
+    record_applied(volume, &policy)?;
+    record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
     Ok(json!({ "policy": policy.to_string(), "contents": contents }))
 }
 
@@ -107,11 +111,11 @@ pub(crate) fn set_path(
 ) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
     let text = text.trim();
-    let policy = volume.vfs.check_rule(ino, text).map_err(|e| of_rule(e, &what))?;
-    let contents = volume.vfs.set_policy_now(ino, text, &mut counted(progress));
-    let contents = contents.map_err(|e| of_rule(e, &what))?;
-    event(volume, EventKind::PolicySet, &what, text);
-    let unknown = unknown(volume, &policy);
+    let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &what))?;
+    let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
+    let contents = contents.map_err(|e| rule_failure(e, &what))?;
+    record_event(volume, EventKind::PolicySet, &what, text);
+    let unknown = unknown_backends(volume, &policy);
     Ok(json!({
         "path": what, "policy": policy.to_string(), "set": text, "contents": contents,
         "unknown_backends": unknown,
@@ -119,7 +123,7 @@ pub(crate) fn set_path(
 }
 
 /// Backends that a policy names and the volume does not have.
-fn unknown(volume: &Volume, policy: &Policy) -> Vec<String> {
+fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
     let known = volume.registry.specs();
     let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
     let unknown = named.filter(|id| !id.is_local() && !known.iter().any(|spec| spec.id == **id));
@@ -130,17 +134,17 @@ fn unknown(volume: &Volume, policy: &Policy) -> Vec<String> {
 pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<Value, Failure> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
-    let mut definitions = texts(volume);
+    let mut definitions = definitions_of(volume);
     let known = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
     Config::set_definition(&volume.dir, name, Some(text.trim())).map_err(failed)?;
-    take(volume, &policy, &definitions).map_err(usage)?;
+    apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.vfs.definitions_changed();
     let contents = volume.replicator.replan().map_err(failed)?;
-    followed(volume, &policy)?;
-    event(volume, EventKind::PolicySet, &format!("[policies] {name}"), text);
+    record_applied(volume, &policy)?;
+    record_event(volume, EventKind::PolicySet, &format!("[policies] {name}"), text);
     Ok(json!({
         "name": name, "text": text.trim(), "policy": checked.to_string(), "changed": known,
-        "contents_considered": contents, "unknown_backends": unknown(volume, &checked),
+        "contents_considered": contents, "unknown_backends": unknown_backends(volume, &checked),
     }))
 }
 
@@ -175,11 +179,11 @@ fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Failu
 /// Removes a named policy that nothing uses.
 pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
     let policy = volume.policy.read().clone();
-    let before = texts(volume);
+    let before = definitions_of(volume);
     let mut definitions = before.clone();
     definitions.remove(name).ok_or_else(|| not_defined(name, before.keys()))?;
     // First of all, so that nobody begins to use it.
-    take(volume, &policy, &definitions).map_err(usage)?;
+    apply_policies(volume, &policy, &definitions).map_err(usage)?;
     let removed = (|| {
         let used = users(volume, name)?;
         if used.is_empty() {
@@ -192,12 +196,12 @@ pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
         Err(Failure::new(ErrorCode::Busy, text))
     })();
     if let Err(failure) = removed {
-        take(volume, &policy, &before).map_err(usage)?;
+        apply_policies(volume, &policy, &before).map_err(usage)?;
         return Err(failure);
     }
     volume.vfs.definitions_changed();
-    followed(volume, &policy)?;
-    event(volume, EventKind::PolicyRemoved, &format!("[policies] {name}"), "");
+    record_applied(volume, &policy)?;
+    record_event(volume, EventKind::PolicyRemoved, &format!("[policies] {name}"), "");
     Ok(json!({ "name": name }))
 }
 
@@ -206,7 +210,7 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
     let (mut inos, mut more) = (Vec::new(), 0u64);
     let seen = volume.namespace.each_policy(&mut |ino, text| {
         if split_rule(text).0 == Some(name) {
-            if inos.len() < SHOWN { inos.push(ino) } else { more += 1 }
+            if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { more += 1 }
         }
         ControlFlow::Continue(())
     });
@@ -226,8 +230,8 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
 /// Which rule comes from where, and what became of them.
 pub(crate) fn explain(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| of_vfs(e, &what))?;
-    let set = volume.vfs.rules_at(ino).map_err(|e| of_vfs(e, &what))?;
+    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &what))?;
+    let set = volume.vfs.rules_at(ino).map_err(|e| vfs_failure(e, &what))?;
     let book = volume.replicator.policies();
     let own = volume.policy.read().clone();
     let base = own.overridden_by(&volume.policy_override).map_err(failed)?;
@@ -316,12 +320,12 @@ mod tests {
     #[test]
     fn a_mark_tells_settings_apart() {
         let of = |name: &str, text: &str| {
-            mark(&Policy::default(), &[(name.to_owned(), text.to_owned())].into())
+            policy_fingerprint(&Policy::default(), &[(name.to_owned(), text.to_owned())].into())
         };
-        let none = mark(&Policy::default(), &BTreeMap::new());
+        let none = policy_fingerprint(&Policy::default(), &BTreeMap::new());
         assert_ne!(none, of("a", "min=1"));
         assert_ne!(of("a", "min=1"), of("a", "min=2"));
         assert_eq!(of("a", "min=1"), of("a", "min=1"));
-        assert_ne!(none, mark(&"min=1".parse().unwrap(), &BTreeMap::new()));
+        assert_ne!(none, policy_fingerprint(&"min=1".parse().unwrap(), &BTreeMap::new()));
     }
 }

@@ -9,7 +9,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Alarm;
 use crate::volume::handle::Volume;
 /// Between two looks whether somebody still follows.
-pub(crate) const LOOK: Duration = Duration::from_millis(500);
+pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Events that a follower is sent at a time.
 pub(crate) const PAGE: usize = 256;
 
@@ -33,7 +33,7 @@ pub(crate) fn alarm_json(alarm: &Alarm) -> Value {
     })
 }
 
-pub(crate) fn known(query: &EventQuery) -> Result<(), Failure> {
+pub(crate) fn validate_query(query: &EventQuery) -> Result<(), Failure> {
     for kind in &query.kinds {
         if EventKind::from_name(kind).is_none() {
             let all: Vec<&str> = EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
@@ -46,7 +46,7 @@ pub(crate) fn known(query: &EventQuery) -> Result<(), Failure> {
 
 /// A page of events.
 pub(crate) fn page(volume: &Volume, query: &EventQuery) -> Result<Value, Failure> {
-    known(query)?;
+    validate_query(query)?;
     volume.events.flush();
     let page = query_with_paths(&volume.log, &volume.paths, query)?;
     let events: Vec<Value> = page.events.iter().map(event_json).collect();

@@ -8,10 +8,10 @@ use crate::protocol::failure::usage;
 use crate::runtime::Clock;
 use crate::volume::handle::Volume;
 /// A question without `from` is about so many seconds.
-const DAY: i64 = 86_400;
+const DEFAULT_RANGE_S: i64 = 86_400;
 
 /// The numbers of a time.
-pub(crate) fn ask(
+pub(crate) fn query(
     volume: &Volume,
     metrics: &[String],
     (from, to): (Option<i64>, Option<i64>),
@@ -26,7 +26,7 @@ pub(crate) fn ask(
     };
     let metrics = metrics.iter().map(known).collect::<Result<Vec<Metric>, Failure>>()?;
     let to = to.unwrap_or_else(|| volume.clock.now().seconds);
-    let from = from.unwrap_or(to.saturating_sub(DAY));
+    let from = from.unwrap_or(to.saturating_sub(DEFAULT_RANGE_S));
     if from > to {
         return Err(usage("it ends before it begins"));
     }

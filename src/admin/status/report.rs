@@ -11,7 +11,7 @@ use crate::types::BackendId;
 use crate::volume::file_names;
 use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, open_folder_warning};
-use crate::volume::workers::eviction::waits;
+use crate::volume::workers::eviction::over_budget_reason;
 
 /// The fields of `cairn status`. Costs the same whatever the number of files.
 #[must_use]
@@ -124,7 +124,11 @@ fn histogram(counts: &[u64]) -> Value {
 pub(crate) fn cache_json(volume: &Volume) -> Value {
     let Some(budget) = volume.store.budget() else { return Value::Null };
     let state = volume.evictor.state();
-    let said = waits(volume.store.usage().map_or(0, |usage| usage.used_bytes), budget, &state);
+    let said = over_budget_reason(
+        volume.store.usage().map_or(0, |usage| usage.used_bytes),
+        budget,
+        &state,
+    );
     json!({
         "budget_bytes": budget,
         "evictable_bytes": state.evictable_bytes,

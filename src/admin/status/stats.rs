@@ -32,7 +32,7 @@ pub(crate) fn stats(volume: &Volume) -> String {
         }
         Err(error) => tracing::warn!(%error, "the local store's space is not known"),
     }
-    crate::volume::workers::eviction::gauges(volume);
+    crate::volume::workers::eviction::update_gauges(volume);
     let stats = volume.namespace.stats();
     let [below_min, below_target, ..] = stats.pins_by_state;
     metrics.replication_queue_length.set(number(stats.queued));

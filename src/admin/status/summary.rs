@@ -9,7 +9,7 @@ use crate::volume::handle::Volume;
 
 /// What the sentence is made of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Facts {
+struct SummaryInputs {
     files: u64,
     below_min: u64,
     below_target: u64,
@@ -23,7 +23,7 @@ struct Facts {
     writing: u64,
 }
 
-impl Facts {
+impl SummaryInputs {
     fn sentence(self) -> String {
         if self.files == 0 {
             return "There are no files yet.".to_owned();
@@ -124,7 +124,7 @@ fn summary(volume: &Volume, stats: &Stats) -> String {
     }
     domains.sort_unstable();
     domains.dedup();
-    let facts = Facts {
+    let facts = SummaryInputs {
         files: stats.files,
         below_min,
         below_target,
@@ -142,15 +142,16 @@ mod tests {
 
     #[test]
     fn the_sentence_says_the_worst_that_is_so() {
-        let well = Facts { files: 41_203, target: 3, everywhere: 3, ..Facts::default() };
-        let said = |change: &dyn Fn(&mut Facts)| {
+        let well =
+            SummaryInputs { files: 41_203, target: 3, everywhere: 3, ..SummaryInputs::default() };
+        let said = |change: &dyn Fn(&mut SummaryInputs)| {
             let mut facts = well;
             change(&mut facts);
             facts.sentence()
         };
         assert_eq!(said(&|_| ()), "All 41,203 files have 3 verified copies.");
         assert_eq!(said(&|f| f.files = 0), "There are no files yet.");
-        let one = |f: &mut Facts| (f.files, f.everywhere, f.target) = (1, 1, 1);
+        let one = |f: &mut SummaryInputs| (f.files, f.everywhere, f.target) = (1, 1, 1);
         assert_eq!(said(&one), "The only file has 1 verified copy.");
         assert_eq!(
             said(&|f| f.everywhere = 1),

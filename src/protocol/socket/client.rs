@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::wire::{Answer, Extension, Request, VERSION, short_path};
+use super::wire::{Extension, Request, Response, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
@@ -23,7 +23,7 @@ pub fn connect(
 ) -> Option<Result<Value, Failure>> {
     let (_dir, path) = short_path(volume).ok()?;
     let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, command, progress, &mut |_| true))
+    Some(exchange(&stream, command, progress, &mut |_| true))
 }
 
 /// Sends a command that is answered by a stream; `item` ends it by saying false.
@@ -38,17 +38,17 @@ pub fn connect_stream(
 ) -> Option<Result<Value, Failure>> {
     let (_dir, path) = short_path(volume).ok()?;
     let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, command, &mut |_| {}, item))
+    Some(exchange(&stream, command, &mut |_| {}, item))
 }
 
 /// Sends a request for [`Handler::extension`]; `None` when no daemon is running there.
 pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
     let (_dir, path) = short_path(volume).ok()?;
     let stream = UnixStream::connect(path).ok()?;
-    Some(converse(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
+    Some(exchange(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
 }
 
-fn converse(
+fn exchange(
     mut stream: &UnixStream,
     request: &impl Serialize,
     progress: &mut dyn FnMut(ProgressReport),
@@ -65,18 +65,18 @@ fn converse(
     line.push(b'\n');
     stream.write_all(&line).map_err(broken)?;
     for line in BufReader::new(stream).lines() {
-        let answer: Answer = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
+        let answer: Response = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
             Failure::new(ErrorCode::Failed, format!("the daemon's answer does not decode: {e}"))
         })?;
         match answer {
-            Answer::Progress(report) => progress(report),
-            Answer::Item(value) => {
+            Response::Progress(report) => progress(report),
+            Response::Item(value) => {
                 if !item(value) {
                     return Ok(Value::Null);
                 }
             }
-            Answer::Ok(value) => return Ok(value),
-            Answer::Error(failure) => return Err(failure),
+            Response::Ok(value) => return Ok(value),
+            Response::Error(failure) => return Err(failure),
         }
     }
     Err(broken(std::io::ErrorKind::UnexpectedEof.into()))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::wire::{Answer, Extension, Request, VERSION, short_path};
+use super::wire::{Extension, Request, Response, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
 use crate::runtime::Worker;
@@ -49,7 +49,7 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
             let (handler, open) = (Arc::clone(&handler), Arc::clone(&open));
             let counted = Arc::clone(&open);
             let started = Worker::new("cairn-command").run(move || {
-                if let Err(error) = answer(&stream, handler.as_ref()) {
+                if let Err(error) = serve_connection(&stream, handler.as_ref()) {
                     tracing::debug!(%error, "a client went away");
                 }
                 counted.fetch_sub(1, Ordering::AcqRel);
@@ -61,13 +61,13 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     })
 }
 
-fn send(mut stream: &UnixStream, answer: &Answer) -> std::io::Result<()> {
+fn send(mut stream: &UnixStream, answer: &Response) -> std::io::Result<()> {
     let mut line = serde_json::to_vec(answer)?;
     line.push(b'\n');
     stream.write_all(&line)
 }
 
-pub(super) fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
+pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
     stream.set_read_timeout(Some(READ_DEADLINE))?;
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
@@ -75,14 +75,17 @@ pub(super) fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Res
     if let Ok(Request { version: VERSION, request: Extension { extension } }) =
         serde_json::from_str(&line)
     {
-        return send(stream, &handler.extension(extension).map_or_else(Answer::Error, Answer::Ok));
+        return send(
+            stream,
+            &handler.extension(extension).map_or_else(Response::Error, Response::Ok),
+        );
     }
     let request: Request = match serde_json::from_str(&line) {
         Ok(request) => request,
         Err(error) => {
             let failure =
                 Failure::new(ErrorCode::Usage, format!("the request does not decode: {error}"));
-            return send(stream, &Answer::Error(failure));
+            return send(stream, &Response::Error(failure));
         }
     };
     if request.version != VERSION {
@@ -90,15 +93,15 @@ pub(super) fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Res
             "the daemon speaks version {VERSION}, the client {}: use one cairn for both",
             request.version
         );
-        return send(stream, &Answer::Error(Failure::new(ErrorCode::Usage, text)));
+        return send(stream, &Response::Error(Failure::new(ErrorCode::Usage, text)));
     }
     let streamed = handler.stream(&request.request, &mut |value| match value {
-        Some(value) => send(stream, &Answer::Item(value)).is_ok(),
+        Some(value) => send(stream, &Response::Item(value)).is_ok(),
         None => has_reader(stream),
     });
     match streamed {
-        Some(Ok(value)) => return send(stream, &Answer::Ok(value)),
-        Some(Err(failure)) => return send(stream, &Answer::Error(failure)),
+        Some(Ok(value)) => return send(stream, &Response::Ok(value)),
+        Some(Err(failure)) => return send(stream, &Response::Error(failure)),
         None => {}
     }
     let client = rustix::net::sockopt::socket_peercred(stream)
@@ -108,14 +111,14 @@ pub(super) fn answer(stream: &UnixStream, handler: &dyn Handler) -> std::io::Res
         // A slow terminal must not slow the work: five lines a second.
         if last.elapsed() >= Duration::from_millis(200) {
             last = std::time::Instant::now();
-            if let Err(error) = send(stream, &Answer::Progress(report)) {
+            if let Err(error) = send(stream, &Response::Progress(report)) {
                 tracing::trace!(%error, "progress has no reader");
             }
         }
     });
     match result {
-        Ok(value) => send(stream, &Answer::Ok(value)),
-        Err(failure) => send(stream, &Answer::Error(failure)),
+        Ok(value) => send(stream, &Response::Ok(value)),
+        Err(failure) => send(stream, &Response::Error(failure)),
     }
 }
 

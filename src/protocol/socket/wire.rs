@@ -27,7 +27,7 @@ pub(super) struct Extension {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Answer {
+pub(super) enum Response {
     Progress(ProgressReport),
     Item(Value),
     Ok(Value),

@@ -16,16 +16,16 @@ use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::Volume;
 
 /// How often it is asked whether a pass is due.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After the start, and after a pass that has to come again: others are proven then.
-const SOON: Duration = Duration::from_mins(10);
+const FOLLOW_UP_DELAY: Duration = Duration::from_mins(10);
 
 /// After a pass that failed.
-const LATER: Duration = Duration::from_hours(1);
+const RETRY_DELAY: Duration = Duration::from_hours(1);
 
 /// Between two passes, and from a block's death to its end; `None`: only by hand.
-pub(crate) fn times(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
+pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
     let by_itself = config.automatic && config.collect_interval_s > 0;
     let seconds = Duration::from_secs;
     by_itself.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
@@ -56,11 +56,13 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
 impl BackendGcWorker {
     fn start(self) -> std::io::Result<()> {
         let mut due: HashMap<BackendId, Instant> = HashMap::new();
-        let mut said: HashMap<BackendId, String> = HashMap::new();
+        let mut last_errors: HashMap<BackendId, String> = HashMap::new();
         let mut before = Duration::ZERO;
-        let schedule = Schedule::new(LOOK, self.shutdown.clone(), self.registry.activity().clone());
+        let schedule =
+            Schedule::new(POLL_INTERVAL, self.shutdown.clone(), self.registry.activity().clone());
         Worker::new("cairn-gc").every(schedule, move || {
-            let Some((interval, grace)) = times(&self.upkeep.read().replication) else {
+            let Some((interval, grace)) = interval_and_grace(&self.upkeep.read().replication)
+            else {
                 return Next::Continue;
             };
             if interval != before {
@@ -73,7 +75,7 @@ impl BackendGcWorker {
                 specs.filter(|spec| spec.settings().collect).map(|spec| spec.id).collect();
             due.retain(|id, _| ids.contains(id));
             for id in ids {
-                let first = || Instant::now() + self.first(&id, interval);
+                let first = || Instant::now() + self.first_delay(&id, interval);
                 if *due.entry(id.clone()).or_insert_with(first) > Instant::now()
                     || self.registry.get(&id).is_none()
                 {
@@ -81,16 +83,16 @@ impl BackendGcWorker {
                 }
                 let rest = match self.collector.collect(&id, CollectMode::Delete(grace)) {
                     Ok(report) => {
-                        said.remove(&id);
-                        tell(&self.events, &id, &report);
+                        last_errors.remove(&id);
+                        report_pass(&self.events, &id, &report);
                         let again = report.more || report.waiting_copies > 0;
-                        if again { SOON.min(interval) } else { interval }
+                        if again { FOLLOW_UP_DELAY.min(interval) } else { interval }
                     }
                     Err(ReplicationError::ShuttingDown) => return Next::Stop,
                     Err(error) => {
                         let why = error.to_string();
                         tracing::warn!(backend = %id, error = %why, "nothing more is collected");
-                        if said.insert(id.clone(), why.clone()).as_ref() != Some(&why) {
+                        if last_errors.insert(id.clone(), why.clone()).as_ref() != Some(&why) {
                             self.events.emit_at(
                                 EventKind::CollectionAborted,
                                 &id,
@@ -98,7 +100,7 @@ impl BackendGcWorker {
                                 &why,
                             );
                         }
-                        LATER.min(interval)
+                        RETRY_DELAY.min(interval)
                     }
                 };
                 due.insert(id, Instant::now() + rest);
@@ -108,16 +110,18 @@ impl BackendGcWorker {
     }
 
     /// Until the first pass by this interval: when it is over since the last one.
-    fn first(&self, id: &BackendId, interval: Duration) -> Duration {
-        let Some(last_s) = self.collector.last_pass_s(id) else { return SOON.min(interval) };
+    fn first_delay(&self, id: &BackendId, interval: Duration) -> Duration {
+        let Some(last_s) = self.collector.last_pass_s(id) else {
+            return FOLLOW_UP_DELAY.min(interval);
+        };
         let since = self.clock.now().seconds.saturating_sub(last_s);
         let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-        interval.saturating_sub(since).max(SOON.min(interval))
+        interval.saturating_sub(since).max(FOLLOW_UP_DELAY.min(interval))
     }
 }
 
 /// Says what a pass did.
-pub(crate) fn tell(events: &Events, id: &BackendId, report: &Collected) {
+pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     if report.deleted_blocks == 0 {
         return;
     }

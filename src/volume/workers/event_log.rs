@@ -11,16 +11,16 @@ use crate::runtime::{Activity, Clock, Next, Schedule, Shutdown, Worker};
 /// Pause between two attempts to upload sealed files.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// Events are in the tree this soon after they happened.
-const FLUSH: Duration = Duration::from_secs(1);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Urgent ones are gathered for so long.
-const GATHER: Duration = Duration::from_millis(50);
+const URGENT_BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// Between two looks at what is to be sealed and what is too old.
-const KEEP: Duration = Duration::from_secs(30);
+const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the thread works with.
-pub(crate) struct Keeper {
+pub(crate) struct EventLogWorker {
     pub events: Events,
     pub log: Arc<EventLog>,
     pub files: EventFiles,
@@ -30,7 +30,7 @@ pub(crate) struct Keeper {
     pub activity: Activity,
 }
 
-impl Keeper {
+impl EventLogWorker {
     /// Starts the thread that writes events, and the one that brings sealed files to
     /// backends.
     pub fn start(self) -> std::io::Result<()> {
@@ -43,25 +43,25 @@ impl Keeper {
         })?;
         Worker::new("cairn-events").run(move || {
             let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
-            let mut kept: Option<Instant> = None;
+            let mut last_retention: Option<Instant> = None;
             while !shutdown.is_triggered() {
                 if !activity.sleep() {
-                    events.wait_for_urgent(FLUSH);
+                    events.wait_for_urgent(FLUSH_INTERVAL);
                 }
-                if shutdown.wait(GATHER) {
+                if shutdown.wait(URGENT_BATCH_DELAY) {
                     break;
                 }
                 events.flush();
-                if kept.is_none_or(|at| at.elapsed() >= KEEP) {
-                    kept = Some(Instant::now());
-                    keep(&log, retention, clock.as_ref());
+                if last_retention.is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL) {
+                    last_retention = Some(Instant::now());
+                    seal_and_expire(&log, retention, clock.as_ref());
                 }
             }
         })
     }
 }
 
-fn keep(log: &EventLog, retention: Retention, clock: &dyn Clock) {
+fn seal_and_expire(log: &EventLog, retention: Retention, clock: &dyn Clock) {
     if let Err(error) = log.seal_if_due(clock.now()) {
         tracing::error!(%error, "events cannot be sealed; it is tried again");
     }

@@ -12,24 +12,24 @@ use crate::types::ByteSize;
 use crate::volume::handle::Volume;
 
 /// How often it is asked whether there is too much, when nobody says so.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two passes at least; as long as a pass took, up to the second: who reads waits
 /// for room.
-const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+const PASS_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 /// After a pass that found nothing that may go, at least; doubled each time.
-const STUCK: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+const STALL_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
 /// What is shown is looked at this often, and not more than a fifth of the time.
-const SHOWN: Duration = Duration::from_secs(30);
+const STATE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Makes room in a cache until the volume ends.
-pub(crate) struct Keeper {
+pub(crate) struct EvictionWorker {
     evictor: Arc<Evictor>,
     store: Arc<LocalStore>,
     shutdown: Shutdown,
     activity: Activity,
 }
 
-impl Keeper {
+impl EvictionWorker {
     pub fn new(volume: &Volume) -> Self {
         Self {
             evictor: Arc::clone(&volume.evictor),
@@ -44,17 +44,20 @@ impl Keeper {
         if self.store.budget().is_none() {
             return Ok(());
         }
-        Worker::new("cairn-evict").run(move || self.work())
+        Worker::new("cairn-evict").run(move || self.run())
     }
 
-    fn work(self) {
-        let (mut stuck, mut shown): (Duration, Option<(Instant, Duration)>) = (STUCK.0, None);
+    fn run(self) {
+        let (mut stuck, mut shown): (Duration, Option<(Instant, Duration)>) =
+            (STALL_BACKOFF.0, None);
         while !self.shutdown.is_triggered() {
             let start = Instant::now();
             let rest = match self.evictor.pass() {
                 Ok(Some(done)) if done.wanted == 0 => {
-                    stuck = STUCK.0;
-                    let due = |(at, took): (Instant, Duration)| at.elapsed() >= SHOWN.max(took * 5);
+                    stuck = STALL_BACKOFF.0;
+                    let due = |(at, took): (Instant, Duration)| {
+                        at.elapsed() >= STATE_REFRESH_INTERVAL.max(took * 5)
+                    };
                     if shown.is_none_or(|shown| due(shown) && !self.activity.is_idle()) {
                         let start = Instant::now();
                         if let Err(error) = self.evictor.look() {
@@ -63,7 +66,7 @@ impl Keeper {
                         shown = Some((Instant::now(), start.elapsed()));
                     }
                     if !self.activity.sleep() {
-                        self.store.wait_for_excess(LOOK);
+                        self.store.wait_for_excess(POLL_INTERVAL);
                     }
                     Duration::ZERO
                 }
@@ -75,22 +78,22 @@ impl Keeper {
                         "evicted"
                     );
                     if done.blocks > 0 || done.more {
-                        stuck = STUCK.0;
-                        start.elapsed().clamp(REST.0, REST.1)
+                        stuck = STALL_BACKOFF.0;
+                        start.elapsed().clamp(PASS_PAUSE.0, PASS_PAUSE.1)
                     } else {
-                        stuck = (stuck * 2).min(STUCK.1);
+                        stuck = (stuck * 2).min(STALL_BACKOFF.1);
                         (stuck / 2).max(start.elapsed() * 4)
                     }
                 }
                 // A hold: an import or an export.
-                Ok(None) => LOOK,
+                Ok(None) => POLL_INTERVAL,
                 Err(error) => {
                     if self.shutdown.is_triggered() {
                         return;
                     }
                     tracing::warn!(%error, "the cache lets go of nothing more; it is tried again");
                     self.store.looked(true);
-                    stuck = (stuck * 2).min(STUCK.1);
+                    stuck = (stuck * 2).min(STALL_BACKOFF.1);
                     stuck
                 }
             };
@@ -102,7 +105,7 @@ impl Keeper {
 }
 
 /// Why a cache is above its budget; `None` when it is not.
-pub(crate) fn waits(used: u64, budget: u64, state: &CacheState) -> Option<String> {
+pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> Option<String> {
     if used <= budget || !state.stuck {
         return None;
     }
@@ -123,7 +126,7 @@ pub(crate) fn waits(used: u64, budget: u64, state: &CacheState) -> Option<String
 }
 
 /// Sets the gauges.
-pub(crate) fn gauges(volume: &Volume) {
+pub(crate) fn update_gauges(volume: &Volume) {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let Some(budget) = volume.store.budget() else { return };
     let state = volume.evictor.state();
@@ -133,7 +136,7 @@ pub(crate) fn gauges(volume: &Volume) {
 }
 
 /// `cairn gc --backend local --run` of a cache also makes room now.
-pub(crate) fn make_room(volume: &Volume) -> Result<u64, Failure> {
+pub(crate) fn evict_now(volume: &Volume) -> Result<u64, Failure> {
     let done = volume.evictor.pass().map_err(failed)?;
     Ok(done.map_or(0, |done| done.bytes))
 }

@@ -24,26 +24,26 @@ use crate::types::{Timestamp, VolumeId};
 use crate::volume::handle::Volume;
 
 /// Between two looks at what has happened.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Hooks that run at a time.
-const RUNNING: usize = 8;
+const MAX_CONCURRENT_HOOKS: usize = 8;
 /// Bytes of a command's output that are kept, of each stream.
-const OUTPUT: usize = 4096;
+const MAX_OUTPUT_BYTES: usize = 4096;
 /// How long output is waited for when the command has ended.
-const LAST_OUTPUT: Duration = Duration::from_millis(500);
+const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
 /// Variables that a command gets from our own environment.
-const VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
+const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
 
 /// How a hook ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct HookResult {
     /// `ok`, `failed` or `timeout`.
     pub outcome: &'static str,
     /// For people: an exit code and output, or a status.
     pub answer: String,
 }
 
-impl Ended {
+impl HookResult {
     pub fn ok(answer: impl Into<String>) -> Self {
         Self { outcome: "ok", answer: answer.into() }
     }
@@ -77,12 +77,12 @@ fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) 
 pub fn hook_name(hook: &HookConfig) -> String {
     match hook.command.first() {
         Some(program) => format!("command {program}"),
-        None => format!("webhook {}", webhook::shown(&hook.webhook)),
+        None => format!("webhook {}", webhook::redacted_url(&hook.webhook)),
     }
 }
 
 /// Runs a hook once, and counts how it ended.
-async fn run(hook: &HookConfig, message: &Value) -> Ended {
+async fn run(hook: &HookConfig, message: &Value) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
     let (by, ended) = if hook.command.is_empty() {
         ("webhook", webhook::post(hook, message, deadline).await)
@@ -98,17 +98,17 @@ async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let (mut kept, mut buffer) = (Vec::new(), [0u8; 1024]);
     while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-        let room = OUTPUT - kept.len();
+        let room = MAX_OUTPUT_BYTES - kept.len();
         kept.extend(buffer.iter().take(count.min(room)));
     }
     String::from_utf8_lossy(&kept).trim().to_owned()
 }
 
 /// Ends what a command has started, too.
-struct Group(Option<rustix::process::Pid>);
+struct ProcessGroup(Option<rustix::process::Pid>);
 
-impl Group {
-    fn end(&mut self) {
+impl ProcessGroup {
+    fn kill(&mut self) {
         let Some(group) = self.0.take() else { return };
         if let Err(error) =
             rustix::process::kill_process_group(group, rustix::process::Signal::KILL)
@@ -118,19 +118,19 @@ impl Group {
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }
 
-async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> Ended {
+async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
     let Some((program, arguments)) = hook.command.split_first() else {
-        return Ended::failed("it has no command");
+        return HookResult::failed("it has no command");
     };
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).env_clear().current_dir("/").process_group(0);
-    for name in VARIABLES {
+    for name in INHERITED_VARIABLES {
         command.envs(std::env::var_os(name).map(|value| (name, value)));
     }
     for (name, key) in [("CAIRN_ALARM", "alarm"), ("CAIRN_ALARM_STATE", "state")] {
@@ -139,10 +139,10 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
         Ok(child) => child,
-        Err(error) => return Ended::failed(format!("{program} cannot be started: {error}")),
+        Err(error) => return HookResult::failed(format!("{program} cannot be started: {error}")),
     };
     let pid = child.id().and_then(|id| i32::try_from(id).ok());
-    let mut group = Group(pid.and_then(rustix::process::Pid::from_raw));
+    let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let line = format!("{message}\n");
     // Who does not read its input is told all the same.
@@ -157,23 +157,23 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     let abort = (input.abort_handle(), output.abort_handle());
     let ended = match tokio::time::timeout(deadline, child.wait()).await {
         Err(_) => {
-            group.end();
+            group.kill();
             // It is dead: this only clears it away.
             drop(child.wait().await);
-            Ended::timeout(format!("killed after {deadline:?}"))
+            HookResult::timeout(format!("killed after {deadline:?}"))
         }
-        Ok(Err(error)) => Ended::failed(format!("{program}: {error}")),
+        Ok(Err(error)) => HookResult::failed(format!("{program}: {error}")),
         Ok(Ok(status)) => {
             // Its group may have others in it that go on: they are not ours any more.
             group.0 = None;
             if status.success() {
-                Ended::ok(status.to_string())
+                HookResult::ok(status.to_string())
             } else {
-                Ended::failed(status.to_string())
+                HookResult::failed(status.to_string())
             }
         }
     };
-    let told = tokio::time::timeout(LAST_OUTPUT, output).await;
+    let told = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
     abort.0.abort();
     abort.1.abort();
     let Ok(Ok((stdout, stderr))) = told else { return ended };
@@ -183,14 +183,14 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
             answer = format!("{answer}; {name}: {text}");
         }
     }
-    Ended { answer, ..ended }
+    HookResult { answer, ..ended }
 }
 
 /// How a telling ended: which hook's, of what.
-struct Told {
+struct Delivery {
     hook: usize,
     fire: Fire,
-    ended: Ended,
+    ended: HookResult,
 }
 
 /// Takes alarms to the hooks of a mounted volume.
@@ -204,7 +204,7 @@ pub(crate) struct Hooks {
     paths: Arc<PathFinder>,
     running: Arc<Semaphore>,
     /// What runs holds nothing of the volume: it says here how it ended.
-    told: (Sender<Told>, Receiver<Told>),
+    deliveries: (Sender<Delivery>, Receiver<Delivery>),
 }
 
 impl Hooks {
@@ -220,21 +220,21 @@ impl Hooks {
             volume: volume.identity.id,
             dir: volume.dir.display().to_string(),
             paths: Arc::clone(&volume.paths),
-            running: Arc::new(Semaphore::new(RUNNING)),
-            told: channel(),
+            running: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
+            deliveries: channel(),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
         let activity = volume.registry.activity().clone();
         Worker::new("cairn-hooks").run(move || {
-            this.go_on();
-            while !activity.pause(&shutdown, LOOK) {
-                this.look();
+            this.resume_alarms();
+            while !activity.pause(&shutdown, POLL_INTERVAL) {
+                this.poll();
             }
         })
     }
 
     /// Takes up the alarms of the last life: what no hook was told is told now.
-    fn go_on(&mut self) {
+    fn resume_alarms(&mut self) {
         let (told, rest): (Vec<Alarm>, Vec<Alarm>) =
             self.events.alarms().into_iter().partition(|alarm| alarm.told);
         for (hook, limit) in &mut self.all {
@@ -247,8 +247,8 @@ impl Hooks {
         self.offer(&rest);
     }
 
-    fn look(&mut self) {
-        for Told { hook, fire, ended } in self.told.1.try_iter() {
+    fn poll(&mut self) {
+        for Delivery { hook, fire, ended } in self.deliveries.1.try_iter() {
             let Some((config, limit)) = self.all.get_mut(hook) else { continue };
             let alarm = &fire.alarm;
             if ended.outcome == "ok" {
@@ -273,15 +273,15 @@ impl Hooks {
             }
         }
         for (index, notice) in notices {
-            self.tell(index, notice);
+            self.deliver(index, notice);
         }
     }
 
-    fn tell(&self, index: usize, notice: Notice) {
+    fn deliver(&self, index: usize, notice: Notice) {
         let Some((hook, _)) = self.all.get(index) else { return };
         let message = message(&self.volume, &self.dir, &notice, &self.paths);
         let (hook, running, sender) =
-            (Arc::clone(hook), Arc::clone(&self.running), self.told.0.clone());
+            (Arc::clone(hook), Arc::clone(&self.running), self.deliveries.0.clone());
         self.bridge.spawn(async move {
             // It is never closed.
             let Ok(_one) = running.acquire().await else { return };
@@ -295,7 +295,7 @@ impl Hooks {
                 tracing::error!(hook = name, alarm, took_ms, answer, "an alarm could not be told");
             }
             // The volume may be closed already.
-            drop(sender.send(Told { hook: index, fire: notice.fire, ended }));
+            drop(sender.send(Delivery { hook: index, fire: notice.fire, ended }));
         });
     }
 }

@@ -28,19 +28,19 @@ use crate::types::{BackendId, ByteSize, Cid};
 use crate::volume::handle::Volume;
 
 /// Roots removed in one step.
-const ROOTS_MAX: usize = 1024;
+const REMOVE_BATCH: usize = 1024;
 /// How often it is asked whether a collection is due.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two collections because of a full disk or of many bytes given up.
-const REST: Duration = Duration::from_secs(10);
+const MIN_INTERVAL: Duration = Duration::from_secs(10);
 /// Between two because of a full disk.
-const REST_FULL: Duration = Duration::from_secs(2);
+const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The interval between collections while nothing changes. Each one reads and writes the disk.
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Seconds for which contents that nobody has are remembered: two passes over a
 /// backend and their grace period, and a week for one that is away.
-fn trash_s(config: &ReplicationConfig) -> i64 {
+fn trash_retention_s(config: &ReplicationConfig) -> i64 {
     let passes = config.collect_interval_s.saturating_add(config.collect_grace_s) * 2;
     i64::try_from(passes.saturating_add(7 * 86_400)).unwrap_or(i64::MAX)
 }
@@ -100,18 +100,21 @@ impl Collector {
         let activity = self.replicator.registry().activity().clone();
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
-        let schedule =
-            Schedule::new(LOOK.min(self.interval), self.shutdown.clone(), activity.clone());
+        let schedule = Schedule::new(
+            POLL_INTERVAL.min(self.interval),
+            self.shutdown.clone(),
+            activity.clone(),
+        );
         Worker::new("cairn-collect").every(schedule, move || {
             let now = self.namespace.released_bytes() + self.store.aside_bytes();
-            let (since, given_up) = (last.elapsed(), now - released);
+            let (since, garbage_bytes) = (last.elapsed(), now - released);
             let commits = self.namespace.commits();
             let unchanged = activity.is_idle() && collected_at == Some(commits);
             let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { self.interval };
             let due = since >= interval
-                || (since >= REST && (more || given_up >= self.bytes))
-                || (since >= REST_FULL && (more || given_up > 0) && self.is_short(given_up))
-                || (since >= REST_FULL && given_up > 0 && self.is_cache_full());
+                || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
+                || (since >= MIN_INTERVAL_WHEN_FULL && (more || garbage_bytes > 0) && self.is_low_on_space(garbage_bytes))
+                || (since >= MIN_INTERVAL_WHEN_FULL && garbage_bytes > 0 && self.is_cache_full());
             if !due { return Next::Continue;
             }
             more = false;
@@ -154,10 +157,10 @@ impl Collector {
 
     /// Less than a tenth, or than 1 GiB of a large disk, is left; or what was
     /// given up is as much.
-    fn is_short(&self, given_up: u64) -> bool {
+    fn is_low_on_space(&self, garbage_bytes: u64) -> bool {
         self.store.usage().is_ok_and(|usage| {
             let little = (usage.capacity_bytes / 10).min(1 << 30);
-            usage.available_bytes < little || given_up >= little
+            usage.available_bytes < little || garbage_bytes >= little
         })
     }
 
@@ -248,14 +251,15 @@ impl Collector {
 
     fn remove_rows(&self) -> Result<(), Failure> {
         let now_s = self.clock.now().seconds;
-        let times = (now_s, now_s.saturating_sub(trash_s(&self.upkeep.read().replication)));
+        let times =
+            (now_s, now_s.saturating_sub(trash_retention_s(&self.upkeep.read().replication)));
         let mut roots = Vec::new();
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
             if record.refs == 0 {
                 roots.push(*root);
             }
-            if roots.len() >= ROOTS_MAX {
+            if roots.len() >= REMOVE_BATCH {
                 outcome = self.namespace.remove_unreferenced(&roots, times).map(drop);
                 roots.clear();
             }

@@ -12,77 +12,77 @@ use crate::types::BackendId;
 use crate::volume::handle::Volume;
 
 /// Between two measurements.
-const EVERY: Duration = Duration::from_mins(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Between two writes of the file; a killed daemon forgets no more.
-const SAVE: Duration = Duration::from_mins(10);
+const SAVE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The same while the volume is idle, so that its disk can sleep.
-const IDLE_SAVE: Duration = Duration::from_hours(24);
+const IDLE_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Measures every minute.
-pub(crate) struct Measurer {
+pub(crate) struct MetricsSampler {
     history: Arc<History>,
     clock: Arc<dyn Clock>,
-    measured: Option<Instant>,
+    last_sample: Option<Instant>,
     saved: Instant,
     /// Failed calls that were counted already.
     failed: HashMap<BackendId, u64>,
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a chart needs no more than 15 digits")]
-fn number(value: u64) -> f64 {
+fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
-impl Measurer {
+impl MetricsSampler {
     pub fn new(volume: &Volume) -> Self {
         Self {
             history: Arc::clone(&volume.history),
             clock: Arc::clone(&volume.clock),
-            measured: None,
+            last_sample: None,
             saved: Instant::now(),
             failed: HashMap::new(),
         }
     }
 
     /// Measures when it is time to. `local`: the space of the volume's own store.
-    pub fn look(
+    pub fn sample_if_due(
         &mut self,
         namespace: &Namespace,
         registry: &Registry,
         statuses: &[BackendStatus],
         local: impl FnOnce() -> Option<Usage>,
     ) {
-        let since = self.measured.map(|at| at.elapsed());
-        if since.is_some_and(|since| since < EVERY) {
+        let since = self.last_sample.map(|at| at.elapsed());
+        if since.is_some_and(|since| since < SAMPLE_INTERVAL) {
             return;
         }
-        self.measured = Some(Instant::now());
+        self.last_sample = Some(Instant::now());
         let stats = namespace.stats();
         let [below_min, below_target, ..] = stats.pins_by_state;
         let mut all = vec![
-            (Metric::Files, "", number(stats.files)),
-            (Metric::FileBytes, "", number(stats.bytes)),
-            (Metric::BelowMin, "", number(below_min)),
-            (Metric::BelowTarget, "", number(below_target)),
-            (Metric::Queue, "", number(stats.queued)),
+            (Metric::Files, "", to_f64(stats.files)),
+            (Metric::FileBytes, "", to_f64(stats.bytes)),
+            (Metric::BelowMin, "", to_f64(below_min)),
+            (Metric::BelowTarget, "", to_f64(below_target)),
+            (Metric::Queue, "", to_f64(stats.queued)),
         ];
         let costs = registry.fleet().read().costs().0;
         if costs.0 > 0 {
-            all.push((Metric::Cost, "", number(costs.0) / 1e6));
+            all.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
         }
         if let Some(space) = local() {
-            all.extend(space.used_bytes.map(|n| (Metric::BackendBytes, "local", number(n))));
+            all.extend(space.used_bytes.map(|n| (Metric::BackendBytes, "local", to_f64(n))));
             all.extend(
-                space.available_bytes.map(|n| (Metric::BackendFreeBytes, "local", number(n))),
+                space.available_bytes.map(|n| (Metric::BackendFreeBytes, "local", to_f64(n))),
             );
         }
         for status in statuses {
             let id = status.id.as_str();
-            all.push((Metric::BackendBytes, id, number(status.used)));
+            all.push((Metric::BackendBytes, id, to_f64(status.used)));
             let free = status.usage.available_bytes;
-            all.extend(free.map(|free| (Metric::BackendFreeBytes, id, number(free))));
+            all.extend(free.map(|free| (Metric::BackendFreeBytes, id, to_f64(free))));
             if !status.latency.is_zero() {
                 all.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
             }
@@ -90,12 +90,14 @@ impl Measurer {
             let before = self.failed.insert(status.id.clone(), failed);
             if let (Some(before), Some(since)) = (before, since) {
                 let minutes = since.as_secs_f64() / 60.0;
-                let more = number(failed.saturating_sub(before));
+                let more = to_f64(failed.saturating_sub(before));
                 all.push((Metric::BackendErrors, id, more / minutes));
             }
         }
         self.history.add(self.clock.now(), &all);
-        if self.saved.elapsed() >= if registry.activity().is_idle() { IDLE_SAVE } else { SAVE } {
+        if self.saved.elapsed()
+            >= if registry.activity().is_idle() { IDLE_SAVE_INTERVAL } else { SAVE_INTERVAL }
+        {
             self.saved = Instant::now();
             save(&self.history);
         }

@@ -9,23 +9,23 @@ use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::Volume;
-use crate::volume::membership::Parts;
+use crate::volume::membership::Membership;
 
 /// Between two steps.
-pub(crate) const STEP: Duration = Duration::from_millis(250);
+pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Carries wishes out while the volume is open.
-pub(crate) struct Mover {
-    parts: Parts,
+pub(crate) struct MigrationWorker {
+    membership: Membership,
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
     shutdown: Shutdown,
 }
 
-impl Mover {
+impl MigrationWorker {
     pub fn new(volume: &Volume) -> Self {
         Self {
-            parts: Parts::of(volume),
+            membership: Membership::new(volume),
             replicator: Arc::clone(&volume.replicator),
             checkpointer: Arc::clone(&volume.checkpointer),
             shutdown: volume.shutdown.clone(),
@@ -35,7 +35,7 @@ impl Mover {
     /// Starts the thread of a mount.
     pub fn start(self) -> std::io::Result<()> {
         let activity = self.replicator.registry().activity().clone();
-        let schedule = Schedule::new(STEP, self.shutdown.clone(), activity.clone());
+        let schedule = Schedule::new(STEP_INTERVAL, self.shutdown.clone(), activity.clone());
         Worker::new("cairn-move").every(schedule, move || {
             if self.replicator.machine().moves().is_empty() {
                 return Next::Continue;
@@ -43,7 +43,7 @@ impl Mover {
             activity.note();
             if let Err(failure) = self.step() {
                 tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
-                return Next::Backoff(STEP * 20);
+                return Next::Backoff(STEP_INTERVAL * 20);
             }
             Next::Continue
         })
@@ -56,12 +56,12 @@ impl Mover {
                 continue;
             }
             let stays: u64 = report.stays.values().sum();
-            let mut said = match record.kind {
+            let mut detail = match record.kind {
                 MoveKind::Replace => "nothing is left there".to_owned(),
                 _ => format!("{} contents, {}", record.contents, ByteSize(record.bytes)),
             };
             if stays > 0 {
-                said = format!("{said}; {stays} stay where they are");
+                detail = format!("{detail}; {stays} stay where they are");
             }
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
@@ -71,15 +71,15 @@ impl Mover {
                     continue;
                 }
                 failpoint::reach("daemon.replace.emptied");
-                self.parts.forget(from)?;
+                self.membership.forget(from)?;
                 failpoint::reach("daemon.replace.forgotten");
                 self.replicator.machine().end_move(number).map_err(failed)?;
             } else {
                 self.replicator.end_move(number, &record).map_err(failed)?;
             }
-            self.parts.namespace.engine().persist().map_err(failed)?;
-            self.parts.events.emit(EventKind::MoveFinished, &name(&record), &said);
-            self.parts.events.flush();
+            self.membership.namespace.engine().persist().map_err(failed)?;
+            self.membership.events.emit(EventKind::MoveFinished, &job_name(&record), &detail);
+            self.membership.events.flush();
             self.replicator.replan().map_err(failed)?;
         }
         Ok(())
@@ -87,7 +87,7 @@ impl Mover {
 }
 
 /// In words, as the subject of events.
-pub(crate) fn name(record: &MoveRecord) -> String {
+pub(crate) fn job_name(record: &MoveRecord) -> String {
     let id = |id: &Option<BackendId>| id.as_ref().map_or_else(String::new, BackendId::to_string);
     match record.kind {
         MoveKind::Rebalance => "rebalance".into(),

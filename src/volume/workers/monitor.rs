@@ -9,7 +9,7 @@ use parking_lot::RwLock;
 
 use super::eviction;
 use super::idle::IdleDetector;
-use super::metrics_history::Measurer;
+use super::metrics_history::MetricsSampler;
 use crate::backends::Usage;
 use crate::config::{EventsConfig, Upkeep};
 use crate::metadata::{EventKind, Namespace};
@@ -24,19 +24,19 @@ use crate::volume::spending;
 use crate::volume::spending::Spending;
 
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(500);
-/// While the volume is idle, only the idle detector runs this often; the rest runs every [`SLOW`].
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// While the volume is idle, only the idle detector runs this often; the rest runs every [`SLOW_CHECK_INTERVAL`].
 const IDLE_POLL: Duration = Duration::from_secs(1);
 /// Between two looks at what costs more: the disk's space, contents with an alarm.
-const SLOW: Duration = Duration::from_secs(5);
+const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Between two writes of what the month cost; a killed daemon forgets no more.
-const KEEP: Duration = Duration::from_secs(30);
+const SPENDING_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The same while the volume is idle, so that its disk can sleep.
-const IDLE_KEEP: Duration = Duration::from_hours(24);
+const IDLE_SPENDING_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 /// A place that was too full is not any more when this many percent less are used.
 const FULL_MARGIN: u64 = 5;
 
-pub(crate) struct Watch {
+pub(crate) struct Monitor {
     events: Events,
     registry: Arc<Registry>,
     namespace: Arc<Namespace>,
@@ -45,10 +45,10 @@ pub(crate) struct Watch {
     config: EventsConfig,
     upkeep: Arc<RwLock<Upkeep>>,
     states: HashMap<BackendId, BackendState>,
-    slow: Option<Instant>,
+    last_slow_check: Option<Instant>,
     spent: Spending,
-    kept: Instant,
-    measurer: Measurer,
+    spending_saved: Instant,
+    sampler: MetricsSampler,
     assessor: Assessor,
 }
 
@@ -92,50 +92,56 @@ fn local_space(store: &LocalStore) -> Option<Usage> {
 
 /// Whether there is reason for an alarm.
 #[derive(Debug, PartialEq, Eq)]
-enum Cause {
-    There(String),
+enum AlarmCondition {
+    Present(String),
     /// Not any more, by so little that it may soon be again.
-    Near,
-    Gone,
+    NearLimit,
+    Absent,
 }
 
 /// At or above a limit.
-fn above(value: u64, limit: u64, said: impl Fn() -> String) -> Cause {
+fn threshold_condition(value: u64, limit: u64, message: impl Fn() -> String) -> AlarmCondition {
     match value {
-        n if n >= limit => Cause::There(said()),
-        n if n >= limit - limit / 20 => Cause::Near,
-        _ => Cause::Gone,
+        n if n >= limit => AlarmCondition::Present(message()),
+        n if n >= limit - limit / 20 => AlarmCondition::NearLimit,
+        _ => AlarmCondition::Absent,
     }
 }
 
 /// A place that has too much: by its disk, or by what the user set.
-fn crowded(usage: &Usage, used: u64, limits: (u64, Option<u64>), most: u64) -> Cause {
+fn capacity_condition(
+    usage: &Usage,
+    used: u64,
+    limits: (u64, Option<u64>),
+    max_percent: u64,
+) -> AlarmCondition {
     let (alarm, stop) = limits;
     let bytes = ByteSize(used);
-    let stopped = stop.map_or(Cause::Gone, |stop| {
-        above(used, stop, || {
+    let stopped = stop.map_or(AlarmCondition::Absent, |stop| {
+        threshold_condition(used, stop, || {
             format!("{bytes} are there, stop= is {}: it takes no new copies", ByteSize(stop))
         })
     });
-    let alarmed =
-        above(used, alarm, || format!("{bytes} are there, its alarm is at {}", ByteSize(alarm)));
+    let alarmed = threshold_condition(used, alarm, || {
+        format!("{bytes} are there, its alarm is at {}", ByteSize(alarm))
+    });
     let full = match percent_used(usage) {
-        Some(percent) if percent >= most => {
-            Cause::There(format!("{percent} % of its space are used"))
+        Some(percent) if percent >= max_percent => {
+            AlarmCondition::Present(format!("{percent} % of its space are used"))
         }
-        Some(percent) if percent + FULL_MARGIN >= most => Cause::Near,
-        _ => Cause::Gone,
+        Some(percent) if percent + FULL_MARGIN >= max_percent => AlarmCondition::NearLimit,
+        _ => AlarmCondition::Absent,
     };
     let all = [stopped, alarmed, full];
-    let near = all.contains(&Cause::Near);
-    let there = all.into_iter().find(|cause| matches!(cause, Cause::There(_)));
-    there.unwrap_or(if near { Cause::Near } else { Cause::Gone })
+    let near = all.contains(&AlarmCondition::NearLimit);
+    let there = all.into_iter().find(|cause| matches!(cause, AlarmCondition::Present(_)));
+    there.unwrap_or(if near { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
 }
 
-impl Watch {
+impl Monitor {
     /// Starts the thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
-        let mut watch = Self {
+        let mut monitor = Self {
             events: volume.events.clone(),
             registry: Arc::clone(&volume.registry),
             namespace: Arc::clone(&volume.namespace),
@@ -144,48 +150,55 @@ impl Watch {
             config: volume.config.events.clone(),
             upkeep: Arc::clone(&volume.upkeep),
             states: HashMap::new(),
-            slow: None,
+            last_slow_check: None,
             spent: Spending::new(),
-            kept: Instant::now(),
-            measurer: Measurer::new(volume),
+            spending_saved: Instant::now(),
+            sampler: MetricsSampler::new(volume),
             assessor: Assessor::new(volume),
         };
         let shutdown: Shutdown = volume.shutdown.clone();
         let (mut detector, activity) =
             (IdleDetector::new(volume), volume.registry.activity().clone());
         Worker::new("cairn-watch").run(move || {
-            while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { LOOK }) {
+            while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { CHECK_INTERVAL }) {
                 detector.poll();
-                if !activity.is_idle() || watch.slow.is_none_or(|at| at.elapsed() >= SLOW) {
-                    watch.look();
+                if !activity.is_idle()
+                    || monitor.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL)
+                {
+                    monitor.check();
                 }
             }
         })
     }
 
-    fn look(&mut self) {
+    fn check(&mut self) {
         self.registry.settle_spending();
-        if self.kept.elapsed() >= if self.registry.activity().is_idle() { IDLE_KEEP } else { KEEP }
+        if self.spending_saved.elapsed()
+            >= if self.registry.activity().is_idle() {
+                IDLE_SPENDING_SAVE_INTERVAL
+            } else {
+                SPENDING_SAVE_INTERVAL
+            }
         {
-            self.kept = Instant::now();
-            spending::keep(&self.namespace, &self.registry, &mut self.spent);
+            self.spending_saved = Instant::now();
+            spending::save_if_changed(&self.namespace, &self.registry, &mut self.spent);
         }
         let statuses = self.registry.statuses();
-        self.backends(&statuses);
-        self.below_min();
+        self.check_backends(&statuses);
+        self.check_below_min();
         self.assessor.observe(&self.events, Duration::from_secs(self.config.alarm_after_s));
         let local = || local_space(&self.store);
-        self.measurer.look(&self.namespace, &self.registry, &statuses, local);
-        if self.slow.is_none_or(|at| at.elapsed() >= SLOW) {
-            self.slow = Some(Instant::now());
-            self.space(&statuses);
-            self.at_risk();
+        self.sampler.sample_if_due(&self.namespace, &self.registry, &statuses, local);
+        if self.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL) {
+            self.last_slow_check = Some(Instant::now());
+            self.check_capacity(&statuses);
+            self.clear_repaired_alarms();
         }
         let active = self.events.alarms().len();
         metrics().replication_alarms_active.set(i64::try_from(active).unwrap_or(i64::MAX));
     }
 
-    fn backends(&mut self, statuses: &[BackendStatus]) {
+    fn check_backends(&mut self, statuses: &[BackendStatus]) {
         let after = Duration::from_secs(self.config.alarm_after_s);
         for status in statuses {
             let before = self.states.insert(status.id.clone(), status.state);
@@ -209,7 +222,7 @@ impl Watch {
         }
     }
 
-    fn below_min(&self) {
+    fn check_below_min(&self) {
         let count = self.namespace.stats().pins_by_state[0];
         let cause =
             (count > 0).then(|| format!("{count} contents have fewer copies than their min"));
@@ -219,24 +232,24 @@ impl Watch {
 
     /// An alarm while a cause is there, which ends when it is not any more, and with
     /// some distance.
-    fn tell(&self, kind: AlarmKind, subject: &str, cause: &Cause) {
+    fn update_alarm(&self, kind: AlarmKind, subject: &str, cause: &AlarmCondition) {
         match cause {
-            Cause::There(detail) => self.events.raise(kind, subject, detail),
-            Cause::Near => {}
-            Cause::Gone => self.events.clear(kind, subject),
+            AlarmCondition::Present(detail) => self.events.raise(kind, subject, detail),
+            AlarmCondition::NearLimit => {}
+            AlarmCondition::Absent => self.events.clear(kind, subject),
         }
     }
 
-    fn space(&self, statuses: &[BackendStatus]) {
-        let most = self.config.full_percent;
+    fn check_capacity(&self, statuses: &[BackendStatus]) {
+        let max_percent = self.config.full_percent;
         let capacity = self.upkeep.read().capacity.clone();
         if let Some(space) = local_space(&self.store) {
             let used = space.used_bytes.unwrap_or_default();
             let limits = (capacity.local_alarm_bytes.0, None);
-            let cause = crowded(&space, used, limits, most);
-            self.tell(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
+            let cause = capacity_condition(&space, used, limits, max_percent);
+            self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
             if let Some(budget) = self.store.budget() {
-                let why = eviction::waits(used, budget, &self.evictor.state());
+                let why = eviction::over_budget_reason(used, budget, &self.evictor.state());
                 let why = why.map(|why| format!("{why}; writes go on"));
                 let after = Duration::from_secs(self.config.alarm_after_s);
                 self.events.observe(AlarmKind::Capacity, "cache", why.as_deref(), after);
@@ -246,32 +259,36 @@ impl Watch {
         }
         for status in statuses {
             let limits = (status.settings.alarm_bytes, status.settings.stop_bytes);
-            let cause = crowded(&status.usage, status.used, limits, most);
-            self.tell(AlarmKind::Capacity, status.id.as_str(), &cause);
+            let cause = capacity_condition(&status.usage, status.used, limits, max_percent);
+            self.update_alarm(AlarmKind::Capacity, status.id.as_str(), &cause);
         }
         let bytes = self.namespace.bytes_without_holes();
         let limit = capacity.alarm_bytes.0;
-        let said = || {
+        let message = || {
             let (bytes, limit) = (ByteSize(bytes), ByteSize(limit));
             format!("{bytes} of files, capacity.alarm_bytes is {limit}; nothing stops")
         };
-        self.tell(AlarmKind::Capacity, "volume", &above(bytes, limit, said));
+        self.update_alarm(
+            AlarmKind::Capacity,
+            "volume",
+            &threshold_condition(bytes, limit, message),
+        );
         let ((costs, ceiling), used_up) = {
             let fleet = self.registry.fleet().read();
             (fleet.costs(), fleet.used_up())
         };
         let forecast = self.registry.cost_forecast();
-        let cause = ceiling.map_or(Cause::Gone, |ceiling| {
-            let said = || {
+        let cause = ceiling.map_or(AlarmCondition::Absent, |ceiling| {
+            let message = || {
                 format!("copies cost {costs} a month ({used_up} of it for reads and requests so far, {forecast} in all if it goes on so), capacity.cost_ceiling is {ceiling}; the policies' copies are made all the same, at cheaper places where there are some")
             };
-            above(costs.0, ceiling.0.saturating_add(1), said)
+            threshold_condition(costs.0, ceiling.0.saturating_add(1), message)
         });
-        self.tell(AlarmKind::Cost, "volume", &cause);
+        self.update_alarm(AlarmKind::Cost, "volume", &cause);
     }
 
     /// Contents that were without a good copy and have one now, or are gone.
-    fn at_risk(&self) {
+    fn clear_repaired_alarms(&self) {
         let alarms = self.events.alarms();
         for alarm in alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Corrupt) {
             let Ok(root) = alarm.subject.parse::<Cid>() else { continue };
@@ -328,16 +345,17 @@ mod tests {
             capacity_bytes: Some(1000),
             available_bytes: Some(available),
         };
-        let cause = |available, used, stop| crowded(&disk(available), used, (100, stop), 90);
-        assert_eq!(cause(500, 94, None), Cause::Gone);
-        assert_eq!(cause(500, 95, None), Cause::Near);
-        let said = |cause| match cause {
-            Cause::There(said) => said,
+        let cause =
+            |available, used, stop| capacity_condition(&disk(available), used, (100, stop), 90);
+        assert_eq!(cause(500, 94, None), AlarmCondition::Absent);
+        assert_eq!(cause(500, 95, None), AlarmCondition::NearLimit);
+        let message = |cause| match cause {
+            AlarmCondition::Present(message) => message,
             other => panic!("{other:?}"),
         };
-        assert!(said(cause(500, 100, None)).contains("its alarm is at"));
-        assert!(said(cause(500, 100, Some(50))).contains("it takes no new copies"));
-        assert!(said(cause(100, 0, None)).contains("90 % of its space"));
-        assert_eq!(cause(120, 0, None), Cause::Near);
+        assert!(message(cause(500, 100, None)).contains("its alarm is at"));
+        assert!(message(cause(500, 100, Some(50))).contains("it takes no new copies"));
+        assert!(message(cause(100, 0, None)).contains("90 % of its space"));
+        assert_eq!(cause(120, 0, None), AlarmCondition::NearLimit);
     }
 }

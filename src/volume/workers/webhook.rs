@@ -11,17 +11,17 @@ use reqwest::{Client, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::hooks::Ended;
+use super::hooks::HookResult;
 use crate::config::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
 /// Pauses before the second, third and fourth try.
-const PAUSES: [Duration; 3] =
+const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
 
 /// A webhook without what may be secret in it.
-pub(crate) fn shown(webhook: &str) -> String {
+pub(crate) fn redacted_url(webhook: &str) -> String {
     match Url::parse(webhook) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => {
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
@@ -69,7 +69,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
 }
 
 /// The whole chain of causes, without the URL.
-fn told(error: reqwest::Error) -> String {
+fn describe_error(error: reqwest::Error) -> String {
     let error = error.without_url();
     let (mut text, mut at): (String, Option<&dyn std::error::Error>) =
         (error.to_string(), std::error::Error::source(&error));
@@ -88,11 +88,11 @@ fn is_temporary(status: StatusCode) -> bool {
 }
 
 /// Posts once, and again after what may pass, until the deadline.
-pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> Ended {
+pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
     let end = Instant::now() + deadline;
     let (client, url, headers) = match prepare(hook) {
         Ok(prepared) => prepared,
-        Err(reason) => return Ended::failed(reason),
+        Err(reason) => return HookResult::failed(reason),
     };
     let body = message.to_string();
     let mut tries = 0;
@@ -106,21 +106,23 @@ pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
         tries += 1;
         let answer = match tokio::time::timeout_at(end, sent).await {
             Err(_) => {
-                return Ended::timeout(format!("no answer within {deadline:?}, {tries} tries"));
+                return HookResult::timeout(format!(
+                    "no answer within {deadline:?}, {tries} tries"
+                ));
             }
             Ok(Ok(response)) if response.status().is_success() => {
-                return Ended::ok(format!("{}, {tries} tries", response.status()));
+                return HookResult::ok(format!("{}, {tries} tries", response.status()));
             }
             Ok(Ok(response)) if !is_temporary(response.status()) => {
-                return Ended::failed(format!("{}, {tries} tries", response.status()));
+                return HookResult::failed(format!("{}, {tries} tries", response.status()));
             }
             Ok(Ok(response)) => response.status().to_string(),
-            Ok(Err(error)) => told(error),
+            Ok(Err(error)) => describe_error(error),
         };
-        let pause = PAUSES.get(tries - 1).copied();
+        let pause = RETRY_DELAYS.get(tries - 1).copied();
         match pause.filter(|pause| Instant::now() + *pause < end) {
             Some(pause) => tokio::time::sleep(pause).await,
-            None => return Ended::failed(format!("{answer}, {tries} tries")),
+            None => return HookResult::failed(format!("{answer}, {tries} tries")),
         }
     }
 }
@@ -139,7 +141,7 @@ mod tests {
             ("env:HOOK_URL", "env:HOOK_URL"),
             ("file:/etc/cairn/url", "file:/etc/cairn/url"),
         ] {
-            assert_eq!(shown(webhook), wanted);
+            assert_eq!(redacted_url(webhook), wanted);
         }
     }
 
