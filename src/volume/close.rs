@@ -37,10 +37,10 @@ impl Volume {
         self.events.flush();
         let written = self.checkpointer.checkpoint_within(false, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
-        super::spending::save_if_changed(
+        super::backend::spending::save_if_changed(
             &self.namespace,
             &self.registry,
-            &mut super::spending::Spending::new(),
+            &mut super::backend::spending::Spending::new(),
         );
         super::workers::metrics_history::save(&self.history);
         if let Err(error) = self.namespace.save_coverage() {

@@ -5,8 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use super::aliases;
-use super::backends::{open_backend, parse_backends};
+use super::backend::aliases;
+use super::backend::connect::{open_backend, parse_backends};
 use super::folder_check::{check_folder, unsupported};
 use super::handle::Volume;
 use super::identity::Identity;

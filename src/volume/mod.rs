@@ -1,7 +1,6 @@
 //! Creates, opens, recovers and closes a volume, and runs its background workers.
 
-pub(crate) mod aliases;
-pub(crate) mod backends;
+mod backend;
 mod close;
 pub(crate) mod conflicts;
 pub(crate) mod create;
@@ -10,7 +9,6 @@ pub(crate) mod folder_check;
 pub(crate) mod handle;
 pub(crate) mod identity;
 pub(crate) mod lookup;
-pub(crate) mod membership;
 pub(crate) mod open;
 pub(crate) mod options;
 pub(crate) mod rebuild;
@@ -18,7 +16,6 @@ pub(crate) mod recovery;
 pub(crate) mod safety;
 mod saved_settings;
 pub(crate) mod settings;
-mod spending;
 pub(crate) mod spool;
 pub(crate) mod startup;
 pub(crate) mod workers;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::backends::PACK_INDEX_DIR;
+use super::backend::connect::PACK_INDEX_DIR;
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
@@ -118,7 +118,7 @@ impl Volume {
         }
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
-        super::spending::resume(&namespace, &registry);
+        super::backend::spending::resume(&namespace, &registry);
         let replicator = Replicator::start(
             Arc::clone(&namespace),
             Arc::clone(&store),

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::backends::{PACK_INDEX_DIR, open_backend};
+use super::backend::connect::{PACK_INDEX_DIR, open_backend};
 use super::create::{prepare_folder, write_settings};
 use super::handle::Volume;
 use super::identity::{Identity, Lock};
@@ -66,7 +66,7 @@ pub(crate) fn open_readers(
 pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>, Failure> {
     let scratch = tempfile::tempdir().map_err(failed)?;
     let bridge = Bridge::start(1).map_err(failed)?;
-    let specs = super::backends::parse_backends(urls, &[])?;
+    let specs = super::backend::connect::parse_backends(urls, &[])?;
     let mut found: Vec<(String, VolumeSummary)> = Vec::new();
     for (id, backend) in open_readers(&specs, scratch.path()) {
         let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());

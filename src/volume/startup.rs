@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::aliases;
-use super::backends::open_backend;
+use super::backend::aliases;
+use super::backend::connect::open_backend;
 use super::conflicts;
 use super::identity::Identity;
 use super::options::VolumeMode;

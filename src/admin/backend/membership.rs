@@ -19,13 +19,13 @@ use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
 use crate::types::{BackendId, Cid};
+use crate::volume::backend::membership::{Membership, clear_backend_records};
+use crate::volume::backend::{aliases, connect};
 use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
-use crate::volume::membership::{Membership, clear_backend_records};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
-use crate::volume::{aliases, backends};
 
 /// Contents that are named when they lose their last copy.
 const MAX_LISTED_CONTENTS: usize = 4096;
@@ -83,7 +83,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
         Some(_) => as_opened.read_only(),
         None => as_opened,
     };
-    let opened = match backends::open_backend(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
+    let opened = match connect::open_backend(&as_opened, &volume.dir, mountpoint, spec.is_ok())? {
         Ok(opened) => opened,
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
@@ -141,7 +141,7 @@ fn relocate(
     let writes = volume.registry.write_refusal().is_none();
     let as_opened = if writes { spec.clone() } else { spec.read_only() };
     let opened =
-        backends::open_backend(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
+        connect::open_backend(&as_opened, &volume.dir, mountpoint, false)?.map_err(failed)?;
     {
         let _alone = volume.registry.arrange();
         let mut specs = volume.registry.specs();
@@ -192,7 +192,7 @@ pub(crate) fn set(
     let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
     let closed = closed || volume.registry.write_refusal().is_some();
     let wanted = if closed { changed.read_only() } else { changed.clone() };
-    let opened = match backends::open_backend(&wanted, &volume.dir, mountpoint, false)? {
+    let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => {
             let text = format!("{error}\nNothing was changed: it answers as it is set now");
             return Err(Failure::new(ErrorCode::Failed, text));

@@ -14,7 +14,7 @@ use crate::daemon::status_json;
 use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
-use crate::volume::backends::parse_backends;
+use crate::volume::backend::connect::parse_backends;
 use crate::volume::handle::Volume;
 use crate::volume::options::{CreateOptions, RecoverOptions, VolumeMode};
 use crate::volume::startup::{Intent, StartOptions};

@@ -8,8 +8,8 @@ use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Checkpointer, Replicator};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::{BackendId, ByteSize};
+use crate::volume::backend::membership::Membership;
 use crate::volume::handle::Volume;
-use crate::volume::membership::Membership;
 
 /// Between two steps.
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);

@@ -18,10 +18,10 @@ use crate::runtime::{Shutdown, Worker};
 use crate::store::LocalStore;
 use crate::telemetry::metrics;
 use crate::types::{BackendId, ByteSize, Cid};
+use crate::volume::backend::spending;
+use crate::volume::backend::spending::Spending;
 use crate::volume::handle::Volume;
 use crate::volume::safety::Assessor;
-use crate::volume::spending;
-use crate::volume::spending::Spending;
 
 /// Between two looks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::handle::Volume;
 use crate::config::Config;
 use crate::metadata::{EventKind, Namespace};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::{Events, Registry};
 use crate::runtime::failpoint;
 use crate::types::BackendId;
+use crate::volume::handle::Volume;
 
 /// What is needed to let a backend go; holds the volume open no longer than itself.
 pub(crate) struct Membership {

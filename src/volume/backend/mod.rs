@@ -1,0 +1,7 @@
+//! The backends of a volume: opening them, merging aliases, removing them, and their monthly
+//! spending.
+
+pub(crate) mod aliases;
+pub(crate) mod connect;
+pub(crate) mod membership;
+pub(super) mod spending;
