@@ -12,7 +12,7 @@ use crate::protocol::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{FileKind, Ino};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::types::Cid;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 pub(crate) fn fetch_all(volume: &Volume, progress: Progress<'_>) -> Result<Value, Failure> {
     if volume.registry.is_local_cache() {

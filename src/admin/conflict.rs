@@ -11,15 +11,15 @@ use crate::protocol::conflict::{Comparison, ConflictRequest, Difference, Differi
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
+use crate::volume::VolumeMode;
 use crate::volume::conflicts::{copy_checkpoint, find};
 use crate::volume::create::{prepare_folder, write_settings};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::identity::Lock;
 use crate::volume::lookup::split_path;
-use crate::volume::options::VolumeMode;
 use crate::volume::rebuild::new_namespace;
 use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
 use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::{Volume, record_event};
 
 /// Holds the scratch volumes through which the other sides are mounted.
 const BROWSE: &str = "browse";

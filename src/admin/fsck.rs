@@ -11,7 +11,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
 
 /// Problems that are listed; the others are counted.

@@ -14,7 +14,7 @@ use crate::runtime::Clock;
 use crate::store::CollectReport;
 use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, split_path, vfs_failure};
 use crate::volume::workers::backend_gc::{interval_and_grace, report_pass};
 use crate::volume::workers::local_gc::Collector;
@@ -209,7 +209,7 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
     let there = |state: CopyState| record.copies.iter().filter(move |c| c.state == state).count();
     Ok(json!({
         "path": what, "cid": root.to_string(), "size": record.size,
-        "copies_elsewhere": collect_backend(CopyState::Verified) + collect_backend(CopyState::Claimed),
+        "copies_elsewhere": there(CopyState::Verified) + there(CopyState::Claimed),
     }))
 }
 

@@ -1,3 +1,5 @@
+//! Tests of garbage collection on an open volume.
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,9 +12,9 @@ use crate::replication::EventFiles;
 use crate::store::IndexChange;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::OpenOptions;
-use crate::volume::handle::Volume;
-use crate::volume::options::{CreateOptions, VolumeMode};
+use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
+use crate::volume::{CreateOptions, VolumeMode};
 
 struct World {
     dir: tempfile::TempDir,

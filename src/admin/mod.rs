@@ -1,4 +1,9 @@
 //! The operations that inspect and change an open volume, one file or folder per group.
+//!
+//! An operation takes the [`Volume`](crate::volume::Volume), the arguments of a request and, if it
+//! can take long, a progress callback. It returns a response or a
+//! [`Failure`](crate::protocol::failure::Failure). The same code serves the control socket, HTTP
+//! and offline commands; the daemon's dispatcher selects the operation.
 
 pub(crate) mod as_user;
 pub(crate) mod backend;

@@ -6,8 +6,8 @@ use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::printable_path;
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{resolve, vfs_failure};
+use crate::volume::{Volume, record_event};
 
 /// Part of a limit in percent, rounded up: 100 is reached at the limit only.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {

@@ -11,8 +11,8 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::MachineOptions;
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::settings::{apply_to_machine, offline_grace};
+use crate::volume::{Volume, record_event};
 
 /// The volume's policy, and how copies are kept.
 pub(crate) fn show(volume: &Volume) -> Value {

@@ -9,15 +9,13 @@ use super::backup::transfer::create_atomically;
 use super::files::tree::each_file;
 use crate::metadata::{EventKind, MetadataError, SnapshotNote, TreeCounts};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::types::{Ino, Name, printable};
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
+use crate::volume::{Volume, record_event};
 
 /// Carries out a command about snapshots.
 pub(crate) fn execute(

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::metadata::checkpoint::{IsOver, SqlError, answer};
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// How often who waits for its turn is looked after.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

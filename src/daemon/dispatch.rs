@@ -17,7 +17,7 @@ use crate::admin::files::info::{info, sync};
 use crate::admin::files::listing;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::fsck::fsck;
-use crate::admin::pin::queue;
+use crate::admin::pin::{self, queue};
 use crate::admin::policy::{preview, rules};
 use crate::admin::status::report::status_json;
 use crate::admin::status::stats::stats;
@@ -28,8 +28,8 @@ use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::released::command::Command;
-use crate::volume::handle::record_event;
 use crate::volume::lookup::{resolve, vfs_failure};
+use crate::volume::record_event;
 use crate::volume::workers::hooks;
 
 impl DaemonState {
@@ -120,7 +120,7 @@ impl DaemonState {
             Command::PolicySet { path: None, text, .. } => {
                 rules::set_volume(&volume, &text, progress)
             }
-            Command::Pin { pin } => crate::admin::pin::dispatch::execute(&volume, &pin, progress),
+            Command::Pin { pin } => pin::execute(&volume, &pin, progress),
             Command::Queue { queue } => queue::execute(&volume, &queue, progress),
             Command::Requests { request } => {
                 self.requests.execute(&volume, &self.name_editor, request)

@@ -30,7 +30,7 @@ use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::{Step, Worker};
 use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Gateways of a volume at a time.
 const MAX_GATEWAYS: usize = 4;
@@ -48,7 +48,7 @@ fn unmounting_error() -> BackendError {
 }
 
 pub(super) fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError> {
-    volume.upgrade().ok_or_else(ending)
+    volume.upgrade().ok_or_else(unmounting_error)
 }
 
 /// Blocks of a volume, from wherever they are good.

@@ -21,7 +21,7 @@ use crate::protocol::handler::Handler;
 use crate::protocol::released::tokens::TokenCommand;
 use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
-use crate::volume::handle::{Volume, record_event};
+use crate::volume::{Volume, record_event};
 
 /// How long an address that is in use is waited for.
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use super::stop_signal::StopSignal;
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, Progress};
 use crate::protocol::released::command::Command;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Commands on a volume that this process has opened itself.
 pub struct Offline {

@@ -30,7 +30,7 @@ use crate::protocol::released::pin_requests::RequestCommand;
 use crate::runtime::{Bridge, Worker, replace_file};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 use crate::vfs::VfsError;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 
 /// The newest format of the file.

@@ -21,7 +21,7 @@ use crate::content::{Node, inline_block, parse_node, unescape_name};
 use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
 use crate::node::{CidPolicy, Source, Tree};
 use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Admitted roots, and blocks that served nodes link to.
 const ORIGINS: usize = 32_768;

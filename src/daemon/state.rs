@@ -12,7 +12,7 @@ use crate::admin::files::names::NameEditor;
 use crate::admin::sql::SqlRunner;
 use crate::api::Auth;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 

@@ -12,7 +12,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::BackendState;
 use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Without movement for so long, the caller is told what it waits for.
 const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);

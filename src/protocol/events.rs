@@ -1,3 +1,5 @@
+//! The response of `cairn events`: a page of the event log.
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

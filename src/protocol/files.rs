@@ -1,3 +1,5 @@
+//! Responses that list directories and search for files.
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

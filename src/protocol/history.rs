@@ -1,3 +1,5 @@
+//! The response of `cairn history`: metrics over time.
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

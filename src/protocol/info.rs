@@ -1,3 +1,5 @@
+//! The response of `cairn info`: one file or directory and its replicas.
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -1,4 +1,8 @@
 //! The requests and responses of every operation, and the control socket that carries them.
+//!
+//! The CLI, the HTTP API and the daemon share these types. [`handler::Handler`] is the interface
+//! between a transport and the code that executes requests, and [`failure::Failure`] is the error
+//! that crosses it. This layer does not open volumes.
 
 pub(crate) mod auth;
 pub(crate) mod conflict;

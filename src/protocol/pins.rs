@@ -1,3 +1,5 @@
+//! Responses about pins and the replication queue, and the path or CID that names a pin.
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

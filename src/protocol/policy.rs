@@ -1,3 +1,5 @@
+//! Responses that list replication policies and explain the policy of a path.
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

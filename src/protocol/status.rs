@@ -1,3 +1,5 @@
+//! The response of `cairn status`.
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};

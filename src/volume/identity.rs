@@ -1,3 +1,5 @@
+//! The identity of a volume (`volume.json`), and the lock that gives one process the folder.
+
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::FileExt;

@@ -1,16 +1,42 @@
 //! Creates, opens, recovers and closes a volume, and runs its background workers.
+//!
+//! A [`Volume`] owns one instance of each lower layer: the metadata, the local store, replication
+//! and the filesystem. One process holds a volume at a time, either the daemon of a mount or a
+//! command that works offline.
+//!
+//! Opening takes the folder's lock, settles ownership with the backends and fast-forwards stale
+//! metadata (`startup`), and then builds the components (`open`). Closing commits, writes a final
+//! checkpoint and releases ownership (`close`).
+//!
+//! The volume folder holds:
+//!
+//! | path | content |
+//! |---|---|
+//! | `volume.json` | identity |
+//! | `cairn.toml` | settings |
+//! | `lock` | locked by the process that holds the volume; contains its pid |
+//! | `control.sock` | control socket, while a daemon runs |
+//! | `meta/` | metadata engine |
+//! | `store/` | local block store |
+//! | `checkpoints/` | metadata checkpoints (Parquet) |
+//! | `events/` | event log (Parquet) |
+//! | `places/` | cached pack indexes of the backends |
+//! | `collect/` | state of garbage collection on the backends |
+//! | `spool/` | temporary files of imports and exports |
+//! | `rebuild/` | replacement metadata, while it is being staged |
+//! | `daemon.log` | the daemon's log |
 
-mod backend;
+pub(crate) mod backend;
 mod close;
 pub(crate) mod conflicts;
 pub(crate) mod create;
 pub(crate) mod file_names;
 pub(crate) mod folder_check;
-pub(crate) mod handle;
+mod handle;
 pub(crate) mod identity;
 pub(crate) mod lookup;
 pub(crate) mod open;
-pub(crate) mod options;
+mod options;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub(crate) mod safety;
@@ -19,3 +45,8 @@ pub(crate) mod settings;
 pub(crate) mod spool;
 pub(crate) mod startup;
 pub(crate) mod workers;
+
+pub use self::handle::Volume;
+pub(crate) use self::handle::record_event;
+pub(crate) use self::options::check_local;
+pub use self::options::{CreateOptions, RecoverOptions, VolumeMode};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::backend::connect::PACK_INDEX_DIR;
-use super::handle::Volume;
+pub(crate) use super::handle::Volume;
 use super::identity::{Identity, Lock};
-use super::options::VolumeMode;
+pub(crate) use super::options::{CreateOptions, RecoverOptions, VolumeMode, check_local};
 use super::rebuild;
 use super::settings;
 use super::settings::{mount_rule, policy_fingerprint};

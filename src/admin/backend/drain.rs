@@ -8,8 +8,8 @@ use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::types::{BackendId, ByteSize};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
+use crate::volume::{Volume, record_event};
 
 /// Between two looks at what is left.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

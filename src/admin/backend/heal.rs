@@ -9,13 +9,13 @@ use serde_json::{Value, json};
 use crate::admin::files::tree::each_file;
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::BackendState;
 use crate::replication::machine::Ailing;
 use crate::types::{BackendId, Cid, Ino};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
+use crate::volume::{Volume, record_event};
 
 /// Contents that are looked at together.
 const PAGE: usize = 512;
@@ -27,8 +27,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A backend that answers and proves nothing for so long does not.
 const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// Which contents.
 enum Scope {

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use crate::admin::files::tree::each_file_of_all;
 use crate::backends::Micros;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
 use crate::types::{BackendId, Cid, Ino};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
 /// Contents of a page.
@@ -21,8 +21,6 @@ const PAGE: usize = 1024;
 const MAX_LISTED_PATHS: usize = 20;
 /// Files that are looked at for them.
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// What the loss of all these places at once would mean. Changes nothing.
 pub(crate) fn simulate(

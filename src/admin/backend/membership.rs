@@ -19,13 +19,13 @@ use crate::replication::loss::Harm;
 use crate::replication::machine::Standing;
 use crate::replication::{BlockSource, block_of_folder};
 use crate::types::{BackendId, Cid};
+use crate::volume::VolumeMode;
 use crate::volume::backend::membership::{Membership, clear_backend_records};
 use crate::volume::backend::{aliases, connect};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
 use crate::volume::open::RECONCILE_DEADLINE;
-use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
+use crate::volume::{Volume, record_event};
 
 /// Contents that are named when they lose their last copy.
 const MAX_LISTED_CONTENTS: usize = 4096;

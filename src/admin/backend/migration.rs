@@ -9,17 +9,15 @@ use serde_json::{Value, json};
 use super::membership;
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;
 use crate::types::{BackendId, ByteSize};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
+use crate::volume::{Volume, record_event};
 /// With nothing moved for so long, nothing will.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// What is asked of a wish.
 #[derive(Debug, Clone, Copy)]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// The least time between two probes.
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -20,7 +20,7 @@ use crate::runtime::{Streamed, failpoint, pipeline};
 use crate::store::PackTicket;
 use crate::types::{Block, Cid, FileKind, Ino, Name};
 use crate::vfs::{GraftContent, HIDDEN, Making};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 

@@ -8,7 +8,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::User;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{split_path, vfs_failure};
 
 /// Only who owns a file, or its directory, removes it there.

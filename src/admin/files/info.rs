@@ -6,7 +6,7 @@ use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::WriteResult;
 use crate::types::FileKind;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
 pub(crate) fn info(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {

@@ -11,7 +11,7 @@ use crate::protocol::failure::usage;
 use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, path_in_url, printable_path};
 use crate::vfs::HIDDEN;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 /// An entry, by its path.

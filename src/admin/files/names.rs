@@ -17,7 +17,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Expected;
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 
 /// The mount, for who changes names of it over HTTP.

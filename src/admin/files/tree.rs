@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::{Cid, Ino};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Visits the files at or below an inode that have a content.
 pub(crate) fn each_file(

@@ -20,7 +20,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 

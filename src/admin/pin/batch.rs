@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Contents that are in hand at a time.
 pub(crate) const MAX_IN_FLIGHT: usize = 256;

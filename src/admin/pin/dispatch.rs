@@ -12,7 +12,7 @@ use super::verify::verify;
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::Progress;
 use crate::protocol::released::pins::PinCommand;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Carries out a command about pins.
 pub(crate) fn execute(

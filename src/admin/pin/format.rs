@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::protocol::failure::{Failure, failed};
 use crate::replication::ShownPin;
 use crate::types::{Cid, printable_path};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Gives each pin that was not asked for by path the path of one of its files.
 pub(super) fn with_paths(volume: &Volume, mut answer: Value) -> Result<Value, Failure> {

@@ -8,7 +8,7 @@ use crate::protocol::pins::What;
 use crate::protocol::released::pins::PinCommand;
 use crate::replication::{PinFilter, PinQuery};
 use crate::types::{BackendId, Cid, FileKind, printable};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve};
 
 use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};

@@ -10,7 +10,7 @@ use crate::protocol::failure::{Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::machine::since;
 use crate::types::{FileKind, Timestamp, printable};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 /// What a file is counted as. Ages are those of the oldest proof that the policy's minimum of

@@ -2,9 +2,9 @@
 
 mod batch;
 pub(super) mod cursor;
-pub(crate) mod dispatch;
+mod dispatch;
 pub(super) mod format;
-pub(crate) mod list;
+pub(super) mod list;
 mod map;
 pub(crate) mod queue;
 mod replicate;
@@ -13,3 +13,5 @@ pub(super) mod select;
 mod status;
 mod unpin;
 mod verify;
+
+pub(crate) use self::dispatch::execute;

@@ -11,8 +11,8 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::protocol::released::pins::QueueCommand;
 use crate::types::Cid;
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::known_backend;
+use crate::volume::{Volume, record_event};
 
 /// Rows that are read at a time.
 const PAGE: usize = 512;

@@ -12,7 +12,7 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::pins::What;
 use crate::replication::CopyStatus;
 use crate::types::Cid;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 pub(super) fn replicate(
     volume: &Volume,

@@ -15,7 +15,7 @@ use crate::protocol::handler::ProgressReport;
 use crate::protocol::pins::What;
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
 /// Why there can be no copy there now.

@@ -6,7 +6,7 @@ use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::pins::What;
 use crate::types::{Cid, FileKind, Ino, cid};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
 /// What a file has now, as it was last committed.

@@ -7,7 +7,7 @@ use super::select::find_pin;
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::protocol::pins::What;
 use crate::types::FileKind;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
 /// Counters; no pin is looked at.

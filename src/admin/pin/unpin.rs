@@ -11,11 +11,11 @@ use crate::admin::files::tree::each_file_of_all;
 use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::pins::What;
 use crate::types::{Cid, Ino};
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{resolve, vfs_failure};
+use crate::volume::{Volume, record_event};
 
 /// What holds at a path that is unpinned: one proven copy.
 const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
@@ -23,8 +23,6 @@ const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
 const MAX_FILES: usize = 1000;
 /// Paths that a refusal names.
 const MAX_LISTED_PATHS: usize = 4;
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 /// Ends the wish for copies elsewhere, of paths, and with `files` of all files that have
 /// these CIDs. Nothing is done before all were looked at.

@@ -15,7 +15,7 @@ use crate::protocol::pins::What;
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
 use crate::types::{BackendId, Cid};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
 /// Contents that are only asked for, at most: lanes hold some thousand.

@@ -6,7 +6,7 @@ use super::rules::changed_policy;
 use crate::metadata::{ContentRecord, PinState};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Contents of a page.
 const PAGE: usize = 1024;

@@ -8,18 +8,16 @@ use serde_json::{Value, json};
 use crate::config::Config;
 use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
-use crate::volume::handle::{Volume, record_event};
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::settings::{mount_rule, policy_fingerprint};
+use crate::volume::{Volume, record_event};
 
 /// Paths that a refusal names.
 const MAX_LISTED_PATHS: usize = 10;
-
-type Progress<'p> = &'p mut dyn FnMut(ProgressReport);
 
 fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::metadata::{EventKind, EventLog, EventPage, EventQuery, NumberedEvent, PathFinder};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Alarm;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 /// Between two looks whether somebody still follows.
 pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Events that a follower is sent at a time.

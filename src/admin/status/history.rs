@@ -6,7 +6,7 @@ use crate::metadata::{HistoryQuery, Metric};
 use crate::protocol::failure::Failure;
 use crate::protocol::failure::usage;
 use crate::runtime::Clock;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 /// A question without `from` is about so many seconds.
 const DEFAULT_RANGE_S: i64 = 86_400;
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::telemetry::resident_bytes;
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// Bytes of a part, where they are known.
 fn used(volume: &Volume, part: &str) -> Option<u64> {

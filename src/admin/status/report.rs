@@ -8,8 +8,8 @@ use super::events;
 use super::summary::verdict;
 use crate::admin::backend::migration;
 use crate::types::BackendId;
+use crate::volume::Volume;
 use crate::volume::file_names;
-use crate::volume::handle::Volume;
 use crate::volume::safety::{Assessor, open_folder_warning};
 use crate::volume::workers::eviction::over_budget_reason;
 

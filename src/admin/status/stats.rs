@@ -3,7 +3,7 @@
 use crate::replication::BackendState;
 use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// The metrics' text, with gauges as of now. Asks no backend.
 pub(crate) fn stats(volume: &Volume) -> String {

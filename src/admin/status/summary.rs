@@ -5,7 +5,7 @@ use crate::protocol::safety::{ConditionKind, Safety};
 use crate::protocol::status::VolumeState;
 use crate::replication::{BackendState, BackendStatus};
 use crate::types::{ByteSize, counted, grouped};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 /// What the sentence is made of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

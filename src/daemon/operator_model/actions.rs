@@ -14,10 +14,10 @@ use crate::daemon::status_json;
 use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
+use crate::volume::Volume;
 use crate::volume::backend::connect::parse_backends;
-use crate::volume::handle::Volume;
-use crate::volume::options::{CreateOptions, RecoverOptions, VolumeMode};
 use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::{CreateOptions, RecoverOptions, VolumeMode};
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
 const POLICIES: [&str; 2] = [

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::metadata::NewNode;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::{OpenOptions, VfsError};
-use crate::volume::handle::Volume;
+use crate::volume::Volume;
 
 pub const BACKENDS: usize = 3;
 /// One block, and a size that no metadata block has.

@@ -1,3 +1,5 @@
+//! The requests of `cairn pin` and `cairn queue`.
+
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::pins::What;

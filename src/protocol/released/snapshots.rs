@@ -1,3 +1,5 @@
+//! The requests of `cairn snapshot`.
+
 use serde::{Deserialize, Serialize};
 
 /// What is asked about snapshots.

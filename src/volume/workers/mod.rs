@@ -1,4 +1,8 @@
 //! The background workers of an open volume.
+//!
+//! The event log worker starts with every open volume. A daemon starts the monitor, the hooks and
+//! cache eviction, and, unless it is read-only, garbage collection and migration. Each worker
+//! holds the components it needs instead of the `Volume`, and ends on the volume's shutdown signal.
 
 pub(crate) mod backend_gc;
 pub(super) mod event_log;
