@@ -10,7 +10,6 @@ use crate::metadata::{ContentRecord, CopyState, NewNode, SetAttributes};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::replication::CollectMode;
-use crate::runtime::Clock;
 use crate::store::CollectReport;
 use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
@@ -206,10 +205,11 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
         .map_err(|e| vfs_failure(e, &what))?;
     drop(making);
     volume.namespace.engine().persist().map_err(failed)?;
-    let there = |state: CopyState| record.copies.iter().filter(move |c| c.state == state).count();
+    let count_in =
+        |state: CopyState| record.copies.iter().filter(move |c| c.state == state).count();
     Ok(json!({
         "path": what, "cid": root.to_string(), "size": record.size,
-        "copies_elsewhere": there(CopyState::Verified) + there(CopyState::Claimed),
+        "copies_elsewhere": count_in(CopyState::Verified) + count_in(CopyState::Claimed),
     }))
 }
 

@@ -152,13 +152,13 @@ impl FileTree {
         &self,
         volume: &Volume,
         path: &[u8],
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(Found, Option<Bytes>), VfsError> {
         let refused = |_| VfsError::from(Errno::AGAIN);
         let (ino, record) = self.walk(volume, path).map_err(refused)?;
         self.may(volume, (ino, &record), Principal::READ).map_err(refused)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
-        if found.is_directory || found.size > most as u64 {
+        if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
         }
         let id = volume.vfs.open_file(ino, OpenOptions::default())?;
@@ -265,13 +265,14 @@ impl Tree for FileTree {
         Err(BackendError::new(ErrorKind::Denied, message))
     }
 
-    fn quick(&self, path: &[u8], most: usize) -> Option<(Found, Option<Bytes>)> {
+    fn quick(&self, path: &[u8], max_bytes: usize) -> Option<(Found, Option<Bytes>)> {
         // Who a user is may be asked of another machine.
         if matches!(self.access, Access::User(_)) {
             return None;
         }
         let volume = self.volume.upgrade()?;
-        let step = volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, most));
+        let step =
+            volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
         if let Some(last) = Arc::into_inner(volume) {
             // It closes meanwhile, which takes long, and may not be done by a runtime's worker.
             drop(Worker::new("cairn-close").run(move || drop(last)));
@@ -289,9 +290,9 @@ struct OpenFile {
 }
 
 impl Opened for OpenFile {
-    fn read(&self, offset: u64, most: usize) -> Result<Bytes, BackendError> {
+    fn read(&self, offset: u64, max_bytes: usize) -> Result<Bytes, BackendError> {
         let volume = upgrade(&self.volume)?;
-        let mut data = vec![0; most];
+        let mut data = vec![0; max_bytes];
         let len = volume.vfs.read(self.id, offset, &mut data).map_err(backend_error)?;
         data.truncate(len);
         Ok(data.into())
@@ -372,8 +373,8 @@ impl DaemonState {
             &options,
             |address| {
                 let url = format!("{scheme}://{address}");
-                let said = json!({ "url": url, "files": format!("{url}/files/"), "blocks": format!("{url}/ipfs/") });
-                item.borrow_mut()(Some(said));
+                let urls = json!({ "url": url, "files": format!("{url}/files/"), "blocks": format!("{url}/ipfs/") });
+                item.borrow_mut()(Some(urls));
             },
             || self.volume.lock().is_some() && item.borrow_mut()(None),
         );

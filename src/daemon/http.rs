@@ -125,11 +125,11 @@ fn listen_at(
     let (until, ended, options) = (Arc::clone(daemon_state), ended.clone(), serve.clone());
     let serving = move || {
         // Who asked has gone when the mount was given up meanwhile.
-        let say = |said| sender.send(said).unwrap_or_default();
-        let goes_on = || !ended.is_triggered() && until.volume.lock().is_some();
-        if let Err(error) = serve_routes(app, &options, |at| say(Ok(at)), goes_on) {
+        let report = |result| sender.send(result).unwrap_or_default();
+        let keep_serving = || !ended.is_triggered() && until.volume.lock().is_some();
+        if let Err(error) = serve_routes(app, &options, |at| report(Ok(at)), keep_serving) {
             tracing::error!(%error, "the API and the dashboard have ended");
-            say(Err(error.message));
+            report(Err(error.message));
         }
     };
     let thread = Worker::new("cairn-http").spawn(serving);

@@ -445,21 +445,21 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
     let root: Cid = request.pin.cid.parse().map_err(failed)?;
     let origins = request.pin.origins.clone().unwrap_or_default();
     let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
-    let ends = async {
+    let cancelled = async {
         while daemon_state.volume.lock().is_some() && daemon_state.requests.contains(&request.id) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let comes = async {
+    let fetch_or_cancel = async {
         tokio::select! {
-            added_signal = kubo.archive(&root, &origins, &mut to) => Some(added_signal),
-            () = ends => None,
+            fetched = kubo.archive(&root, &origins, &mut to) => Some(fetched),
+            () = cancelled => None,
         }
     };
     let bridge = Bridge::start(1).map_err(failed)?;
-    match bridge.wait(FETCH_DEADLINE, comes).map_err(failed)? {
+    match bridge.wait(FETCH_DEADLINE, fetch_or_cancel).map_err(failed)? {
         None => Ok(None),
-        Some(added_signal) => added_signal.map(|()| Some(archive)).map_err(failed),
+        Some(fetched) => fetched.map(|()| Some(archive)).map_err(failed),
     }
 }
 

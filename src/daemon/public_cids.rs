@@ -24,9 +24,9 @@ use crate::types::{Cid, FileKind, Ino, Name, cid};
 use crate::volume::Volume;
 
 /// Admitted roots, and blocks that served nodes link to.
-const ORIGINS: usize = 32_768;
+const ORIGIN_CACHE_ENTRIES: usize = 32_768;
 /// Files that searches passed on their way.
-const HINTS: usize = 65_536;
+const HINT_CACHE_ENTRIES: usize = 65_536;
 /// For one search, and for the wait until it can start.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
 const PAGE: usize = 1024;
@@ -71,7 +71,7 @@ fn too_slow() -> BackendError {
     BackendError::new(ErrorKind::Timeout, "the search for this CID timed out; use /files/PATH")
 }
 
-fn of_metadata(error: MetadataError) -> BackendError {
+fn metadata_error(error: MetadataError) -> BackendError {
     backend_error(error.into())
 }
 
@@ -93,8 +93,8 @@ impl PublicCids {
             volume,
             tree,
             blocks,
-            origins: Cache::new(ORIGINS),
-            hints: Cache::new(HINTS),
+            origins: Cache::new(ORIGIN_CACHE_ENTRIES),
+            hints: Cache::new(HINT_CACHE_ENTRIES),
             searches: Arc::new(Semaphore::new(1)),
         }
     }
@@ -144,7 +144,7 @@ impl PublicCids {
     /// `None` if no path can have this CID.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
         let content =
-            self.blocking(move |_, volume| volume.namespace.content(&id).map_err(of_metadata));
+            self.blocking(move |_, volume| volume.namespace.content(&id).map_err(metadata_error));
         if content.await?.is_some_and(|record| record.refs > 0) {
             return Ok(Some(Wanted::File));
         }
@@ -169,13 +169,13 @@ impl PublicCids {
     ) -> Result<Option<Arc<Origin>>, BackendError> {
         let (namespace, start) = (&volume.namespace, Instant::now());
         let inode = |ino| -> Result<Option<InodeRecord>, BackendError> {
-            if_visible(namespace.inode(ino).map_err(of_metadata))
+            if_visible(namespace.inode(ino).map_err(metadata_error))
         };
         let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
         while let Some((directory, path)) = pending.pop() {
             let Some(record) = inode(directory)? else { continue };
             let open = Principal::Anyone.may(namespace, (directory, &record), Principal::SEARCH);
-            if !open.map_err(of_metadata)? {
+            if !open.map_err(metadata_error)? {
                 continue;
             }
             if let Wanted::Directory(name) = wanted
@@ -190,7 +190,7 @@ impl PublicCids {
                     return Err(too_slow());
                 }
                 let page =
-                    namespace.read_directory(directory, cookie, PAGE).map_err(of_metadata)?;
+                    namespace.read_directory(directory, cookie, PAGE).map_err(metadata_error)?;
                 after = page.entries.last().filter(|_| !page.last).map(|(_, last)| last.cookie);
                 for (name, entry) in page.entries {
                     let below = [&path, &b"/"[..], name.as_bytes()].concat();

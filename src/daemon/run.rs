@@ -51,7 +51,7 @@ pub struct MountRequest {
 /// A volume with all that works on it while it is served.
 struct Daemon {
     volume: Arc<Volume>,
-    daemon_state: Arc<DaemonState>,
+    state: Arc<DaemonState>,
     http: Option<JoinHandle<()>>,
     stop_signal: StopSignal,
     /// Where it is served, as events name it.
@@ -83,24 +83,23 @@ impl Daemon {
             ));
         }
         let stop_signal = StopSignal::default();
-        let daemon_state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
-        let http = match http::start(&daemon_state, &volume, http) {
+        let state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
+        let http = match http::start(&state, &volume, http) {
             Ok(http) => http,
             Err(failure) => {
-                let daemon =
-                    Self { volume, daemon_state, http: None, stop_signal, at: String::new() };
+                let daemon = Self { volume, state, http: None, stop_signal, at: String::new() };
                 return Err(daemon.abandon(failure));
             }
         };
         let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
-        let at = at.or_else(|| daemon_state.url.lock().clone()).unwrap_or_default();
-        Ok(Self { volume, daemon_state, http, stop_signal, at })
+        let at = at.or_else(|| state.url.lock().clone()).unwrap_or_default();
+        Ok(Self { volume, state, http, stop_signal, at })
     }
 
     /// Answers other processes, and begins what goes on by itself.
     fn start(&self, read_only: bool) -> Result<(), Failure> {
         let volume = &self.volume;
-        let handler = Arc::clone(&self.daemon_state) as Arc<dyn api::Handler>;
+        let handler = Arc::clone(&self.state) as Arc<dyn api::Handler>;
         api::serve(&volume.dir, handler).map_err(|error| {
             let socket = volume.dir.join("control.sock");
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
@@ -123,7 +122,7 @@ impl Daemon {
     /// wait for this one.
     fn abandon(self, failure: Failure) -> Failure {
         self.volume.mark_closing();
-        drop(self.daemon_state.volume.lock().take());
+        drop(self.state.volume.lock().take());
         if let Err(error) = wait_for_sole_owner(self.volume).close() {
             tracing::error!(%error, "cannot close the volume after the failed start");
         }
@@ -132,14 +131,14 @@ impl Daemon {
 
     /// Gives copies a moment, and closes the volume.
     fn end(self) -> Result<(), Failure> {
-        let Self { volume, daemon_state, http, at, .. } = self;
+        let Self { volume, state, http, at, .. } = self;
         failpoint::reach("daemon.end.unmounted");
         volume.mark_closing();
         volume.registry.activity().end();
         // Who comes now finds no daemon to ask, and waits for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
         // No command begins after this; one that runs is waited for.
-        drop(daemon_state.volume.lock().take());
+        drop(state.volume.lock().take());
         let volume = wait_for_sole_owner(volume);
         let drained = volume.drain(Some(STOP_DRAIN_TIMEOUT), &mut |_| {});
         failpoint::reach("daemon.end.drained");

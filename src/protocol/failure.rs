@@ -1,7 +1,5 @@
 //! The error of an operation as a client receives it.
 
-use std::io::Write;
-
 use serde::{Deserialize, Serialize};
 
 /// What kind of failure; the command line's exit codes.

@@ -17,7 +17,6 @@ use super::settings;
 use super::settings::{mount_rule, policy_fingerprint};
 use super::startup::{Attached, StartOptions, Started, Startup, metadata_failure};
 use super::workers::event_log::EventLogWorker;
-use crate::backends::Backend;
 use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{
@@ -147,11 +146,11 @@ impl Volume {
             replicator.replan().map_err(failed)?;
             namespace.note_cache(cache).map_err(failed)?;
         }
-        let mark = policy_fingerprint(&policy, &definitions);
-        if !mode.read_only && namespace.noted_policies().map_err(failed)? != Some(mark) {
+        let fingerprint = policy_fingerprint(&policy, &definitions);
+        if !mode.read_only && namespace.noted_policies().map_err(failed)? != Some(fingerprint) {
             // Changed by hand, or of a version that kept no numbers.
             namespace.request_walk(Ino::ROOT).map_err(failed)?;
-            namespace.note_policies(mark).map_err(failed)?;
+            namespace.note_policies(fingerprint).map_err(failed)?;
         }
         let checkpointer = Checkpointer::start_session(
             Arc::clone(&namespace),
@@ -292,14 +291,14 @@ fn record_cached_replicas(
     store: &LocalStore,
     at: Timestamp,
 ) -> Result<(), Failure> {
-    let looked = namespace.update_all_contents(&mut |root, record, _| {
+    let updated = namespace.update_all_contents(&mut |root, record, _| {
         let known = record.copies.iter().any(|copy| copy.backend.is_local());
         if record.refs > 0 && !known && store.contains(root).unwrap_or(true) {
             let (backend, method) = (BackendId::local(), VerifyMethod::None);
             record.copies.push(CopyRecord { backend, state: CopyState::Lost, at, method });
         }
     });
-    looked.map(drop).map_err(failed)
+    updated.map(drop).map_err(failed)
 }
 
 /// The local store's failure domain: its device.

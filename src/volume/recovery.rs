@@ -15,7 +15,7 @@ use super::saved_settings::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
 use crate::backends::{Backend, BackendSpec};
 use crate::config::{Config, LocalChange, LocalRole};
-use crate::metadata::{BackendRecord, Engine, EventKind, EventRecord, MetadataError, Namespace};
+use crate::metadata::{BackendRecord, EventKind, EventRecord, MetadataError, Namespace};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::replication::{
     RecoverSource, Recovered, Survey, Surveyed, Unreadable, Version, VolumeSummary, choose_volume,

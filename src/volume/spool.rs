@@ -18,10 +18,10 @@ use crate::protocol::failure::{Failure, failed};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::VfsError;
 
-/// The newest format of `target.json`.
+/// The newest format of `place.json`.
 const FORMAT: u32 = 1;
 
-/// `target.json`: where an import makes its tree.
+/// `place.json`: where an import makes its tree.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ImportTarget {

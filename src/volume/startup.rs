@@ -211,13 +211,13 @@ impl Startup<'_> {
                 })
             });
             match twin {
-                Some((keeper, Some(true))) if as_expected != Some(false) => {
+                Some((primary, Some(true))) if as_expected != Some(false) => {
                     let volume = (self.dir, namespace);
-                    let notice = aliases::merge(volume, &one.spec.id, &keeper, SystemClock.now())?;
+                    let notice = aliases::merge(volume, &one.spec.id, &primary, SystemClock.now())?;
                     (self.options.notify)(&notice);
                     continue;
                 }
-                Some((keeper, _)) => one.opened = Err(alias_error(&keeper)),
+                Some((primary, _)) => one.opened = Err(alias_error(&primary)),
                 None => {}
             }
             if let Err(error) = &one.opened {
@@ -243,12 +243,12 @@ impl Startup<'_> {
             own.extend(BackendNote::load(namespace, &one.id).map_err(failed)?.claim);
         }
         let once = std::sync::Once::new();
-        let waiting = |owner: &OwnerRecord, patience: Duration| {
+        let waiting = |owner: &OwnerRecord, timeout: Duration| {
             once.call_once(|| {
                 (self.options.notify)(&format!(
                     "the volume was not unmounted on {owner}; waiting up to {} s for it to answer \
                      (--take-over does not wait)",
-                    patience.as_secs()
+                    timeout.as_secs()
                 ));
             });
         };

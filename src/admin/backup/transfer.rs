@@ -27,7 +27,7 @@ use crate::volume::spool::Spool;
 /// Blocks appended to the store at a time while importing, in bytes.
 const IMPORT_BATCH: usize = 4 << 20;
 /// Names between two progress reports.
-const REPORT_EVERY: u64 = 256;
+const PROGRESS_EVERY: u64 = 256;
 /// Rows of a page.
 const PAGE: usize = 1024;
 /// Contents of a folder, where a backend has more than these.
@@ -326,7 +326,7 @@ fn validate_tree(
     let walked = tree.walk(None, &mut |step| {
         if !matches!(step, Step::Filled { .. }) {
             done += 1;
-            if done.is_multiple_of(REPORT_EVERY) {
+            if done.is_multiple_of(PROGRESS_EVERY) {
                 progress(ProgressReport { what: "files checked".into(), done, total: None });
             }
         }
@@ -404,7 +404,7 @@ fn create_tree(
     let (mut done, mut nodes, mut failure) = (0u64, 0, None);
     let walked = tree.walk(None, &mut |step| {
         if !matches!(step, Step::Filled { .. }) {
-            if done.is_multiple_of(REPORT_EVERY) {
+            if done.is_multiple_of(PROGRESS_EVERY) {
                 progress(ProgressReport { what: "files".into(), done, total: Some(names) });
             }
             done += 1;

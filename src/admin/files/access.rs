@@ -79,10 +79,10 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
 /// `Denied`.
 pub(crate) fn may_replace(
     owner: Option<(u32, u32)>,
-    there: Option<&InodeRecord>,
+    existing: Option<&InodeRecord>,
     what: &str,
 ) -> Result<(), Failure> {
-    match (owner, there) {
+    match (owner, existing) {
         (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
             let text = format!("{what}: it belongs to another user, who alone replaces it");
             Err(Failure::new(ErrorCode::Denied, text))
@@ -120,12 +120,12 @@ pub(crate) fn may_change(
     if !who.may(&volume.namespace, (entry.parent, &above), wanted).map_err(failed)? {
         return Err(denied("may not write into its directory"));
     }
-    let there = match volume.vfs.lookup(entry.parent, &entry.name) {
+    let existing = match volume.vfs.lookup(entry.parent, &entry.name) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
-        there => Some(there.map_err(failed)?.1),
+        existing => Some(existing.map_err(failed)?.1),
     };
     let is_kept = above.mode & STICKY != 0 && user.uid != 0 && user.uid != above.uid;
-    if is_kept && there.is_some_and(|row| row.uid != user.uid) {
+    if is_kept && existing.is_some_and(|row| row.uid != user.uid) {
         return Err(denied("may not change what others own there"));
     }
     Ok(Some((user.uid, user.groups.first().copied().unwrap_or(above.gid))))

@@ -62,14 +62,14 @@ impl EntryPath {
         expected: &Expected,
     ) -> Result<Option<(Ino, InodeRecord)>, Failure> {
         let what = &self.what;
-        let there = match volume.vfs.lookup(self.parent, &self.name) {
+        let existing = match volume.vfs.lookup(self.parent, &self.name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
-            there => Some(there.map_err(|e| vfs_failure(e, what))?),
+            existing => Some(existing.map_err(|e| vfs_failure(e, what))?),
         };
         let changed = |why: &str| Err(Failure::new(ErrorCode::Changed, format!("{what} {why}")));
-        match (&there, expected) {
+        match (&existing, expected) {
             (None, Expected::Nothing | Expected::Whatever)
-            | (Some(_), Expected::Something | Expected::Whatever) => Ok(there),
+            | (Some(_), Expected::Something | Expected::Whatever) => Ok(existing),
             (None, _) => changed("does not exist"),
             (Some(_), Expected::Nothing) => {
                 let text = format!(
@@ -80,7 +80,7 @@ impl EntryPath {
             (Some((ino, row)), Expected::Tagged(tags)) => {
                 let tag = found(*ino, row).map(|found| found.tag());
                 if tag.as_ref().is_some_and(|tag| tags.contains(tag)) {
-                    return Ok(there);
+                    return Ok(existing);
                 }
                 changed("is not what it was")
             }

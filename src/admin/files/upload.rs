@@ -118,9 +118,9 @@ impl FileUpload {
         let lock = self.name_editor.lock();
         // It may be another file by now.
         let owner = may_change(&self.volume, &self.access, entry)?;
-        let there = entry.check(&self.volume, &self.expected)?;
-        may_replace(owner, there.as_ref().map(|(_, row)| row), &entry.what)?;
-        let is_new = there.is_none();
+        let existing = entry.check(&self.volume, &self.expected)?;
+        may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
+        let is_new = existing.is_none();
         if is_new {
             let (from, to) = ((entry.parent, &self.hidden), (entry.parent, &entry.name));
             if let Err(error) = vfs.rename(from, to, RenameMode::NoReplace) {
@@ -150,9 +150,9 @@ pub(crate) fn remove(
     let entry = resolve_entry(volume, path)?;
     may_change(volume, access, &entry)?;
     let lock = name_editor.lock();
-    let there = entry.check(volume, expected)?;
+    let existing = entry.check(volume, expected)?;
     let none = || Failure::new(ErrorCode::NotFound, format!("{} does not exist", entry.what));
-    let (_, row) = there.ok_or_else(none)?;
+    let (_, row) = existing.ok_or_else(none)?;
     name_editor.remove(volume, &entry, row.kind)?;
     drop(lock);
     // Who is told that it is gone does not find it after a loss of power.

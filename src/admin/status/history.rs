@@ -5,7 +5,6 @@ use serde_json::{Value, json};
 use crate::metadata::{HistoryQuery, Metric};
 use crate::protocol::failure::Failure;
 use crate::protocol::failure::usage;
-use crate::runtime::Clock;
 use crate::volume::Volume;
 /// A question without `from` is about so many seconds.
 const DEFAULT_RANGE_S: i64 = 86_400;

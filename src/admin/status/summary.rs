@@ -78,7 +78,7 @@ pub(crate) fn verdict(
         .or_else(|| (below_min > 0).then(|| (VolumeState::AtRisk, summary(volume, stats))))
         .or_else(|| condition(|kind| kind.state() == VolumeState::AtRisk))
         .or_else(|| (below_target > 0).then(|| degraded(summary(volume, stats))))
-        .or_else(|| backends.iter().find_map(backend_trouble).map(degraded))
+        .or_else(|| backends.iter().find_map(backend_problem).map(degraded))
         .or_else(|| condition(|_| true))
         .or_else(|| suspect_copies(volume).map(degraded))
         .or_else(|| failed().or_else(cache).map(degraded))
@@ -96,7 +96,7 @@ fn suspect_copies(volume: &Volume) -> Option<String> {
     (files > 0).then(|| format!("{count} copies that must be verified again."))
 }
 
-fn backend_trouble(backend: &BackendStatus) -> Option<String> {
+fn backend_problem(backend: &BackendStatus) -> Option<String> {
     let trouble = match backend.state {
         BackendState::Up | BackendState::ReadOnly => return None,
         BackendState::Degraded => "is returning errors",

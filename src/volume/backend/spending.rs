@@ -25,15 +25,15 @@ pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
 }
 
 /// Stores it when it changed.
-pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, kept: &mut Spending) {
+pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved: &mut Spending) {
     registry.settle_spending();
     let spent = registry.fleet().read().spent();
-    if spent == *kept {
+    if spent == *saved {
         return;
     }
     let stored = serde_json::to_vec(&spent).map_err(|error| error.to_string());
     match stored.and_then(|text| namespace.store_spending(&text).map_err(|e| e.to_string())) {
-        Ok(()) => *kept = spent,
+        Ok(()) => *saved = spent,
         Err(error) => tracing::warn!(error, "what the month cost so far cannot be stored"),
     }
 }

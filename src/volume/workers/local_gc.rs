@@ -113,9 +113,12 @@ impl Collector {
             let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { self.interval };
             let due = since >= interval
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
-                || (since >= MIN_INTERVAL_WHEN_FULL && (more || garbage_bytes > 0) && self.is_low_on_space(garbage_bytes))
+                || (since >= MIN_INTERVAL_WHEN_FULL
+                    && (more || garbage_bytes > 0)
+                    && self.is_low_on_space(garbage_bytes))
                 || (since >= MIN_INTERVAL_WHEN_FULL && garbage_bytes > 0 && self.is_cache_full());
-            if !due { return Next::Continue;
+            if !due {
+                return Next::Continue;
             }
             more = false;
             match self.collect() {
@@ -147,7 +150,9 @@ impl Collector {
                     tracing::warn!(error = %failure, "nothing more was collected; it is tried again");
                 }
             }
-            last = Instant::now(); Next::Continue })
+            last = Instant::now();
+            Next::Continue
+        })
     }
 
     /// What was given up goes before what a cache could still use.
