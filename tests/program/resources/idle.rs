@@ -14,7 +14,7 @@ const POLICY: &str = "min=2,target=2,max=2";
 /// Mounts, writes a file, and waits until the daemon has declared the volume idle.
 fn idle_mount<'w>(volume: &Volume<'w>) -> Mount<'w> {
     volume.set(&["checkpoint.delta_interval_s=1"]);
-    let mount = volume.mount_with(&["--log-level", "warn,cairnfs::daemon::idle=debug"]);
+    let mount = volume.mount_with(&["--log-level", "warn,cairnfs::volume::workers::idle=debug"]);
     mount.try_write(1).unwrap();
     let log = volume.dir.join("daemon.log");
     wait_until("the volume is idle", || fs::read_to_string(&log).unwrap().contains("is idle"));
