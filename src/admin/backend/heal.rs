@@ -32,7 +32,8 @@ const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 enum Scope {
     All,
     At(BackendId),
-    Below(Ino, String),
+    /// The files below a path; with a backend, only those that have a copy there.
+    Below(Ino, String, Option<BackendId>),
     /// With more copies than their policy lets stay.
     Surplus,
 }
@@ -42,7 +43,7 @@ impl Scope {
         match self {
             Self::All => "volume".into(),
             Self::At(id) => id.to_string(),
-            Self::Below(_, path) => path.clone(),
+            Self::Below(_, path, _) => path.clone(),
             Self::Surplus => "copies above their max".into(),
         }
     }
@@ -77,11 +78,17 @@ impl Scope {
                     }
                 }
             }
-            Self::Below(top, _) => {
+            Self::Below(top, _, backend) => {
                 let (mut seen, mut page) = (HashSet::new(), Vec::with_capacity(PAGE));
                 each_file(volume, *top, &mut |_, root| {
                     if seen.len() < MAX_DEDUPLICATED && !seen.insert(root) {
                         return Ok(ControlFlow::Continue(()));
+                    }
+                    if let Some(id) = backend {
+                        let record = volume.namespace.content(&root).map_err(failed)?;
+                        if !record.iter().flat_map(|r| &r.copies).any(|copy| copy.backend == *id) {
+                            return Ok(ControlFlow::Continue(()));
+                        }
                     }
                     page.push(root);
                     if page.len() == PAGE {
@@ -104,10 +111,11 @@ pub(crate) fn heal(
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
     let scope = match (backend, path) {
-        (Some(id), _) => Scope::At(known_backend(volume, id)?),
-        (None, Some(path)) => {
+        (Some(id), None) => Scope::At(known_backend(volume, id)?),
+        (backend, Some(path)) => {
+            let backend = backend.map(|id| known_backend(volume, id)).transpose()?;
             let (ino, what) = resolve(volume, path)?;
-            Scope::Below(ino, what)
+            Scope::Below(ino, what, backend)
         }
         (None, None) => Scope::All,
     };

@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use super::types::ProviderState;
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, ProblemCode};
+use crate::api::error::Problem;
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::protocol::pins::What;
@@ -96,14 +96,6 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Rejects fields that cannot be combined. A heal has one scope, as in `cairn heal`.
-    fn validate(&self) -> Result<(), Problem> {
-        if matches!(self, Self::Heal { backend: Some(_), path: Some(_), .. }) {
-            return Err(Problem::new(ProblemCode::Usage, "backend and path exclude each other"));
-        }
-        Ok(())
-    }
-
     /// Who may, how it is called, and what it is to the daemon.
     fn command(self) -> (Role, &'static str, Command) {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
@@ -155,7 +147,6 @@ pub(super) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
-    operation.validate()?;
     let (role, what, command) = operation.command();
     change.submit(&provider, role, (what, command)).await
 }
@@ -171,16 +162,9 @@ mod tests {
     }
 
     #[test]
-    fn heal_rejects_backend_with_path() {
-        let heal = parse(json!({ "operation": "heal", "backend": "b", "path": "docs" }));
-        assert_eq!(heal.validate().unwrap_err().code, ProblemCode::Usage);
-    }
-
-    #[test]
     fn heal_forwards_its_scope() {
-        for (backend, path) in [(None, None), (Some("b"), None), (None, Some("docs"))] {
+        for (backend, path) in [(None, None), (Some("b"), None), (Some("b"), Some("docs"))] {
             let heal = parse(json!({ "operation": "heal", "backend": backend, "path": path }));
-            heal.validate().unwrap();
             let Command::Heal { backend: sent_backend, path: sent_path, .. } = heal.command().2
             else {
                 panic!("expected a heal command");

@@ -5,6 +5,7 @@ mod authorization;
 mod browser;
 mod dashboard;
 pub mod gateway;
+mod heal;
 mod pin_requests;
 mod privacy;
 mod queries_and_uploads;
