@@ -1,9 +1,44 @@
 //! Cairn: a FUSE filesystem with transparent replication.
 //!
-//! Every file is content-addressed into an IPFS CID, written through to several
-//! storage backends under a policy, recorded in Parquet, and recoverable, names
-//! and all, from what lies on the backends. `src/docs/design.md` has the
-//! architecture; `tests/tidy.rs` holds the direction of the imports below.
+//! A [`Volume`] is one filesystem. Each of its files has an IPFS [`Cid`] and is copied to the
+//! storage backends that a [`Policy`] selects. The metadata is copied there too, in Parquet, so a
+//! volume can be recovered from its backends alone.
+//!
+//! # Example
+//!
+//! ```
+//! use cairnfs::{CreateOptions, Volume, VolumeMode};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let temp = tempfile::tempdir()?;
+//! let dir = temp.path().join("volume");
+//! let backend = format!("file://{}", temp.path().join("backend").display());
+//! Volume::create(&dir, &CreateOptions::new(vec![backend]))?;
+//!
+//! let volume = Volume::open(&dir, &VolumeMode::default())?;
+//! volume.write_file("hello.txt", b"hello world")?;
+//! let cid = volume.cid("hello.txt")?;
+//! assert_eq!(cid.to_string(), "bafkreifzjut3te2nhyekklss27nh3k72ysco7y32koao5eei66wof36n5e");
+//! volume.close()?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Where to start
+//!
+//! | Task | Items |
+//! |---|---|
+//! | Create, open or recover a volume | [`Volume`], [`CreateOptions`], [`VolumeMode`], [`RecoverOptions`], [`Recovered`] |
+//! | Choose replication and caching | [`Policy`], [`Level`], [`LocalChange`], [`LocalRole`], [`Config`] |
+//! | Use POSIX operations without a mount | [`Vfs`], [`OpenOptions`], [`Ino`], [`Name`], [`FileKind`] |
+//! | Mount a volume | [`run_mount`], [`MountRequest`], [`MountOptions`] |
+//! | Send a command to a mounted volume | [`connect`], [`Command`] |
+//! | Work with content identifiers | [`Cid`], [`Block`], [`Profile`] |
+//! | Implement a storage backend | [`Backend`], [`Capabilities`], [`BackendError`] |
+//! | Handle errors | [`Failure`], [`ErrorCode`], [`VfsError`] |
+//!
+//! The modules are the layers of the implementation, described in
+//! `src/docs/internals/architecture.md`.
 
 mod admin;
 pub mod api;
@@ -24,3 +59,15 @@ pub mod telemetry;
 pub mod types;
 pub mod vfs;
 mod volume;
+
+pub use self::api::{Command, ErrorCode, Failure, connect};
+pub use self::backends::{Backend, BackendError, Capabilities};
+pub use self::config::{Config, LocalChange, LocalRole};
+pub use self::content::Profile;
+pub use self::daemon::{
+    CreateOptions, MountRequest, RecoverOptions, Volume, VolumeMode, run_mount,
+};
+pub use self::fuse::MountOptions;
+pub use self::replication::{Level, Policy, Recovered};
+pub use self::types::{Block, Cid, FileKind, Ino, Name};
+pub use self::vfs::{OpenOptions, Vfs, VfsError};

@@ -18,9 +18,9 @@ use crate::protocol::released::snapshots::SnapshotCommand;
 use crate::protocol::socket::{connect, connect_extension, connect_stream};
 use crate::runtime::Worker;
 use crate::volume::identity::{Lock, default_volume};
-use crate::volume::open::{Volume, VolumeMode};
 use crate::volume::rebuild::repair_metadata;
 use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::{Volume, VolumeMode};
 
 /// A cairn mount of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -31,6 +31,7 @@ mod close;
 pub(crate) mod conflicts;
 pub(crate) mod create;
 pub(crate) mod file_names;
+mod files;
 pub(crate) mod folder_check;
 mod handle;
 pub(crate) mod identity;

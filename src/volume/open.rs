@@ -9,9 +9,9 @@ use std::time::Duration;
 use parking_lot::RwLock;
 
 use super::backend::connect::PACK_INDEX_DIR;
-pub(crate) use super::handle::Volume;
+use super::handle::Volume;
 use super::identity::{Identity, Lock};
-pub(crate) use super::options::{CreateOptions, RecoverOptions, VolumeMode, check_local};
+use super::options::VolumeMode;
 use super::rebuild;
 use super::settings;
 use super::settings::{mount_rule, policy_fingerprint};

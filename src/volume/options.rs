@@ -36,6 +36,19 @@ pub struct CreateOptions {
     pub local: LocalChange,
 }
 
+impl CreateOptions {
+    /// Options for a volume with these backend URLs, and the defaults of `cairn init`.
+    #[must_use]
+    pub fn new(backends: Vec<String>) -> Self {
+        Self {
+            backends,
+            policy: Policy::default(),
+            profile: Profile::UNIXFS_V1_2025,
+            local: LocalChange::default(),
+        }
+    }
+}
+
 /// What a recovery needs.
 #[derive(Debug, Clone)]
 pub struct RecoverOptions {

@@ -26,8 +26,8 @@ use crate::runtime::Worker;
 use crate::telemetry::{LogFormat, init_logging};
 use crate::volume::folder_check::check_folder;
 use crate::volume::identity::{Identity, Lock};
-use crate::volume::open::{Volume, VolumeMode, check_local};
 use crate::volume::startup::{Intent, StartOptions};
+use crate::volume::{Volume, VolumeMode, check_local};
 
 /// A daemon's log is set aside at a mount when it is longer.
 const LOG_BYTES: u64 = 16 << 20;

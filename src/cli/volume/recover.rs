@@ -16,7 +16,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 use crate::replication::{NamedFiles, Unsent};
 use crate::types::{BackendId, counted, grouped, printable};
-use crate::volume::open::RecoverOptions;
+use crate::volume::RecoverOptions;
 use crate::volume::recovery::{Recovery, existing_volumes};
 
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure> {

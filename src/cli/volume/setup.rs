@@ -18,8 +18,8 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 use crate::replication::Policy;
 use crate::volume::identity::{Identity, default_volume};
-use crate::volume::open::{CreateOptions, Volume};
 use crate::volume::workers::hooks::hook_name;
+use crate::volume::{CreateOptions, Volume};
 
 fn usage(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, error.to_string())
