@@ -1,4 +1,4 @@
-use super::policy_book::TooManyPolicies;
+use super::policy::book::TooManyPolicies;
 use crate::backends::BackendError;
 use crate::content::ContentError;
 use crate::metadata::MetadataError;

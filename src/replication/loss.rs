@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::health::BackendState;
-use super::machine::{Candidate, Content, Job, Moment, Places, Standing, forecast};
+use super::backend::status::BackendState;
+use super::machine::forecast;
+use super::machine::{Candidate, Content, Job, Moment, Places, Standing};
 use super::policy::Policy;
 use crate::backends::Price;
 use crate::metadata::{ContentRecord, CopyState};

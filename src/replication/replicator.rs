@@ -5,17 +5,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::calls::Calls;
-use super::core::Core;
+use super::alerts::events::Events;
+use super::backend::calls::Calls;
+use super::backend::probe;
+use super::backend::registry::Registry;
 use super::error::ReplicationError;
-use super::events::Events;
-use super::fetch::{Fetcher, Wanted};
+use super::fetch::fetcher::{Fetcher, Wanted};
+use super::fetch::replica_locations::Whereabouts;
 use super::machine::{Machine, MachineOptions, Outcome};
+use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
-use super::policy_book::PolicyBook;
-use super::registry::Registry;
-use super::whereabouts::Whereabouts;
-use super::{early, executor, level, probe, verify};
+use super::scrub::verifier;
+use super::send::{acknowledge, executor, streaming};
+use super::shared::Core;
 use crate::backends::Leaves;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
 use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
@@ -120,7 +122,7 @@ impl Replicator {
         // Made first: what is started ends when a later start fails.
         let replicator = Arc::new(Self { core: Arc::clone(&core) });
         executor::start(&core)?;
-        verify::start(&core)?;
+        verifier::start(&core)?;
         probe::start(&core, shutdown)?;
         Ok(replicator)
     }
@@ -182,7 +184,7 @@ impl Replicator {
     /// `run` is held weakly, and only until it was tried everywhere: who drops it takes back
     /// what has not begun.
     pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-        !self.core.registry.is_fenced() && early::send(&self.core, policy, file_bytes, run)
+        !self.core.registry.is_fenced() && streaming::send(&self.core, policy, file_bytes, run)
     }
 
     /// Waits as [`Replicator::level`] does, on this thread.
@@ -210,7 +212,7 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
-        level::wait(Arc::clone(&self.core), *root, policy.clone())
+        acknowledge::wait(Arc::clone(&self.core), *root, policy.clone())
     }
 
     /// The way to tasks.

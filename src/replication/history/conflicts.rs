@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use super::heads::Head;
 use super::{LocalHistory, Version};
 use crate::metadata::checkpoint::Manifest;
+use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
-use crate::replication::files::{Source, is_damage};
 use crate::runtime::replace_file;
 
 const MANIFEST: &str = "manifest.json";

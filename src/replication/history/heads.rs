@@ -10,8 +10,8 @@ use bytes::Bytes;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::MetadataError;
 use crate::metadata::checkpoint::Manifest;
+use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
-use crate::replication::files::{Source, is_damage};
 use crate::types::{Cid, Timestamp, VolumeId, cid};
 
 /// Local checkpoint files have 12 digits for the sequence.

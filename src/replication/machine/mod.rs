@@ -11,48 +11,37 @@
 //! `stepping`, `moving`, `recording`, `saving`, `ended`, `fleet`, `lanes`, `sweep`, `proofs`,
 //! `random`, `asked`, `samples`, `watched`, `options`.
 
-mod budget;
-mod collected;
-mod fleet;
-pub(super) mod forecast;
-mod gather;
-mod health;
-mod lanes;
-mod level;
-mod mover;
-mod moves;
-mod outcome;
-mod placement;
-mod places;
-mod planner;
-mod proofs;
+mod backend;
+mod deletion;
+mod migration;
+pub(super) mod planning;
 mod queue;
-mod rows;
-mod scans;
-mod sources;
-mod speed;
-mod spent;
+mod queue_control;
+mod scheduling;
 mod survey;
 mod time;
+mod verification;
 
-pub use self::budget::Bucket;
-pub use self::collected::LetGo;
-pub(crate) use self::fleet::BackendAccess;
-pub use self::fleet::{Facts, Fleet, Member};
-pub use self::forecast::{Forecast, Step, forecast};
-pub use self::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
-pub use self::lanes::{Lanes, Pace, Taken, Task, Work};
-pub use self::level::LevelProgress;
-pub use self::mover::MoveReport;
-pub use self::moves::{Moves, Stage, WINDOW};
-pub use self::outcome::{Outcome, apply};
-pub use self::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
-pub use self::places::{Candidate, CopyCounts, DomainSet, Places, Standing};
-pub use self::planner::{Content, Dirty, Job, Moment, Plan, Verdict, is_aged, passed_over, plan};
-pub(super) use self::queue::CANCELLED;
-pub use self::sources::{Holds, Source, order};
-pub use self::speed::{Doubt, Misled, Speed, Trust};
-pub use self::spent::{Spent, month_of};
+pub use self::backend::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
+pub use self::backend::monthly_usage::{Spent, month_of};
+pub use self::backend::read_order::{Holds, Source, order};
+pub use self::backend::read_stats::{Doubt, Misled, Speed, Trust};
+pub(crate) use self::backend::table::BackendAccess;
+pub use self::backend::table::{Facts, Fleet, Member};
+pub use self::deletion::LetGo;
+pub use self::migration::MoveReport;
+pub use self::planning::forecast::{Forecast, Step, forecast};
+pub use self::planning::level::LevelProgress;
+pub use self::planning::locations::{Candidate, CopyCounts, DomainSet, Places, Standing};
+pub use self::planning::migration_set::{Moves, Stage, WINDOW};
+pub use self::planning::outcome::{Outcome, apply};
+pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
+pub use self::planning::planner::{
+    Content, Dirty, Job, Moment, Plan, Verdict, is_aged, passed_over, plan,
+};
+pub use self::queue::backend_queues::{Lanes, Pace, Taken, Task, Work};
+pub use self::queue::rate_limit::Bucket;
+pub(super) use self::queue_control::CANCELLED;
 pub use self::survey::{Ailing, Proven, Stuck};
 pub use self::time::{apart, plus, since};
 
@@ -63,11 +52,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 
-use self::mover::{Ended, Moving};
-use self::proofs::{Proofs, Samples};
-use self::rows::Sweep;
+use self::migration::{Ended, Moving};
+use self::scheduling::Sweep;
+use self::verification::{Proofs, Samples};
 use super::policy::Policy;
-use super::policy_book::PolicyBook;
+use super::policy::book::PolicyBook;
 use crate::backends::Micros;
 use crate::metadata::{ContentRecord, MetadataError, Namespace};
 use crate::runtime::Clock;

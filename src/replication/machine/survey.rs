@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::Machine;
-use super::places::Standing;
-use super::planner::{Moment, Plan, Verdict};
+use super::planning::locations::Standing;
+use super::planning::planner::{Moment, Plan, Verdict};
 use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState};
 use crate::types::{BackendId, Cid};
 

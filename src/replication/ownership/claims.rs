@@ -4,8 +4,8 @@
 //! `volumes/<volume>/life-ping-<session>` asks the owner for a sign of life. Both share a prefix,
 //! so that one listing shows both.
 
+use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
-use crate::replication::files::Source;
 use crate::types::{Cid, VolumeId};
 
 pub(in crate::replication) fn prefix(volume: &VolumeId) -> String {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::claims::Claim;
+use crate::replication::checkpoint::transfer::{Source, is_damage};
 use crate::replication::error::ReplicationError;
-use crate::replication::files::{Source, is_damage};
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, cid, printable};
 

@@ -6,8 +6,8 @@ use super::harness::{World, blocks, bytes, eventually, policy, spec};
 use crate::backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Operation};
 use crate::metadata::{BackendRecord, CopyState, VerifyMethod};
 use crate::replication::WriteResult;
-use crate::replication::audit::audit;
-use crate::replication::send::Found;
+use crate::replication::scrub::audit::audit;
+use crate::replication::send::sender::Found;
 use crate::runtime::{Clock, ManualClock};
 use crate::types::{Cid, Timestamp, cid};
 
@@ -175,7 +175,7 @@ fn an_audit_finds_what_is_missing_or_short_and_in_time_what_is_wrong() {
     world.until_verified(&root, "a");
     let (all, place) = (blocks(&world, &root), Arc::clone(&places[0]));
     world.stop();
-    let calls = crate::replication::calls::Calls {
+    let calls = crate::replication::backend::calls::Calls {
         bridge: world.bridge.clone(),
         stop: crate::runtime::Cancel::default(),
         deadline: Duration::from_secs(5),

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use super::harness::{World, bytes, eventually, policy};
 use crate::backends::{Backend, ErrorKind, Operation};
-use crate::replication::files::Source;
+use crate::replication::checkpoint::transfer::Source;
 use crate::replication::ownership::{Claims, Ownership};
 use crate::replication::{Events, ReplicationError, Wanted};
 use crate::types::{Block, Cid, VolumeId, cid};

@@ -1,0 +1,8 @@
+//! The volume's open backends: their registry, health probes, write gate and call deadlines.
+
+pub(super) mod calls;
+pub(super) mod local;
+pub(super) mod probe;
+pub(super) mod registry;
+pub(super) mod status;
+mod write_gate;

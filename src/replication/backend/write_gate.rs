@@ -1,0 +1,48 @@
+//! Blocks every write to the backends of a session that does not own the volume.
+//!
+//! The planner and the checkpointer start no writes in such a session. The gate also stops the
+//! work that was already in flight when the session was fenced.
+
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+
+use crate::backends::wrap::{Around, Attempt, Operation};
+use crate::backends::{BackendError, ErrorKind};
+
+/// Both conditions last for the rest of the session.
+#[derive(Debug, Default)]
+pub(crate) struct GateState {
+    /// Set for a session that only reads.
+    pub read_only: OnceLock<()>,
+    /// Why the session was fenced.
+    pub fenced: OnceLock<String>,
+}
+
+impl GateState {
+    /// Why writes are refused, if they are.
+    pub fn refusal(&self) -> Option<String> {
+        let fenced = self.fenced.get().map(|reason| format!("this mount is fenced: {reason}"));
+        fenced.or_else(|| self.read_only.get().map(|()| "the volume is open read-only".to_owned()))
+    }
+}
+
+pub(crate) struct Gate(pub Arc<GateState>);
+
+#[async_trait]
+impl Around for Gate {
+    async fn around<T: Send + 'static>(
+        &self,
+        operation: Operation,
+        _: u64,
+        attempt: Attempt<'_, T>,
+    ) -> Result<T, BackendError> {
+        if operation.writes()
+            && let Some(refusal) = self.0.refusal()
+        {
+            // This kind does not count against the backend's health.
+            return Err(BackendError::new(ErrorKind::Invalid, refusal));
+        }
+        attempt().await
+    }
+}

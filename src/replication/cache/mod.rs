@@ -1,0 +1,3 @@
+//! Eviction from a local store that is a cache rather than a replica.
+
+pub(super) mod evictor;

@@ -1,0 +1,717 @@
+//! Writes checkpoints and replicates them.
+//!
+//! One writer at a time takes all changes so far into a delta (or a base),
+//! makes it and the manifest durable locally, and clears the marks; callers of
+//! [`Checkpointer::acknowledge`] that came meanwhile share the next one. One `publisher` thread
+//! per backend uploads the newest manifest. Locks: `state`, never held over a file or a backend.
+
+mod acknowledge;
+mod peers;
+mod publisher;
+mod verify;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use self::peers::{Opening, Peer};
+use self::publisher::Publisher;
+use super::local_manifests::{entry, highest_local, newest_local, remove_before};
+use super::remote_check::Looks;
+use super::transfer::Source;
+use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
+use crate::metadata::{MarkToken, Namespace, Note};
+use crate::replication::alerts::events::Events;
+use crate::replication::backend::registry::Registry;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{BackendNote, Conflict, Conflicts, LocalHistory, Version};
+use crate::replication::machine::BackendAccess;
+use crate::replication::ownership::Ownership;
+use crate::replication::policy::Policy;
+use crate::runtime::{Bridge, Clock, Shutdown, failpoint};
+use crate::telemetry;
+use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
+
+/// How often who waits looks at the places.
+const LOOK: Duration = Duration::from_millis(500);
+/// A file in the checkpoint folder that says that the base came from another volume folder.
+pub(crate) const INHERITED: &str = "inherited";
+
+/// The writer session that a checkpointer works for.
+pub(crate) struct Session {
+    pub ownership: Arc<Ownership>,
+    /// The previous session of this volume folder.
+    pub previous: Option<String>,
+    /// How often each backend's head is read again although nothing else asks for it.
+    pub recheck: Duration,
+    /// Sequences up to this one must not be used.
+    pub floor: u64,
+    pub events: Events,
+}
+
+/// Times and limits of checkpoints.
+#[derive(Debug, Clone)]
+pub struct CheckpointerOptions {
+    /// The volume's `checkpoints` folder (plain Parquet files for people and `DuckDB`).
+    pub dir: PathBuf,
+    /// Whose metadata this is.
+    pub volume: VolumeId,
+    /// Identifies this session in manifests. Use a new one for each session: histories are
+    /// compared by these ids.
+    pub writer: WriterId,
+    /// Content profile name, for the manifest.
+    pub profile: String,
+    /// A delta at least this often while there are changes.
+    pub delta_interval: Duration,
+    /// A new base after this long with changes.
+    pub base_interval: Duration,
+    /// A new base when the deltas exceed this many bytes.
+    pub base_bytes: u64,
+    /// A new base when there are this many deltas.
+    pub max_deltas: usize,
+    /// How long an acknowledgement waits for backends.
+    pub level_deadline: Duration,
+    /// The volume's policies by name (they are in the manifest).
+    pub definitions: BTreeMap<String, String>,
+}
+
+/// The last checkpoint.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointStatus {
+    /// Rises by one with each manifest; 0 when there is none.
+    pub sequence: u64,
+    /// CID of the manifest.
+    pub cid: Option<String>,
+    /// Seconds since it was written.
+    pub age_s: u64,
+    /// Places that hold it whole, the local one included.
+    pub copies: u32,
+    /// Which.
+    #[serde(default)]
+    pub places: Vec<BackendId>,
+    /// Backends that no metadata is written to, with the reason.
+    pub refused: Vec<String>,
+}
+
+#[derive(Default)]
+struct State {
+    manifest: Option<Arc<Manifest>>,
+    manifest_cid: Option<Cid>,
+    base_written: Option<Instant>,
+    /// The base is from before a recovery that has ended: it tells of copies on the lost disk.
+    inherited: bool,
+    /// Newest sequence that each backend holds whole.
+    complete: BTreeMap<BackendId, u64>,
+    peers: BTreeMap<BackendId, Peer>,
+    history: LocalHistory,
+    /// A backend needs this checkpoint to restore everything that was acknowledged.
+    required: u64,
+    /// The value of `local_syncs` that the last checkpoint contains.
+    local_syncs_written: u64,
+    /// Backends with a thread.
+    served: BTreeSet<BackendId>,
+    /// Group commit: writes begun and ended, and whether one runs.
+    begun: u64,
+    ended: u64,
+    running: bool,
+    policy: Policy,
+    definitions: BTreeMap<String, String>,
+    /// Sequences up to this are taken, here or at a backend.
+    floor: u64,
+    /// Why the last write failed, for those who waited for it.
+    failed: Option<(u64, String)>,
+    /// The last file that was damaged here, and gave way to a new base.
+    mended: Option<PathBuf>,
+}
+
+/// Writes base and deltas, and replicates them.
+pub struct Checkpointer {
+    namespace: Arc<Namespace>,
+    registry: Arc<Registry>,
+    bridge: Bridge,
+    clock: Arc<dyn Clock>,
+    shutdown: Shutdown,
+    options: CheckpointerOptions,
+    session: Session,
+    conflicts: Conflicts,
+    /// Counts the syncs that were acknowledged without a checkpoint.
+    local_syncs: AtomicU64,
+    looks: Looks,
+    state: Mutex<State>,
+    changed: Condvar,
+    /// As `changed`, for who holds no thread.
+    events: watch::Sender<u64>,
+}
+
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+impl Checkpointer {
+    /// Reads the newest local manifest and starts the interval thread.
+    ///
+    /// # Errors
+    /// `Io`; `Metadata` when a local manifest is of a newer format; `Behind`.
+    pub fn start(
+        namespace: Arc<Namespace>,
+        registry: Arc<Registry>,
+        policy: Policy,
+        bridge: Bridge,
+        clock: Arc<dyn Clock>,
+        shutdown: Shutdown,
+        options: CheckpointerOptions,
+    ) -> Result<Arc<Self>, ReplicationError> {
+        let session = Session {
+            ownership: Arc::new(Ownership::anonymous(options.volume)),
+            previous: namespace.read_note(&Note::LastSession)?,
+            recheck: Duration::from_mins(5),
+            floor: 0,
+            events: Events::default(),
+        };
+        Self::start_session(
+            namespace,
+            registry,
+            policy,
+            bridge,
+            (clock, shutdown),
+            options,
+            session,
+        )
+    }
+
+    /// Like [`Checkpointer::start`], for a session that the caller has prepared.
+    pub(crate) fn start_session(
+        namespace: Arc<Namespace>,
+        registry: Arc<Registry>,
+        policy: Policy,
+        bridge: Bridge,
+        (clock, shutdown): (Arc<dyn Clock>, Shutdown),
+        options: CheckpointerOptions,
+        session: Session,
+    ) -> Result<Arc<Self>, ReplicationError> {
+        let history = LocalHistory::load(&namespace, &options.dir, options.writer)?;
+        let conflicts = Conflicts::open(&Conflicts::folder(&options.dir), &history)?;
+        let local_syncs = AtomicU64::new(history.has_marked_changes(&namespace, None)?.into());
+        let mut state = State {
+            policy,
+            definitions: options.definitions.clone(),
+            floor: session.floor.max(history.highest()).max(highest_local(&options.dir)?),
+            required: history.last_change.as_ref().map_or(0, |change| change.sequence),
+            inherited: options.dir.join(INHERITED).exists(),
+            history,
+            ..State::default()
+        };
+        if let Some((manifest, id)) = newest_local(&options.dir)? {
+            state.manifest = Some(Arc::new(manifest));
+            state.manifest_cid = Some(id);
+        }
+        for spec in registry.specs() {
+            let note = BackendNote::load(&namespace, &spec.id)?;
+            registry.expect_marker(&spec.id, note.marker);
+            state.peers.insert(spec.id, Peer { note, ..Peer::default() });
+        }
+        if registry.access() == BackendAccess::Write && !registry.is_empty() {
+            namespace.write_note(&Note::LastSession, &session.ownership.session())?;
+            namespace.engine().persist()?;
+        }
+        registry.set_ownership(Arc::clone(&session.ownership));
+        let checkpointer = Arc::new(Self {
+            namespace,
+            registry,
+            bridge,
+            clock,
+            shutdown,
+            session,
+            conflicts,
+            local_syncs,
+            looks: Looks::default(),
+            options,
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            events: watch::Sender::new(0),
+        });
+        let ticker = Arc::clone(&checkpointer);
+        std::thread::Builder::new().name("cairn-checkpoint".into()).spawn(move || ticker.tick())?;
+        checkpointer.serve_backends();
+        Ok(checkpointer)
+    }
+
+    fn notify(&self) {
+        self.changed.notify_all();
+        self.events.send_modify(|events| *events = events.wrapping_add(1));
+        self.registry.activity().nudge();
+    }
+
+    /// Waits at most `time`, unless `notify` was called since the event counter was `seen`.
+    fn wait_for_change(&self, seen: u64, time: Duration) {
+        let mut state = self.state.lock();
+        if *self.events.borrow() == seen {
+            self.changed.wait_for(&mut state, time);
+        }
+    }
+
+    fn tick(self: Arc<Self>) {
+        loop {
+            let stopped = self.shutdown.wait(self.options.delta_interval);
+            if stopped {
+                self.notify();
+                return;
+            }
+            self.serve_backends();
+            let base = {
+                let mut state = self.state.lock();
+                // Backends have had a whole interval to receive it.
+                let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
+                state.required = state.required.max(changed);
+                state.inherited
+            };
+            let synced =
+                self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
+            match self.namespace.has_marks().map(|marks| marks || base || synced) {
+                Ok(true) => {
+                    if let Err(error) = self.write_shared(base) {
+                        tracing::error!(%error, "a checkpoint failed; it is tried again");
+                    }
+                }
+                Ok(false) => {}
+                Err(error) => tracing::error!(%error, "the metadata cannot be read"),
+            }
+        }
+    }
+
+    /// Starts a thread for each backend that has none.
+    pub fn serve_backends(self: &Arc<Self>) {
+        for spec in self.registry.specs() {
+            if self.state.lock().served.insert(spec.id.clone()) {
+                let worker = Arc::clone(self);
+                let id = spec.id.clone();
+                let started = std::thread::Builder::new()
+                    .name("cairn-metadata".into())
+                    .spawn(move || Publisher::new(&worker, &id).run());
+                if let Err(error) = started {
+                    tracing::error!(%error, backend = %spec.id, "no thread for the metadata of a backend");
+                    self.state.lock().served.remove(&spec.id);
+                }
+            }
+        }
+    }
+
+    /// A backend is back: it may be another disk.
+    pub fn doubt(&self, id: &BackendId) {
+        self.looks.doubt(id);
+        self.request_reconcile(id);
+    }
+
+    /// Writes a new base in place of a damaged local file of `seen`, unless that was done already.
+    fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<(), ReplicationError> {
+        tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
+        let done = {
+            let mut state = self.state.lock();
+            state.mended = Some(path);
+            state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > seen.sequence)
+        };
+        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+    }
+
+    /// Makes sure that the newest manifest has a sequence above `sequence`.
+    fn rewrite_above(&self, sequence: u64) -> Result<(), ReplicationError> {
+        let mut state = self.state.lock();
+        state.floor = state.floor.max(sequence);
+        let done = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
+        drop(state);
+        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+    }
+
+    pub(crate) fn history(&self) -> LocalHistory {
+        self.state.lock().history.clone()
+    }
+
+    /// The unresolved conflicts, oldest first.
+    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+        self.conflicts.list()
+    }
+
+    /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
+    pub(crate) fn discard(&self, conflict: &Conflict) -> Result<(), ReplicationError> {
+        let history = {
+            let mut state = self.state.lock();
+            state.history.merge(&conflict.head.manifest.versions);
+            state.floor = state.floor.max(state.history.highest());
+            state.history.clone()
+        };
+        self.checkpoint(true)?;
+        Ok(self.conflicts.remove_resolved(&history)?)
+    }
+
+    /// Writes a checkpoint whose files count as unchanged since `version`.
+    pub(crate) fn checkpoint_as(&self, version: Version) -> Result<(), ReplicationError> {
+        self.write_local()?;
+        self.namespace.write_note(&Note::LastChange, &Some(&version))?;
+        self.state.lock().history.last_change = Some(version);
+        Ok(())
+    }
+
+    /// Records that a sync was acknowledged from the local disk alone.
+    pub(crate) fn note_local_sync(&self) {
+        self.local_syncs.fetch_add(1, Ordering::Release);
+    }
+
+    /// The last file that was found damaged since the volume was opened, and gave way to a
+    /// new base.
+    pub fn mended(&self) -> Option<PathBuf> {
+        self.state.lock().mended.clone()
+    }
+
+    /// Writes a delta now (`base`: a new base), and waits for the backends in
+    /// reach.
+    ///
+    /// # Errors
+    /// `Metadata`, `Io`.
+    pub fn checkpoint(&self, base: bool) -> Result<CheckpointStatus, ReplicationError> {
+        self.checkpoint_within(base, self.options.level_deadline)
+    }
+
+    /// As [`Checkpointer::checkpoint`], and waits for backends no longer than this.
+    ///
+    /// # Errors
+    /// `Metadata`, `Io`.
+    pub fn checkpoint_within(
+        &self,
+        base: bool,
+        most: Duration,
+    ) -> Result<CheckpointStatus, ReplicationError> {
+        self.namespace.engine().persist()?;
+        let sequence = self.write_shared(base)?;
+        let start = Instant::now();
+        let mut state = self.state.lock();
+        while start.elapsed() < most && self.registry.access() == BackendAccess::Write {
+            let lagging = self.registry.places().all.iter().any(|c| {
+                c.available
+                    && !c.id.is_local()
+                    && state.complete.get(&c.id).is_none_or(|held| *held < sequence)
+            });
+            if !lagging {
+                break;
+            }
+            self.changed.wait_for(&mut state, LOOK.min(most));
+        }
+        drop(state);
+        Ok(self.status())
+    }
+
+    /// Writes what has changed into a delta, durable locally. Waits for nobody.
+    ///
+    /// # Errors
+    /// `Metadata`, `Io`.
+    pub fn write_local(&self) -> Result<u64, ReplicationError> {
+        self.namespace.engine().persist()?;
+        self.write_shared(false)
+    }
+
+    /// Waits for the next delta that the interval writes, so that it has all
+    /// changes committed before the call; when there are none, the last
+    /// checkpoint has them already. `None` when the deadline passed.
+    ///
+    /// # Errors
+    /// `Metadata`.
+    pub fn wait_for_regular(
+        &self,
+        deadline: Duration,
+    ) -> Result<Option<CheckpointStatus>, ReplicationError> {
+        let start = Instant::now();
+        let mut state = self.state.lock();
+        let mine = state.begun + 1;
+        while state.ended < mine && (state.running || self.namespace.has_marks()?) {
+            if start.elapsed() >= deadline || self.shutdown.is_triggered() {
+                return Ok(None);
+            }
+            self.changed.wait_for(&mut state, Duration::from_millis(250));
+        }
+        drop(state);
+        Ok(Some(self.status()))
+    }
+
+    /// Whether a backend has the newest checkpoint.
+    #[must_use]
+    pub fn is_complete_at(&self, id: &BackendId) -> bool {
+        let state = self.state.lock();
+        let has = |sequence| state.complete.get(id).is_some_and(|held| *held >= sequence);
+        state.manifest.as_ref().is_none_or(|manifest| has(manifest.sequence))
+    }
+
+    /// Sequence of the newest checkpoint that a backend holds whole, as far as this
+    /// opening knows.
+    pub(crate) fn held_by(&self, id: &BackendId) -> u64 {
+        self.state.lock().complete.get(id).copied().unwrap_or(0)
+    }
+
+    /// The newest checkpoint that was written here.
+    pub(crate) fn newest(&self) -> Option<(Arc<Manifest>, Cid)> {
+        let state = self.state.lock();
+        state.manifest.clone().zip(state.manifest_cid)
+    }
+
+    /// Fails unless this session owns the backend, and fences it if another one does.
+    pub(crate) fn verify_claim(
+        &self,
+        id: &BackendId,
+        source: &Source<'_>,
+    ) -> Result<(), ReplicationError> {
+        let verified = self.session.ownership.verify(id, source);
+        if let Err(ReplicationError::Fenced { .. }) = &verified {
+            self.fence(self.session.ownership.describe_loss(id, source));
+        } else if verified.is_err() {
+            self.request_reconcile(id);
+        }
+        verified.map(drop)
+    }
+
+    /// The last checkpoint. Asks nobody.
+    pub fn status(&self) -> CheckpointStatus {
+        let refusal = |spec: crate::backends::BackendSpec| {
+            self.registry.fence_reason().map(|reason| format!("{}: {reason}", spec.id))
+        };
+        let refused = self.registry.specs().into_iter().filter_map(refusal).collect();
+        let state = self.state.lock();
+        let Some(manifest) = &state.manifest else {
+            return CheckpointStatus { refused, ..CheckpointStatus::default() };
+        };
+        let age = self.clock.now().seconds.saturating_sub(manifest.created.seconds);
+        let here = (!self.registry.is_local_cache()).then(BackendId::local);
+        let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {
+            BackendAccess::Write => state.complete.get(*id) >= Some(&manifest.sequence),
+            BackendAccess::Read => peer.note.covers >= manifest.sequence,
+            BackendAccess::Fenced => false,
+        });
+        let places: Vec<_> = here.into_iter().chain(holders.map(|(id, _)| id.clone())).collect();
+        CheckpointStatus {
+            sequence: manifest.sequence,
+            cid: state.manifest_cid.map(|id| id.to_string()),
+            age_s: u64::try_from(age).unwrap_or(0),
+            copies: u32::try_from(places.len()).unwrap_or(u32::MAX),
+            places,
+            refused,
+        }
+    }
+
+    /// The volume's policies changed (they are in the manifest).
+    pub fn set_policies(&self, policy: Policy, definitions: BTreeMap<String, String>) {
+        let mut state = self.state.lock();
+        (state.policy, state.definitions) = (policy, definitions);
+    }
+
+    /// Writes, or shares a write that begins after this call. Returns a
+    /// sequence that covers everything before the call.
+    fn write_shared(&self, base: bool) -> Result<u64, ReplicationError> {
+        let mut state = self.state.lock();
+        let mine = state.begun + 1;
+        loop {
+            if let Some((number, reason)) = &state.failed
+                && *number >= mine
+            {
+                return Err(ReplicationError::Io(std::io::Error::other(reason.clone())));
+            }
+            if state.ended >= mine && !base {
+                return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
+            }
+            if state.running {
+                self.changed.wait(&mut state);
+                continue;
+            }
+            state.running = true;
+            state.begun += 1;
+            let number = state.begun;
+            let previous = state.manifest.clone();
+            let need_base = base || self.needs_base(&state);
+            let policies = (state.policy.clone(), state.definitions.clone());
+            let newest = previous.as_ref().map_or(0, |manifest| manifest.sequence);
+            let sequence = newest.max(state.floor) + 1;
+            let local_syncs = self.local_syncs.load(Ordering::Acquire);
+            drop(state);
+            let result = self.write(previous.as_deref(), need_base, sequence, policies);
+            state = self.state.lock();
+            state.running = false;
+            self.notify();
+            match result {
+                Ok(written) => {
+                    state.ended = number;
+                    if local_syncs > state.local_syncs_written {
+                        let change = state.history.last_change.as_ref();
+                        state.required = state.required.max(change.map_or(0, |last| last.sequence));
+                        state.local_syncs_written = local_syncs;
+                    }
+                    if let Some((manifest, id)) = written {
+                        if manifest.base.sequence == manifest.sequence {
+                            (state.base_written, state.inherited) = (Some(Instant::now()), false);
+                        }
+                        state.manifest = Some(Arc::new(manifest));
+                        state.manifest_cid = Some(id);
+                    }
+                    return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
+                }
+                Err(error) => {
+                    state.failed = Some((number, error.to_string()));
+                    return Err(error);
+                }
+            }
+        }
+    }
+
+    fn needs_base(&self, state: &State) -> bool {
+        let Some(manifest) = &state.manifest else { return true };
+        if manifest.base.files.is_empty() {
+            return true;
+        }
+        // What changed while the base was written is a part of it.
+        let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
+        let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
+        let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
+        let grown = bytes >= self.options.base_bytes || count >= self.options.max_deltas;
+        grown || (old && count > 0)
+    }
+
+    /// What changed since the last checkpoint, or since a base was begun.
+    fn write_delta(
+        &self,
+        sequence: u64,
+        since: Option<&MarkToken>,
+    ) -> Result<(MarkToken, FileEntry), ReplicationError> {
+        let path = self.options.dir.join(format!("delta-{sequence:012}.parquet"));
+        let mut writer = DeltaWriter::create(path, sequence)?;
+        let mut push = |change| writer.push(&change);
+        let token = match since {
+            Some(base) => self.namespace.rows_since(base, &mut push)?,
+            None => self.namespace.snapshot_rows(true, &mut push)?,
+        };
+        let delta = entry(&writer.finish()?, sequence)?;
+        failpoint::reach("checkpoint.delta.written");
+        Ok((token, delta))
+    }
+
+    /// Adds the next manifest to the stored history, and returns its version vector.
+    fn advance_history(&self, sequence: u64) -> Result<BTreeMap<String, u64>, ReplicationError> {
+        let vector = {
+            let mut state = self.state.lock();
+            let heads = state.peers.values().filter_map(|peer| peer.note.head.as_ref());
+            let on_backends: Vec<String> = heads.map(|head| head.writer.clone()).collect();
+            state.history.vector.insert(self.options.writer.to_string(), sequence);
+            state.history.prune(&on_backends);
+            state.history.vector.clone()
+        };
+        self.namespace.write_note(&Note::Lineage, &vector)?;
+        Ok(vector)
+    }
+
+    /// One base or delta with its manifest, durable locally. `None` when there
+    /// was nothing to write.
+    fn write(
+        &self,
+        previous: Option<&Manifest>,
+        base: bool,
+        sequence: u64,
+        (policy, policies): (Policy, BTreeMap<String, String>),
+    ) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
+        if !base && !self.namespace.has_marks()? {
+            return Ok(None);
+        }
+        let start = Instant::now();
+        let dir = &self.options.dir;
+        let versions = self.advance_history(sequence)?;
+        self.namespace.note_checkpoint(sequence)?;
+        failpoint::reach("checkpoint.write.noted");
+        let (token, base_entry, deltas) = match previous {
+            Some(previous) if !base => {
+                let (token, delta) = self.write_delta(sequence, None)?;
+                let mut deltas = previous.deltas.clone();
+                deltas.push(delta);
+                (token, previous.base.clone(), deltas)
+            }
+            _ => {
+                let folder = dir.join(format!("base-{sequence:012}"));
+                fs::create_dir_all(&folder)?;
+                sync_dir(dir)?;
+                failpoint::reach("checkpoint.base.begun");
+                let mut writer = BaseWriter::create(&folder, sequence)?;
+                let mut token =
+                    self.namespace.snapshot_rows(false, &mut |change| writer.push(&change))?;
+                let files = writer
+                    .finish()?
+                    .iter()
+                    .map(|file| entry(file, sequence))
+                    .collect::<Result<_, _>>()?;
+                failpoint::reach("checkpoint.base.written");
+                let mut deltas = Vec::new();
+                // What changed while the base was written.
+                if self.namespace.has_changed_since(&token)? {
+                    let (end, delta) = self.write_delta(sequence, Some(&token))?;
+                    token = end;
+                    deltas.push(delta);
+                }
+                (token, BaseEntry { sequence, files }, deltas)
+            }
+        };
+        let stats = self.namespace.stats();
+        let manifest = Manifest {
+            format: Manifest::format_for(&policies, self.namespace.has_snapshots()?),
+            volume: self.options.volume,
+            sequence,
+            previous: self.state.lock().manifest_cid.map(|id| id.to_string()),
+            base: base_entry,
+            deltas,
+            policy: policy.to_string(),
+            policies,
+            profile: self.options.profile.clone(),
+            backends: self
+                .registry
+                .specs()
+                .into_iter()
+                .map(|s| (s.id.to_string(), s.without_auth().url))
+                .collect(),
+            writer: self.options.writer,
+            versions,
+            created: self.clock.now(),
+            files: stats.files,
+            bytes: stats.bytes,
+        };
+        let bytes = manifest.encode()?;
+        let path = dir.join(format!("manifest-{sequence:012}.json"));
+        let temporary = path.with_extension("tmp");
+        let mut file = File::create(&temporary)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        failpoint::reach("checkpoint.manifest.written");
+        fs::rename(&temporary, &path)?;
+        sync_dir(dir)?;
+        failpoint::reach("checkpoint.manifest.named");
+        if self.history().has_marked_changes(&self.namespace, Some(&token))? {
+            // Stored before the marks are cleared: one of the two always shows the change.
+            let change = Some(Version::of(&manifest));
+            self.namespace.write_note(&Note::LastChange, &change)?;
+            self.state.lock().history.last_change = change;
+        }
+        self.namespace.clear_marks(&token)?;
+        failpoint::reach("checkpoint.marks.cleared");
+        let metrics = telemetry::metrics();
+        metrics.checkpoint_deltas_written.inc();
+        let new = manifest.files().filter(|file| file.sequence == sequence);
+        let new: u64 = new.map(|file| file.bytes).sum();
+        metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
+        metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
+        if base {
+            if self.state.lock().inherited {
+                fs::remove_file(dir.join(INHERITED))?;
+            }
+            remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
+            failpoint::reach("checkpoint.old.removed");
+        }
+        Ok(Some((manifest, cid::of_raw(&bytes))))
+    }
+}

@@ -1,0 +1,233 @@
+//! What the checkpointer knows about each backend, and what follows for the volume's safety.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::{Checkpointer, LOOK};
+use crate::backends::Backend;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::BackendNote;
+use crate::replication::machine::BackendAccess;
+use crate::runtime::{Cancel, within};
+use crate::types::BackendId;
+
+/// How long closing a volume waits to release its claims.
+const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
+
+/// One uninterrupted period in which a backend is open and reachable.
+#[derive(Clone)]
+pub(super) struct Opening {
+    backend: Weak<dyn Backend>,
+    down: Cancel,
+}
+
+impl Opening {
+    pub fn new(backend: &Arc<dyn Backend>, down: Cancel) -> Self {
+        Self { backend: Arc::downgrade(backend), down }
+    }
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Peer {
+    /// A copy of the stored note.
+    pub note: BackendNote,
+    /// Counts requests to reconcile.
+    pub requested: u64,
+    /// When it was last reconciled, and the request which that answered.
+    pub reconciled: Option<(Opening, u64)>,
+    /// The last attempt to reconcile or publish failed.
+    pub failed: bool,
+    /// Its head is newer than this read-only session's.
+    pub ahead: bool,
+    /// A caller wants its claim checked, unless that was done recently. The publisher clears this.
+    pub claim_wanted: bool,
+}
+
+/// The state of the metadata on the backends.
+#[derive(Debug, Default)]
+pub(crate) struct MetadataState {
+    /// Backends whose newest checkpoint contains every acknowledged change.
+    pub holders: Vec<BackendId>,
+    /// Syncs were acknowledged from the local disk, and no checkpoint has them yet.
+    pub local_syncs: bool,
+    /// Reachable backends that have not been reconciled since they were opened or came back.
+    pub unchecked: Vec<BackendId>,
+    /// Backends with a newer head that a mount would fast-forward to.
+    pub ahead: Vec<BackendId>,
+}
+
+impl Checkpointer {
+    pub(super) fn peer(&self, id: &BackendId) -> Peer {
+        self.state.lock().peers.get(id).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn update_peer(&self, id: &BackendId, change: impl FnOnce(&mut Peer)) {
+        let mut state = self.state.lock();
+        change(state.peers.entry(id.clone()).or_default());
+        self.notify();
+    }
+
+    pub(super) fn forget_backend(&self, id: &BackendId) {
+        let mut state = self.state.lock();
+        state.served.remove(id);
+        state.complete.remove(id);
+        state.peers.remove(id);
+    }
+
+    pub(super) fn request_reconcile(&self, id: &BackendId) {
+        self.update_peer(id, |peer| peer.requested += 1);
+    }
+
+    pub(super) fn is_reconciled(&self, id: &BackendId) -> bool {
+        let (peer, current) = (self.peer(id), self.registry.get(id));
+        peer.reconciled.zip(current).is_some_and(|((opening, request), current)| {
+            request == peer.requested
+                && !opening.down.is_cancelled()
+                && opening.backend.ptr_eq(&Arc::downgrade(&current))
+        })
+    }
+
+    /// Another folder has used `used`, so the backends that are unreachable now may hold a history
+    /// that this one does not know.
+    pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<(), ReplicationError> {
+        for id in self.backend_ids().iter().filter(|id| *id != used) {
+            if self.registry.get(id).is_none() {
+                let note = BackendNote { unchecked: true, ..self.peer(id).note };
+                note.store(&self.namespace, id)?;
+                self.update_peer(id, |peer| peer.note = note);
+            }
+        }
+        Ok(())
+    }
+
+    fn backend_ids(&self) -> Vec<BackendId> {
+        self.registry.specs().into_iter().map(|spec| spec.id).collect()
+    }
+
+    /// Reconciles every reachable backend again, and waits for that at most `deadline`.
+    pub(crate) fn reconcile_all(&self, deadline: Duration) {
+        for id in self.backend_ids() {
+            self.update_peer(&id, |peer| {
+                (peer.requested, peer.failed) = (peer.requested + 1, false);
+            });
+        }
+        self.await_reconciled(deadline);
+    }
+
+    /// An idle owner rarely checks its claims. Has them checked now, and returns the backends to
+    /// wait for: not those that still owe the answer to an earlier request.
+    fn request_claim_checks(&self) -> Vec<BackendId> {
+        if !self.registry.activity().is_idle() {
+            return Vec::new();
+        }
+        let mut ids = self.backend_ids();
+        ids.retain(|id| self.registry.get(id).is_some() && !self.peer(id).claim_wanted);
+        for id in &ids {
+            self.update_peer(id, |peer| peer.claim_wanted = true);
+        }
+        ids
+    }
+
+    /// Waits at most `deadline` until each reachable backend is reconciled or has failed, and its
+    /// claim is as recently checked as that of a volume in use.
+    pub(crate) fn await_reconciled(&self, deadline: Duration) {
+        let start = Instant::now();
+        let asked = self.request_claim_checks();
+        if !self.metadata_state().unchecked.is_empty() {
+            // Wakes the publishers, which learn of a backend's return only by polling.
+            let _state = self.state.lock();
+            self.notify();
+        }
+        while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
+            let seen = *self.events.borrow();
+            let checking = asked.iter().filter(|id| self.peer(id).claim_wanted).cloned();
+            let pending: Vec<_> = checking.chain(self.metadata_state().unchecked).collect();
+            if pending.iter().all(|id| self.peer(id).failed) {
+                return;
+            }
+            self.wait_for_change(seen, LOOK.min(deadline));
+        }
+    }
+
+    /// Sends no request.
+    pub(crate) fn metadata_state(&self) -> MetadataState {
+        let (required, local_syncs) = {
+            let state = self.state.lock();
+            (state.required, self.local_syncs.load(Ordering::Acquire) > state.local_syncs_written)
+        };
+        let mut found = MetadataState { local_syncs, ..MetadataState::default() };
+        for id in self.backend_ids() {
+            let peer = self.peer(&id);
+            if self.registry.get(&id).is_some() && !self.is_fenced() && !self.is_reconciled(&id) {
+                found.unchecked.push(id.clone());
+            }
+            if peer.ahead {
+                found.ahead.push(id.clone());
+            }
+            if peer.note.covers >= required {
+                found.holders.push(id);
+            }
+        }
+        found
+    }
+
+    /// Why garbage collection must not delete anything on a backend now, if it must not.
+    pub(in crate::replication) fn collection_blocker(&self) -> Option<String> {
+        if let Some(reason) = self.registry.write_refusal() {
+            return Some(reason);
+        }
+        if let Some(conflict) = self.conflicts.list().first() {
+            return Some(format!(
+                "conflict {} is not resolved; see `cairn conflict ls`",
+                conflict.id
+            ));
+        }
+        let unchecked = self.metadata_state().unchecked;
+        let waits = |id: &&BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
+        self.backend_ids().iter().find(waits).map(|id| {
+            format!(
+                "backend \"{id}\" has not been checked for changes by another copy of this volume; \
+                 attach it, or run `cairn backend remove {id}`"
+            )
+        })
+    }
+
+    /// Stops all writes to the backends for the rest of the session.
+    pub(in crate::replication) fn fence(&self, reason: String) {
+        if self.registry.fence(reason.clone()) {
+            tracing::error!(reason, "this mount is fenced and accepts no more writes");
+            self.retire();
+        }
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.registry.is_fenced()
+    }
+
+    /// Tells the backends that this session has ended. A failure only delays the next owner.
+    pub(crate) fn release(&self) -> std::io::Result<()> {
+        let writes = self.registry.access() == BackendAccess::Write;
+        let held: Vec<(BackendId, Arc<dyn Backend>)> = self
+            .backend_ids()
+            .into_iter()
+            .filter(|_| writes)
+            .filter_map(|id| self.registry.get(&id).map(|backend| (id, backend)))
+            .collect();
+        let (ownership, bridge) = (Arc::clone(&self.session.ownership), self.bridge.clone());
+        let release = move |(id, backend): &(BackendId, Arc<dyn Backend>)| {
+            if let Err(error) = ownership.release(id, &Source { backend, bridge: &bridge }) {
+                tracing::warn!(%error, backend = %id, "cannot release the claim");
+            }
+        };
+        within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)
+    }
+
+    /// Ends the session for others on this host, and wakes the publishers so that they exit.
+    pub(crate) fn retire(&self) {
+        self.session.ownership.retire();
+        let _state = self.state.lock();
+        self.notify();
+    }
+}

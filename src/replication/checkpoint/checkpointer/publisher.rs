@@ -1,0 +1,430 @@
+//! Keeps one backend up to date with the newest checkpoint.
+//!
+//! Nothing is published to a backend until it has been *reconciled*: its identity and its head
+//! are checked against what this folder last saw there, it is claimed, and a head that the local
+//! history does not contain is preserved as a conflict. A backend is reconciled again whenever it
+//! returns, and whenever its names are not what this session left.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::Checkpointer;
+use super::peers::Opening;
+use crate::backends::Backend;
+use crate::metadata::EventKind;
+use crate::metadata::checkpoint::Manifest;
+use crate::replication::checkpoint::transfer::{Source, relist, upload};
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{
+    BackendNote, Conflict, Head, Heads, Relation, Version, conflict_prefix, manifest_names,
+    manifest_prefix,
+};
+use crate::replication::machine::BackendAccess;
+use crate::replication::ownership::{Claim, ClaimState, Claims, OwnerRecord, claim_prefix};
+use crate::runtime::failpoint;
+use crate::types::{BackendId, Block, Cid, cid};
+
+/// Manifest names that a backend keeps.
+const KEPT_NAMES: usize = 8;
+const IDLE_WAIT: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// After an upload of this length, the claim is checked again before the name is written.
+const SLOW_UPLOAD: Duration = Duration::from_secs(1);
+
+/// The worker for one backend.
+pub(super) struct Publisher<'c> {
+    checkpointer: &'c Checkpointer,
+    id: &'c BackendId,
+    /// The backend's heads, as last read or written.
+    heads: Heads,
+    reconciled_at: Option<Instant>,
+    polled_at: Instant,
+}
+
+impl<'c> Publisher<'c> {
+    pub fn new(checkpointer: &'c Checkpointer, id: &'c BackendId) -> Self {
+        let (heads, polled_at) = (Heads::default(), Instant::now());
+        Self { checkpointer, id, heads, reconciled_at: None, polled_at }
+    }
+
+    /// Runs until the volume closes or is fenced, or the backend is removed.
+    pub fn run(&mut self) {
+        let (checkpointer, id) = (self.checkpointer, self.id);
+        let registry = &checkpointer.registry;
+        while !checkpointer.shutdown.is_triggered() && !checkpointer.is_fenced() {
+            if !registry.contains(id) {
+                return checkpointer.forget_backend(id);
+            }
+            let seen = *checkpointer.events.borrow();
+            let result = if let Some((backend, down)) = registry.until_down(id) {
+                self.step(&backend, Opening::new(&backend, down))
+            } else {
+                checkpointer.looks.doubt(id);
+                Ok(false)
+            };
+            match result {
+                Ok(true) => {}
+                Ok(false) => {
+                    if !registry.activity().sleep_unless(|| *checkpointer.events.borrow() != seen) {
+                        checkpointer.wait_for_change(seen, IDLE_WAIT);
+                    }
+                }
+                Err(error) => {
+                    tracing::debug!(%error, backend = %id, "cannot publish the checkpoint; retrying");
+                    if let ReplicationError::Backend(error) = &error
+                        && registry.get(id).is_some()
+                    {
+                        registry.failed(id, error);
+                    }
+                    checkpointer.update_peer(id, |peer| peer.failed = true);
+                    if checkpointer.shutdown.wait(RETRY_PAUSE) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Does the next piece of work; returns false if there was none.
+    fn step(
+        &mut self,
+        backend: &Arc<dyn Backend>,
+        opening: Opening,
+    ) -> Result<bool, ReplicationError> {
+        let checkpointer = self.checkpointer;
+        let source = Source { backend, bridge: &checkpointer.bridge };
+        let writable = checkpointer.registry.access() == BackendAccess::Write
+            && !backend.capabilities().read_only;
+        let result = self.work(&source, opening, writable);
+        if let Err(ReplicationError::Fenced { .. }) = &result {
+            checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
+        }
+        result
+    }
+
+    fn work(
+        &mut self,
+        source: &Source<'_>,
+        opening: Opening,
+        writable: bool,
+    ) -> Result<bool, ReplicationError> {
+        let (checkpointer, id) = (self.checkpointer, self.id);
+        let session = &checkpointer.session;
+        let idle = checkpointer.registry.activity().is_idle();
+        let overdue = self.reconciled_at.is_none_or(|at| at.elapsed() >= session.recheck);
+        if overdue && idle && checkpointer.is_reconciled(id) {
+            // One listing shows a rollback or a newer head; a full comparison costs four times that.
+            let volume = &checkpointer.options.volume;
+            let names = source.call(source.backend.names(&manifest_prefix(volume)))?;
+            if manifest_names(volume, &names).last() == self.heads.names.last() {
+                self.reconciled_at = Some(Instant::now());
+                return Ok(true);
+            }
+        }
+        if overdue || !checkpointer.is_reconciled(id) {
+            let requested = checkpointer.peer(id).requested;
+            self.reconcile(source, writable)?;
+            (self.reconciled_at, self.polled_at) = (Some(Instant::now()), Instant::now());
+            checkpointer.update_peer(id, |peer| {
+                (peer.reconciled, peer.failed) = (Some((opening, requested)), false);
+            });
+            return Ok(true);
+        }
+        let wanted = checkpointer.peer(id).claim_wanted;
+        let ownership = &session.ownership;
+        let poll = if idle && !wanted { ownership.idle_poll() } else { ownership.poll() };
+        let due = writable && self.polled_at.elapsed() >= poll;
+        if due {
+            self.check(source)?;
+        }
+        if wanted {
+            checkpointer.update_peer(id, |peer| peer.claim_wanted = false);
+        }
+        if due || !writable {
+            return Ok(due);
+        }
+        if self.preserve_conflicts(source)? {
+            return Ok(true);
+        }
+        let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
+        let have = checkpointer.held_by(id);
+        if manifest.sequence > have && !manifest.base.files.is_empty() {
+            if self.check_with_head(source)? {
+                let bytes = manifest.encode()?.into();
+                self.publish(source, Head { cid, bytes, manifest }, have)?;
+            }
+            return Ok(true);
+        }
+        let ways = (checkpointer.registry.as_ref(), &checkpointer.bridge);
+        if manifest.sequence == have
+            && checkpointer.looks.is_lost(id, ways, (&manifest, &cid), checkpointer.clock.now())
+        {
+            checkpointer.state.lock().complete.remove(id);
+            return Ok(true);
+        }
+        Ok(false)
+    }
+
+    /// Checks the claim and answers pings.
+    fn check(&mut self, source: &Source<'_>) -> Result<(), ReplicationError> {
+        let claims = Claims::read(source, &self.checkpointer.options.volume)?;
+        if self.still_holds(&claims) {
+            self.checkpointer.session.ownership.refresh(self.id, source, &claims)?;
+        }
+        self.polled_at = Instant::now();
+        Ok(())
+    }
+
+    /// Whether the claim holds and the newest name is the one that this session knows.
+    fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool, ReplicationError> {
+        let volume = &self.checkpointer.options.volume;
+        let (claims, names) =
+            source.names_of_both(&claim_prefix(volume), &manifest_prefix(volume))?;
+        let names = manifest_names(volume, &names);
+        if names.last() != self.heads.names.last() {
+            self.checkpointer.request_reconcile(self.id);
+            return Ok(false);
+        }
+        self.heads.names = names;
+        Ok(self.still_holds(&Claims::parse(volume, claims)))
+    }
+
+    fn still_holds(&self, claims: &Claims) -> bool {
+        let held = self.checkpointer.session.ownership.state(self.id, claims) == ClaimState::Held;
+        if !held {
+            self.checkpointer.request_reconcile(self.id);
+        }
+        held
+    }
+
+    fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<(), ReplicationError> {
+        let (checkpointer, id) = (self.checkpointer, self.id);
+        let (session, volume) = (&checkpointer.session, &checkpointer.options.volume);
+        let mut note = BackendNote::load(&checkpointer.namespace, id)?;
+        let claims = session.ownership.claims(id, source)?;
+        let mut distrusted = false;
+        let must_claim = match session.ownership.state(id, &claims) {
+            _ if !writable => false,
+            ClaimState::Held => false,
+            ClaimState::Missing => true,
+            ClaimState::Lost(claim) => {
+                let location = source.backend.location();
+                return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
+            }
+        };
+        if must_claim {
+            let own: Vec<String> = note.claim.iter().chain(&session.previous).cloned().collect();
+            if let Some(claim) = claims.highest() {
+                let wait = (&checkpointer.shutdown, &(|_: &OwnerRecord, _| ()) as &dyn Fn(&_, _));
+                if session.ownership.live_owner(source, claim, &own, wait)?.is_some() {
+                    let location = source.backend.location();
+                    return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
+                }
+            }
+            let is_ours = |claim: &Claim| {
+                own.contains(&claim.session) || claim.session == session.ownership.session()
+            };
+            if note.claim.is_some() && !claims.highest().is_some_and(is_ours) {
+                // Recorded first: the new claim erases the evidence.
+                self.distrust("it was restored, replaced, or used by another copy of the volume")?;
+                checkpointer.await_other_backends(id)?;
+                distrusted = true;
+            }
+            session.ownership.acquire(id, source, &claims)?;
+        }
+        if writable {
+            note.claim = Some(session.ownership.session().to_owned());
+        }
+        let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
+        let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
+        let diverged = self.compare(source, &heads)?;
+        let marker = source.backend.id();
+        let reason = if note.marker.is_some() && note.marker != marker {
+            Some("its marker has a different id")
+        } else if last_seen > heads.highest() {
+            Some("its newest checkpoint is older than the one last seen there")
+        } else {
+            diverged.then_some("it was used by a diverged copy of the volume")
+        };
+        if diverged {
+            checkpointer.await_other_backends(id)?;
+        }
+        if let Some(reason) = reason.filter(|_| !distrusted) {
+            self.distrust(reason)?;
+        }
+        if reason.is_some() || distrusted || heads.names.last() != self.heads.names.last() {
+            checkpointer.state.lock().complete.remove(id);
+        }
+        (note.marker, note.unchecked) = (marker, false);
+        self.heads = heads;
+        self.save(note)
+    }
+
+    /// Records diverged heads as conflicts. Returns whether the backend's own head is a new one.
+    fn compare(&self, source: &Source<'_>, heads: &Heads) -> Result<bool, ReplicationError> {
+        let checkpointer = self.checkpointer;
+        let (history, sources) = (checkpointer.history(), std::slice::from_ref(source));
+        let conflicts = &checkpointer.conflicts;
+        for (_, head) in
+            heads.conflicts.iter().filter(|(_, head)| !history.contains(&head.manifest))
+        {
+            conflicts.add(head, sources)?;
+        }
+        let unknown = heads
+            .newest
+            .as_ref()
+            .filter(|head| !history.contains(&head.manifest) && !conflicts.contain(&head.manifest));
+        checkpointer.update_peer(self.id, |peer| peer.ahead = false);
+        let Some(head) = unknown else { return Ok(false) };
+        let owns = checkpointer.registry.access() == BackendAccess::Write;
+        let dirty = history.is_dirty(&checkpointer.namespace)?;
+        // This session's own writer id is ahead when a running virtual machine was rolled back.
+        let ahead = head.manifest.writer == checkpointer.options.writer
+            || checkpointer.history().relation(&head.manifest, dirty) == Relation::Ahead;
+        if ahead && owns {
+            // The tree cannot be replaced under a mount, and any write would now diverge.
+            let (known, found) = (history.highest(), head.manifest.sequence);
+            let location = source.backend.location();
+            checkpointer.fence(format!(
+                "backend \"{}\" has newer changes (checkpoint {found}); unmount and mount again to \
+                 fast-forward, or use `cairn recover`",
+                self.id
+            ));
+            return Err(ReplicationError::Behind { known, found, location });
+        }
+        if ahead {
+            checkpointer.update_peer(self.id, |peer| peer.ahead = true);
+            return Ok(false);
+        }
+        // A reader does not follow a diverged owner's every checkpoint.
+        Ok((owns || self.reconciled_at.is_none()) && conflicts.add(head, sources)?)
+    }
+
+    fn distrust(&self, reason: &str) -> Result<(), ReplicationError> {
+        let (checkpointer, id) = (self.checkpointer, self.id);
+        let Some(record) = checkpointer.registry.distrust(id) else { return Ok(()) };
+        checkpointer.namespace.set_backend_record(id, Some(&record))?;
+        checkpointer.namespace.engine().persist()?;
+        let detail = format!("{reason}; its copies do not count until they are verified");
+        tracing::warn!(backend = %id, "{detail}");
+        checkpointer.session.events.emit_at(EventKind::BackendDegraded, id, id.as_str(), &detail);
+        Ok(())
+    }
+
+    fn save(&self, mut note: BackendNote) -> Result<(), ReplicationError> {
+        let checkpointer = self.checkpointer;
+        let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
+        note.head = newest.map(Version::of);
+        note.covers = newest.map_or(0, |head| checkpointer.history().covered_by(head));
+        if note != checkpointer.peer(self.id).note && checkpointer.registry.contains(self.id) {
+            note.store(&checkpointer.namespace, self.id)?;
+            checkpointer.update_peer(self.id, |peer| peer.note = note);
+        }
+        Ok(())
+    }
+
+    /// Copies one conflict that the backend lacks; returns false if it has all of them.
+    fn preserve_conflicts(&mut self, source: &Source<'_>) -> Result<bool, ReplicationError> {
+        let checkpointer = self.checkpointer;
+        let is_there = |conflict: &Conflict| {
+            self.heads.conflicts.iter().any(|(_, head)| head.cid == conflict.head.cid)
+        };
+        let Some(conflict) = checkpointer.conflicts.list().into_iter().find(|one| !is_there(one))
+        else {
+            return Ok(false);
+        };
+        if conflict.is_complete() {
+            for file in conflict.head.manifest.files() {
+                upload(
+                    source.bridge,
+                    source.backend,
+                    &conflict.dir.join(Manifest::local_name(file)),
+                )?;
+            }
+        }
+        let Conflict { id, head, .. } = conflict;
+        source.call(source.backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
+        let name = format!("{}{id}", conflict_prefix(&checkpointer.options.volume));
+        source.call(source.backend.put_name(&name, &head.cid))?;
+        self.heads.conflicts.push((name, head));
+        Ok(true)
+    }
+
+    /// Uploads the files after checkpoint `have`, then the manifest, then its name.
+    fn publish(
+        &mut self,
+        source: &Source<'_>,
+        head: Head,
+        have: u64,
+    ) -> Result<(), ReplicationError> {
+        let (checkpointer, id, backend) = (self.checkpointer, self.id, source.backend);
+        let (ownership, manifest) = (&checkpointer.session.ownership, Arc::clone(&head.manifest));
+        let newest = self.heads.names.last().copied().unwrap_or((0, cid::of_nothing()));
+        let is_there = newest == (manifest.sequence, head.cid);
+        let replaces_damaged = newest == (manifest.sequence, cid::of_nothing());
+        if newest.0 >= manifest.sequence && !is_there && !replaces_damaged {
+            // A recovery starts from the highest name, so the owner's must be the highest.
+            return checkpointer.rewrite_above(newest.0);
+        }
+        let (start, tracker) = (Instant::now(), checkpointer.registry.tracker(id));
+        let _upload = tracker.as_ref().map(|tracker| tracker.upload());
+        for file in manifest.files().filter(|file| file.sequence > have) {
+            let path = checkpointer.options.dir.join(Manifest::local_name(file));
+            match upload(source.bridge, backend, &path) {
+                Ok(id) if id.to_string() == file.cid => {}
+                Err(error) if !is_missing(&error) => return Err(error),
+                _ => return checkpointer.replace_damaged(path, &manifest),
+            }
+        }
+        failpoint::reach("checkpoint.upload.files");
+        source.call(backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
+        failpoint::reach("checkpoint.upload.manifest");
+        if !is_there {
+            if start.elapsed() >= SLOW_UPLOAD && !self.check_with_head(source)? {
+                return Ok(());
+            }
+            source.call(backend.put_name(&self.name(manifest.sequence), &head.cid))?;
+            failpoint::reach("checkpoint.upload.named");
+            // A later owner reads this name unless it has claimed the backend by now.
+            ownership.verify(id, source)?;
+            self.heads.names.retain(|(sequence, _)| *sequence != manifest.sequence);
+            self.heads.names.push((manifest.sequence, head.cid));
+        }
+        self.heads.newest = Some(head);
+        self.save(checkpointer.peer(id).note)?;
+        checkpointer.state.lock().complete.insert(id.clone(), manifest.sequence);
+        checkpointer.update_peer(id, |peer| peer.failed = false);
+        self.trim(source, &manifest)
+    }
+
+    /// Removes old manifest names, and conflicts that `published` has resolved or superseded.
+    fn trim(&mut self, source: &Source<'_>, published: &Manifest) -> Result<(), ReplicationError> {
+        while self.heads.names.len() > KEPT_NAMES {
+            let (sequence, _): (u64, Cid) = self.heads.names.remove(0);
+            source.call(source.backend.delete_name(&self.name(sequence)))?;
+            failpoint::reach("checkpoint.upload.trimmed");
+        }
+        let current = self.checkpointer.conflicts.list();
+        for (name, head) in self.heads.conflicts.clone() {
+            let superseded = current.iter().all(|conflict| conflict.head.cid != head.cid)
+                && self.heads.conflicts.iter().any(|(_, other)| {
+                    other.cid != head.cid
+                        && Version::of(&head.manifest).is_in(&other.manifest.versions)
+                });
+            if superseded || Version::of(&head.manifest).is_in(&published.versions) {
+                source.call(source.backend.delete_name(&name))?;
+                self.heads.conflicts.retain(|(known, _)| *known != name);
+            }
+        }
+        Ok(())
+    }
+
+    fn name(&self, sequence: u64) -> String {
+        format!("{}{sequence:020}", manifest_prefix(&self.checkpointer.options.volume))
+    }
+}
+
+/// Whether a local file does not exist.
+fn is_missing(error: &ReplicationError) -> bool {
+    matches!(error, ReplicationError::Io(e) if e.kind() == std::io::ErrorKind::NotFound)
+}

@@ -1,0 +1,8 @@
+//! Downloads blocks that the local store lacks, with failover, hedged reads and prefetch.
+
+pub(super) mod fetcher;
+mod hedge_budget;
+mod hedged_read;
+mod local_writer;
+pub(super) mod prefetch;
+pub(super) mod replica_locations;

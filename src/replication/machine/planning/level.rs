@@ -1,0 +1,67 @@
+//! What a policy's level waits for, and how much of it is there. Pure.
+
+use super::locations::{DomainSet, Places, Standing};
+use crate::metadata::ContentRecord;
+use crate::replication::policy::{Level, Policy};
+
+/// How far a content is on the way to its level.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LevelProgress {
+    /// Distinct copies that count for the level.
+    pub have: usize,
+    /// How many it asks for.
+    pub want: usize,
+    /// Distinct copies in all.
+    pub held: usize,
+    /// Distinct places that have one, or take one now, of those that count.
+    pub reachable: usize,
+    /// The only tier that counts.
+    pub tier: Option<String>,
+}
+
+impl LevelProgress {
+    /// Without a content: of one that is here only.
+    #[must_use]
+    pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Places) -> Self {
+        let local = places.local_replica();
+        let domain = |number: usize| places.domain(number, policy.distinct);
+        let mut held =
+            record.map(|record| places.held(&record.copies, policy.distinct)).unwrap_or_default();
+        if let (None, Some(local)) = (record, local) {
+            held.insert(domain(local));
+        }
+        let size = record.map_or(0, ContentRecord::stored_bytes);
+        let target = usize::from(policy.target);
+        let selected = places.configured(&held, policy).min(target.max(held.len()));
+        let want = policy.copies_to_wait_for(selected, local.is_some());
+        let tier = policy.tiers.first().filter(|_| policy.level == Level::Tiered);
+        let Some(tier) = tier.map(|rule| rule.tier.clone()) else {
+            let reachable = places.reachable(&held, size, policy);
+            return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
+        };
+        // The local store whose tier is not set is the first one.
+        let counts = |number: usize| {
+            let place = &places.all[number];
+            let tier = place.settings.tier.as_ref().map_or(place.id.is_local(), |of| *of == tier);
+            tier && place.holds_copies()
+        };
+        let mut domains = DomainSet::default();
+        for copy in record.into_iter().flat_map(|record| &record.copies) {
+            if let Some((number, Standing::Good)) = places.standing(copy)
+                && counts(number)
+            {
+                domains.insert(domain(number));
+            }
+        }
+        if let Some(local) = local.filter(|local| record.is_none() && counts(*local)) {
+            domains.insert(domain(local));
+        }
+        let have = domains.len();
+        for (number, place) in places.all.iter().enumerate() {
+            if counts(number) && (place.id.is_local() || place.takes(size)) {
+                domains.insert(domain(number));
+            }
+        }
+        Self { have, want, held: held.len(), reachable: domains.len(), tier: Some(tier) }
+    }
+}

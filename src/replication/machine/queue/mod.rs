@@ -1,0 +1,7 @@
+//! The in-memory window of the durable queue: one task queue per backend, with batching and rate
+//! limits.
+
+pub(super) mod backend_queues;
+mod batching;
+pub(super) mod rate_limit;
+pub(super) mod scans;

@@ -1,0 +1,76 @@
+//! Limits of a place: bytes and contents a second. Pure.
+
+use std::time::Duration;
+
+use crate::replication::machine::time::{plus, since};
+use crate::runtime::TokenBucket;
+use crate::types::Timestamp;
+
+/// A token bucket that holds one second's worth. What is taken may overdraw it,
+/// so that a content larger than a second's worth gets through at the rate.
+#[derive(Debug, Clone, Copy)]
+pub struct Bucket {
+    tokens: TokenBucket,
+    filled: Timestamp,
+}
+
+impl Bucket {
+    /// So many tokens a second; full.
+    #[must_use]
+    pub fn new(rate: u64, now: Timestamp) -> Self {
+        let rate = rate.max(1);
+        Self { tokens: TokenBucket::new(rate, rate), filled: now }
+    }
+
+    fn fill(&mut self, now: Timestamp) {
+        let passed = since(self.filled, now).min(Duration::from_secs(1 << 20));
+        // The core keeps time in whole microseconds.
+        self.tokens.refill(Duration::from_micros(passed.as_micros() as u64));
+        self.filled = now;
+    }
+
+    /// When something may be taken; `None` is now.
+    pub fn wait(&mut self, now: Timestamp) -> Option<Timestamp> {
+        self.fill(now);
+        if !self.tokens.is_empty() {
+            return None;
+        }
+        let micros = self.tokens.time_until(0).as_micros() + 1;
+        Some(plus(now, Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))))
+    }
+
+    /// Takes so many.
+    pub fn take(&mut self, tokens: u64) {
+        self.tokens.take(tokens);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn over_time_no_more_than_the_rate_gets_through_whatever_the_sizes() {
+        for seed in 0..50 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let rate = random.u64(1..1_000_000);
+            let start = Timestamp { seconds: 1000, nanoseconds: 0 };
+            let (mut now, mut taken, mut last) = (start, 0, 0);
+            let mut bucket = Bucket::new(rate, start);
+            while since(start, now) < Duration::from_secs(100) {
+                if let Some(until) = bucket.wait(now) {
+                    assert!(until > now, "seed {seed}: it waits for nothing");
+                    now = until;
+                    continue;
+                }
+                last = random.u64(0..rate * 3);
+                taken += last;
+                bucket.take(last);
+                now = plus(now, Duration::from_millis(random.u64(0..20)));
+            }
+            let most = rate * (since(start, now).as_secs() + 2) + last;
+            assert!(taken <= most, "seed {seed}: {taken} of {most}");
+            assert!(taken >= rate * 90, "seed {seed}: {taken} is less than the rate gives");
+        }
+    }
+}

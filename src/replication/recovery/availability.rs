@@ -1,0 +1,152 @@
+//! Checks the replica records of a tree that was just loaded against the backends themselves.
+//!
+//! A checkpoint says where the copies were when it was written. Since then a backend may have been
+//! restored from a backup, or garbage collection may have run, and some backends are unreachable.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::ControlFlow;
+
+use super::survey::{Survey, Surveyed};
+use crate::backends::Presence;
+use crate::content::inline_block;
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, Namespace, VerifyMethod};
+use crate::replication::error::ReplicationError;
+use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
+
+/// Contents per request.
+const PAGE: usize = 1000;
+/// Unreadable files that are named.
+const NAMED: usize = 100;
+
+/// A file that no reachable backend has.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+pub(crate) struct UnreadableFile {
+    pub path: String,
+    /// The unreachable backends that have it, according to the checkpoint.
+    pub backends: Vec<BackendId>,
+}
+
+/// The files, outside snapshots, that cannot be read now.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
+pub(crate) struct Unreadable {
+    pub files: u64,
+    /// How many of them each unreachable backend has.
+    pub by_backend: BTreeMap<BackendId, u64>,
+    /// The first ones.
+    pub first: Vec<UnreadableFile>,
+}
+
+/// Corrects the replica records by asking the surveyed backends for each content's root, which is
+/// stored after all blocks below it. Returns the contents that have no recorded copy and are on
+/// no backend: they never left the disk that wrote them.
+pub(crate) fn check_copies(
+    namespace: &Namespace,
+    survey: &Survey,
+    now: Timestamp,
+) -> Result<HashSet<Cid>, ReplicationError> {
+    let mut failed = BTreeSet::new();
+    let (mut after, mut unsent) = (None, HashSet::new());
+    loop {
+        let mut page = namespace.contents_page(after.as_ref(), PAGE)?;
+        let Some((last, _)) = page.last() else { return Ok(unsent) };
+        after = Some(*last);
+        page.retain(|(root, _)| inline_block(root).is_none());
+        let (mut found, mut changes) = (HashSet::new(), HashMap::<_, Vec<_>>::new());
+        for recorded in [true, false] {
+            for one in &survey.backends {
+                let wanted = |(root, record): &&(Cid, ContentRecord)| {
+                    let missing = !found.contains(root) && !record.is_here();
+                    match (recorded, record.good_copies().any(|copy| copy.backend == one.id)) {
+                        (true, true) => true,
+                        (false, false) => missing && record.refs > 0,
+                        _ => false,
+                    }
+                };
+                let roots: Vec<Cid> = page.iter().filter(wanted).map(|(root, _)| *root).collect();
+                if roots.is_empty() {
+                    continue;
+                }
+                let answers = presence(survey, one, &roots, &mut failed);
+                for (root, answer) in roots.into_iter().zip(answers) {
+                    let state = match (answer, recorded) {
+                        (Presence::Absent, true) => Some(CopyState::Lost),
+                        (Presence::Present(_), false) => Some(CopyState::Claimed),
+                        _ => None,
+                    };
+                    if answer != Presence::Absent {
+                        found.insert(root);
+                    }
+                    if let Some(state) = state {
+                        let (backend, method) = (one.id.clone(), VerifyMethod::None);
+                        let copy = CopyRecord { backend, state, at: now, method };
+                        changes.entry(root).or_default().push(copy);
+                    }
+                }
+            }
+        }
+        let never_sent = page.iter().filter(|(root, record)| {
+            record.refs > 0 && !found.contains(root) && record.good_copies().next().is_none()
+        });
+        unsent.extend(never_sent.map(|(root, _)| *root));
+        let changed: Vec<Cid> = changes.keys().copied().collect();
+        namespace.update_contents(&changed, &mut |root, record, _| {
+            for copy in changes.get(root).into_iter().flatten() {
+                record.copies.retain(|old| old.backend != copy.backend);
+                record.copies.push(copy.clone());
+            }
+        })?;
+    }
+}
+
+/// A backend that fails is added to `failed` and not asked again; its records stay as they are.
+fn presence<'s>(
+    survey: &Survey,
+    one: &'s Surveyed,
+    roots: &[Cid],
+    failed: &mut BTreeSet<&'s BackendId>,
+) -> Vec<Presence> {
+    if !failed.contains(&one.id) {
+        match survey.source(one).call(one.backend.presence(roots)) {
+            Ok(answers) => return answers,
+            Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check its copies"),
+        }
+        failed.insert(&one.id);
+    }
+    vec![Presence::Unknown; roots.len()]
+}
+
+/// Finds the files whose recorded copies are all outside `reachable`.
+pub(crate) fn unreadable(
+    namespace: &Namespace,
+    reachable: &BTreeSet<BackendId>,
+) -> Result<Unreadable, ReplicationError> {
+    let mut report = Unreadable::default();
+    let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
+    let lacking = namespace.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
+    if lacking == 0 {
+        return Ok(report);
+    }
+    let mut linked = HashSet::new();
+    namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
+        let inode = namespace.inode(entry.ino)?;
+        let root = inode.content.filter(|root| inline_block(root).is_none());
+        let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
+        let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
+        let backends: Vec<_> = record.good_copies().map(|copy| copy.backend.clone()).collect();
+        if backends.iter().any(is_reachable) || (inode.nlink > 1 && !linked.insert(entry.ino)) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        report.files += 1;
+        for id in &backends {
+            *report.by_backend.entry(id.clone()).or_default() += 1;
+        }
+        if report.first.len() < NAMED {
+            let parent = namespace.path_of(parent)?.unwrap_or_default();
+            let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
+            let path = printable_path(&[parent, b"/", name.as_bytes()].concat());
+            report.first.push(UnreadableFile { path, backends });
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(report)
+}

@@ -1,0 +1,246 @@
+//! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::availability::check_copies;
+use super::rollback::{Unsent, bring_back};
+use super::survey::{Survey, Surveyed, ranked};
+use crate::backends::{Backend, BackendSpec};
+use crate::metadata::checkpoint::{Manifest, Table, load_tables};
+use crate::metadata::{Change, Namespace};
+use crate::replication::checkpoint::checkpointer::INHERITED;
+use crate::replication::checkpoint::local_manifests::newest_local;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_prefix, volumes_on};
+use crate::replication::policy::Policy;
+use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
+use crate::types::{BackendId, Cid, VolumeId};
+
+/// Where to recover from.
+pub struct RecoverSource {
+    /// The backend.
+    pub backend: Arc<dyn Backend>,
+    /// Which volume, when several lie there.
+    pub volume: Option<VolumeId>,
+}
+
+/// What was recovered.
+#[derive(Debug, Clone)]
+pub struct Recovered {
+    /// The manifest that was loaded.
+    pub manifest: Manifest,
+    /// Its CID.
+    pub cid: Cid,
+    /// The volume's policy.
+    pub policy: Policy,
+    /// Its policies by name.
+    pub definitions: BTreeMap<String, String>,
+    /// Its backends, without secrets.
+    pub backends: Vec<BackendSpec>,
+    /// Rows loaded.
+    pub rows: u64,
+    /// Whether an inode has a policy of its own.
+    pub ruled: bool,
+    /// Newer manifests that were incomplete, with the reason.
+    pub skipped: Vec<String>,
+    /// Files whose last content had not left the lost disk.
+    pub unsent: Unsent,
+}
+
+/// For the record of events.
+impl std::fmt::Display for Recovered {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "checkpoint {}", self.manifest.sequence)?;
+        let Unsent { earlier, missing } = &self.unsent;
+        for (count, what) in
+            [(earlier.count, "with the content before"), (missing.count, "missing")]
+        {
+            if count > 0 {
+                write!(f, ", {count} files {what}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds the newest complete manifest, verifies it, and loads base and deltas
+/// into an empty tree (local copies dropped: the local disk is new). The files
+/// are kept in `checkpoints`, where the volume goes on from them.
+///
+/// # Errors
+/// `NoCheckpoint`; of the backend and the engine.
+pub fn recover(
+    source: &RecoverSource,
+    namespace: &Namespace,
+    checkpoints: &Path,
+    bridge: &Bridge,
+) -> Result<Recovered, ReplicationError> {
+    let volume = choose_volume(source, bridge)?;
+    // The backend's id in the volume is unknown, so what is found there is recorded under a
+    // placeholder, and forgotten again.
+    let only = Surveyed::read(BackendId::local(), Arc::clone(&source.backend), volume, bridge)?;
+    let survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
+    let loaded = load_newest(&survey, namespace, checkpoints, &source.backend.location())?;
+    let recovered = loaded.check(namespace, &survey)?;
+    namespace.forget_backend(&BackendId::local())?;
+    Ok(recovered)
+}
+
+/// The volumes that have checkpoints on a backend.
+pub(crate) fn volumes_on_backend(
+    backend: &Arc<dyn Backend>,
+    bridge: &Bridge,
+) -> Result<Vec<VolumeSummary>, ReplicationError> {
+    volumes_on(&Source { backend, bridge })
+}
+
+/// The volume that the user named, or the only one on the backend.
+pub(crate) fn choose_volume(
+    source: &RecoverSource,
+    bridge: &Bridge,
+) -> Result<VolumeId, ReplicationError> {
+    if let Some(volume) = source.volume {
+        return Ok(volume);
+    }
+    let reason = match volumes_on_backend(&source.backend, bridge)?.as_slice() {
+        [only] => return Ok(only.id),
+        [] => "no volume has written its metadata there".to_owned(),
+        several => {
+            let lines: Vec<String> = several.iter().map(|volume| format!("\n  {volume}")).collect();
+            format!("it holds several volumes; choose one with --volume-id:{}", lines.concat())
+        }
+    };
+    Err(ReplicationError::NoCheckpoint { location: source.backend.location(), reason })
+}
+
+/// A tree that was loaded from a checkpoint, with replica records that are not checked yet.
+pub(crate) struct Loaded {
+    pub recovered: Recovered,
+}
+
+impl Loaded {
+    /// Checks the replica records against the backends. A file whose content never reached a
+    /// backend gets its previous content back.
+    pub fn check(
+        mut self,
+        namespace: &Namespace,
+        survey: &Survey,
+    ) -> Result<Recovered, ReplicationError> {
+        let unsent = check_copies(namespace, survey, SystemClock.now())?;
+        self.recovered.unsent = bring_back(namespace, &unsent)?;
+        Ok(self.recovered)
+    }
+}
+
+/// Loads the newest head on the surveyed backends whose files are all intact on one of them.
+pub(crate) fn load_newest(
+    survey: &Survey,
+    namespace: &Namespace,
+    checkpoints: &Path,
+    location: &str,
+) -> Result<Loaded, ReplicationError> {
+    let name = |sequence: u64| format!("{}{sequence:020}", manifest_prefix(&survey.volume));
+    let (mut heads, mut failures) = (Vec::<Head>::new(), Vec::new());
+    for one in &survey.backends {
+        for (sequence, id) in &one.heads.names {
+            if heads.iter().all(|head| head.cid != *id) {
+                match Head::read(&survey.source(one), id) {
+                    Ok(head) => heads.push(head),
+                    Err(error) => failures.push((*sequence, error)),
+                }
+            }
+        }
+    }
+    let describe = |failures: &[(u64, ReplicationError)], after: u64| -> Vec<String> {
+        let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
+        newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
+    };
+    for head in ranked(heads) {
+        match head.download(&survey.sources_of(&head), checkpoints) {
+            Ok(()) => {
+                failpoint::reach("recover.fetched");
+                let mut loaded = load_head(&head, (namespace, checkpoints), false)?;
+                loaded.recovered.skipped = describe(&failures, head.manifest.sequence);
+                return Ok(loaded);
+            }
+            Err(error) => failures.push((head.manifest.sequence, error)),
+        }
+    }
+    let reason = match describe(&failures, 0) {
+        none if none.is_empty() => format!("none of volume {}", survey.volume),
+        all => all.join("; "),
+    };
+    Err(ReplicationError::NoCheckpoint { location: location.to_owned(), reason })
+}
+
+/// The newest checkpoint in a volume's own folder, if its files are all there.
+pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>, ReplicationError> {
+    let newest = newest_local(checkpoints)?.filter(|(manifest, _)| !manifest.base.files.is_empty());
+    Ok(newest.map(|(manifest, _)| Head::decode(manifest.encode()?.into())).transpose()?)
+}
+
+/// Loads a head, whose files are in `checkpoints`, into an empty tree. With `own`, this folder
+/// wrote the head, so its records of local copies stay.
+pub(crate) fn load_head(
+    head: &Head,
+    (namespace, checkpoints): (&Namespace, &Path),
+    own: bool,
+) -> Result<Loaded, ReplicationError> {
+    let manifest = Manifest::clone(&head.manifest);
+    let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
+    replace_file(&path, &head.bytes, 0o644)?;
+    // Creating the empty tree marked its root as changed.
+    namespace.clear_marks(&namespace.snapshot_rows(true, &mut |_| Ok(()))?)?;
+    if !own {
+        fs::write(checkpoints.join(INHERITED), "")?;
+    }
+    let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
+    let deltas: Vec<_> =
+        manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
+    let mut ruled = false;
+    let tree = || {
+        let rows = load_tables(&base, &deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs])?;
+        namespace.load_rows(&mut rows.inspect(|row| {
+            ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
+        }))
+    };
+    let contents = || {
+        let rows = load_tables(&base, &deltas, &[Table::Contents])?;
+        namespace.load_in_bulk(&mut rows.map(|mut row| {
+            if let Ok(Change::Content(_, Some(record))) = &mut row {
+                record.copies.retain(|copy| own || !copy.backend.is_local());
+            }
+            row
+        }))
+    };
+    let loaded = side_by_side(tree, contents)?;
+    let count = loaded.0? + loaded.1?;
+    failpoint::reach("recover.loaded");
+    LocalHistory::of(&manifest).store(namespace)?;
+    namespace.note_checkpoint(manifest.sequence)?;
+    let policy =
+        manifest.policy.parse().map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;
+    let backends = manifest
+        .backends
+        .iter()
+        .filter_map(|(id, url)| Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }))
+        .map(|spec| spec.without_auth())
+        .collect();
+    let definitions = manifest.policies.clone();
+    let recovered = Recovered {
+        cid: head.cid,
+        policy,
+        definitions,
+        backends,
+        rows: count,
+        ruled,
+        skipped: Vec::new(),
+        manifest,
+        unsent: Unsent::default(),
+    };
+    Ok(Loaded { recovered })
+}

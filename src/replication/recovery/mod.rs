@@ -1,0 +1,6 @@
+//! Rebuilds a volume's metadata from the checkpoints on its backends.
+
+pub(super) mod availability;
+pub(super) mod load;
+pub(super) mod rollback;
+pub(super) mod survey;

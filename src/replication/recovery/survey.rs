@@ -1,0 +1,185 @@
+//! Reads a volume's claims and heads from all its backends before a session starts, and copies
+//! nothing. The caller decides from the result whether to refuse, fast-forward or go on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::backends::Backend;
+use crate::replication::checkpoint::transfer::Source;
+use crate::replication::error::ReplicationError;
+use crate::replication::history::{Head, Heads, Version};
+use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
+use crate::runtime::{Bridge, Shutdown, in_parallel, within};
+use crate::types::{BackendId, VolumeId};
+
+/// What one backend holds of the volume.
+#[derive(Clone)]
+pub(crate) struct Surveyed {
+    pub id: BackendId,
+    pub backend: Arc<dyn Backend>,
+    pub claims: Claims,
+    pub heads: Heads,
+}
+
+impl Surveyed {
+    pub fn read(
+        id: BackendId,
+        backend: Arc<dyn Backend>,
+        volume: VolumeId,
+        bridge: &Bridge,
+    ) -> Result<Self, ReplicationError> {
+        let source = Source { backend: &backend, bridge };
+        let (claims, heads) = (Claims::read(&source, &volume)?, Heads::read(&source, &volume)?);
+        Ok(Self { id, backend, claims, heads })
+    }
+}
+
+/// The backends that answered.
+#[derive(Clone)]
+pub(crate) struct Survey {
+    pub volume: VolumeId,
+    pub bridge: Bridge,
+    pub backends: Vec<Surveyed>,
+}
+
+impl Survey {
+    /// Leaves out, with a warning, the backends that fail or are too slow.
+    pub fn run(
+        volume: VolumeId,
+        backends: &[(BackendId, Arc<dyn Backend>)],
+        bridge: &Bridge,
+        deadline: Duration,
+    ) -> Self {
+        let survey = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
+            let (id, backend, bridge) = (id.clone(), Arc::clone(backend), bridge.clone());
+            let name = id.clone();
+            let read = move || Surveyed::read(id, backend, volume, &bridge);
+            let error = match within(deadline, read) {
+                Ok(Some(Ok(surveyed))) => return Some(surveyed),
+                Ok(Some(Err(error))) => error.to_string(),
+                Ok(None) => format!("no answer within {deadline:?}"),
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(backend = %name, error, "cannot read the volume's checkpoints");
+            None
+        };
+        let backends = in_parallel(backends, survey).into_iter().flatten().collect();
+        Self { volume, bridge: bridge.clone(), backends }
+    }
+
+    pub(crate) fn source<'s>(&'s self, one: &'s Surveyed) -> Source<'s> {
+        Source { backend: &one.backend, bridge: &self.bridge }
+    }
+
+    /// All backends, those with `head` as their newest first.
+    pub fn sources_of(&self, head: &Head) -> Vec<Source<'_>> {
+        let mut all: Vec<&Surveyed> = self.backends.iter().collect();
+        all.sort_by_key(|one| one.heads.names.iter().all(|(_, id)| *id != head.cid));
+        all.into_iter().map(|one| self.source(one)).collect()
+    }
+
+    /// The newest head of each backend, the best first.
+    pub fn heads(&self) -> Vec<Head> {
+        ranked(self.backends.iter().filter_map(|one| one.heads.newest.clone()).collect())
+    }
+
+    /// The records of the sessions that own the backends, the latest first.
+    pub fn owners(&self) -> Vec<OwnerRecord> {
+        let read = |one: &Surveyed| {
+            let record = OwnerRecord::read(&self.source(one), one.claims.highest()?);
+            record.unwrap_or_else(|error| {
+                tracing::warn!(%error, backend = %one.id, "cannot read the owner's record");
+                None
+            })
+        };
+        let mut owners: Vec<_> = in_parallel(&self.backends, read).into_iter().flatten().collect();
+        owners.sort_by_key(|record| std::cmp::Reverse(record.updated));
+        owners
+    }
+
+    fn writable_claims(&self) -> Vec<(&Surveyed, &Claim)> {
+        let writable = self.backends.iter().filter(|one| !one.backend.capabilities().read_only);
+        writable.filter_map(|one| Some((one, one.claims.highest()?))).collect()
+    }
+
+    /// Takes the backends from sessions of other folders, unless one of them is running: that one
+    /// is returned. `own_sessions` were started from this folder. Afterwards the heads are final,
+    /// because the previous owner can no longer acknowledge anything.
+    pub fn take_ownership(
+        &mut self,
+        ownership: &Ownership,
+        own_sessions: &[String],
+        waiting: &(dyn Fn(&OwnerRecord, Duration) + Sync),
+        deadline: Duration,
+    ) -> Result<Takeover, ReplicationError> {
+        let claims = self.writable_claims();
+        let check = |(one, claim): &(&Surveyed, &Claim)| {
+            let wait = (&Shutdown::default(), waiting as &dyn Fn(&_, _));
+            ownership.live_owner(&self.source(one), claim, own_sessions, wait)
+        };
+        let mut dead = Vec::new();
+        for ((one, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
+            match owner {
+                Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
+                Ok(None) => dead.push((*one, *claim)),
+                // The backend's publisher asks again before it claims.
+                Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check the owner"),
+            }
+        }
+        dead.iter().for_each(|(_, claim)| ownership.supersede(claim));
+        let abandoned = |(one, claim): &(&Surveyed, &Claim)| {
+            let record = OwnerRecord::read(&self.source(one), claim);
+            !own_sessions.contains(&claim.session)
+                && record.is_ok_and(|record| record.is_some_and(|record| !record.released))
+        };
+        dead.retain(abandoned);
+        if dead.is_empty() {
+            return Ok(Takeover::Unowned);
+        }
+        let acquire = |(one, _): &(&Surveyed, &Claim)| {
+            ownership.acquire(&one.id, &self.source(one), &one.claims)
+        };
+        for ((one, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
+            match result {
+                Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
+                Err(error) => {
+                    tracing::warn!(%error, backend = %one.id, "cannot claim the backend yet");
+                }
+                Ok(()) => {}
+            }
+        }
+        let backends: Vec<_> =
+            self.backends.iter().map(|one| (one.id.clone(), Arc::clone(&one.backend))).collect();
+        *self = Self::run(self.volume, &backends, &self.bridge, deadline);
+        Ok(Takeover::Taken)
+    }
+}
+
+/// The outcome of [`Survey::take_ownership`].
+pub(crate) enum Takeover {
+    /// No other folder had an open claim.
+    Unowned,
+    /// Another folder's session was fenced. It may still have an upload in flight.
+    Taken,
+    /// This owner is running.
+    Refused(Box<OwnerRecord>),
+}
+
+/// Orders heads so that each comes before its ancestors, and diverged ones latest first.
+pub(crate) fn ranked(mut heads: Vec<Head>) -> Vec<Head> {
+    heads.sort_by_key(|head| (head.manifest.created, head.manifest.sequence, head.cid));
+    heads.dedup_by_key(|head| head.cid);
+    let mut ordered = Vec::with_capacity(heads.len());
+    while !heads.is_empty() {
+        let is_tip = |head: &Head| {
+            let version = Version::of(&head.manifest);
+            !heads.iter().any(|other| {
+                other.manifest.sequence > version.sequence
+                    && version.is_in(&other.manifest.versions)
+            })
+        };
+        // The head with the highest sequence is always a tip.
+        ordered.push(heads.remove(heads.iter().rposition(is_tip).unwrap_or(0)));
+    }
+    ordered
+}

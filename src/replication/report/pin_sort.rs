@@ -1,0 +1,88 @@
+//! Lists of pins by size and by age.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use super::pins::{PinQuery, ShownPins};
+use crate::metadata::{ContentRecord, PinOrder, PinRow};
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::Moment;
+use crate::replication::replicator::Replicator;
+
+/// Pins that are sorted here at most, where another index finds them all.
+const FEW: usize = 4096;
+
+/// What a list of pins is sorted by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PinSort {
+    /// The largest first.
+    Size,
+    /// The oldest first.
+    Age,
+}
+
+impl FromStr for PinSort {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "size" => Ok(Self::Size),
+            "age" => Ok(Self::Age),
+            _ => Err(format!("`{text}` is nothing that pins are sorted by: write size or age")),
+        }
+    }
+}
+
+impl PinSort {
+    /// The index that has what `query` asks for in this order.
+    pub(crate) fn order(self, query: &PinQuery) -> PinOrder {
+        let least = query.min_size.unwrap_or(0);
+        let since = query.since_s.unwrap_or(i64::MIN);
+        match self {
+            Self::Size => PinOrder::BySize(least..=query.max_size.unwrap_or(u64::MAX)),
+            Self::Age => PinOrder::ByAge(since..=query.until_s.unwrap_or(i64::MAX)),
+        }
+    }
+}
+
+impl Replicator {
+    /// The page of a sorted list whose pins are few by another index: all are looked at, so that
+    /// the page is full where most of the volume is not asked for. `None` where they are many.
+    pub(crate) fn sort_few(
+        &self,
+        query: &PinQuery,
+        (by, limit): (&PinOrder, usize),
+        moment: &Moment<'_>,
+    ) -> Result<Option<ShownPins>, ReplicationError> {
+        let found = query.found_by();
+        if matches!(found, PinOrder::At(_)) || found == PinOrder::all() {
+            return Ok(None);
+        }
+        let mut first: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
+        let mut wanted = |_: &_, record: &ContentRecord| query.may_match(record, moment);
+        let namespace = &self.core.namespace;
+        let page = namespace.pins_page(&found, None, (FEW, FEW), &mut wanted)?;
+        if page.next.is_some() {
+            return Ok(None);
+        }
+        for pin in page.pins {
+            let Some(key) = by.key_of(&pin.root, &pin.record) else { continue };
+            if query.after.as_ref().is_none_or(|after| key > *after) {
+                first.insert(key, pin);
+            }
+        }
+        let mut list = ShownPins { examined: page.examined, ..ShownPins::default() };
+        let mut rows = first.into_iter();
+        while list.pins.len() < limit {
+            let part: Vec<_> = rows.by_ref().take(limit - list.pins.len()).collect();
+            let Some((last, _)) = part.last() else { break };
+            list.next = Some(last.clone());
+            let part: Vec<_> = part.into_iter().map(|(_, pin)| (pin.root, pin.record)).collect();
+            list.pins.extend(self.show_pins(&part)?.into_iter().filter(|pin| query.matches(pin)));
+        }
+        if rows.len() == 0 {
+            list.next = None;
+        }
+        Ok(Some(list))
+    }
+}

@@ -1,0 +1,6 @@
+//! Verifies replicas in the background, by reading them back in full or by auditing a sample.
+
+pub(super) mod audit;
+mod summary;
+pub(super) mod suspects;
+pub(super) mod verifier;

@@ -1,0 +1,109 @@
+//! Waits for the copies of a policy's level.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::replication::error::ReplicationError;
+use crate::replication::machine::{LevelProgress, Places, is_aged};
+use crate::replication::policy::{OnDegraded, Policy, WriteResult};
+use crate::replication::shared::Core;
+use crate::types::{BackendId, Cid};
+
+/// How often places are looked at: one that goes down wakes nobody.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// See [`super::Replicator::level`].
+pub(crate) async fn wait(
+    core: Arc<Core>,
+    root: Cid,
+    policy: Policy,
+) -> Result<WriteResult, ReplicationError> {
+    let start = Instant::now();
+    // Taken before the look, so that a change in between is seen.
+    let mut changes = core.waiters.of(&root).watch();
+    let mut looks = 1u32;
+    loop {
+        core.registry.refuse_if_fenced()?;
+        let record = core.namespace.content(&root)?;
+        let Some(mut record) = record.filter(|record| record.refs > 0) else {
+            // Unlinked or replaced meanwhile: nobody is left to wait for it.
+            return Ok(WriteResult::TargetAchieved);
+        };
+        // What nobody looked at for long stands for nothing before it was audited.
+        let (age, now) = (core.machine.options().dedup_proof, core.clock.now());
+        let all = record.copies.len();
+        record.copies.retain(|copy| !is_aged(copy, age, now));
+        let aged = record.copies.len() < all;
+        {
+            let places = core.registry.places();
+            let LevelProgress { have, want, held, reachable, .. } =
+                LevelProgress::of(Some(&record), &policy, &places);
+            if have >= want {
+                return Ok(if held >= usize::from(policy.target) {
+                    WriteResult::TargetAchieved
+                } else {
+                    WriteResult::QuorumAchieved
+                });
+            }
+            let no_place =
+                reachable < want && (have >= reachable || policy.on_degraded == OnDegraded::Fail);
+            let row = core.namespace.queue_row(&root)?;
+            let cancelled = row.is_some_and(|row| core.machine.is_cancelled(&row));
+            let never = cancelled || core.registry.write_refusal().is_some();
+            let late = never || start.elapsed() >= core.options.level_deadline;
+            if no_place || late || core.is_stopped() {
+                core.registry.refuse_if_fenced()?;
+                return degraded(&core, &policy, (have, want), (no_place, &places));
+            }
+        }
+        if looks.is_power_of_two() && (aged || looks == 1) {
+            // Who waits does not wait for the end of a pause, too. An audit that failed
+            // is tried again.
+            core.machine.lanes().lock().hurry(&root);
+            core.ask_for(&[root]);
+            core.wake_workers();
+        }
+        looks += 1;
+        changes.changed(LOOK).await;
+    }
+}
+
+fn degraded(
+    core: &Core,
+    policy: &Policy,
+    (have, want): (usize, usize),
+    (no_place, places): (bool, &Places),
+) -> Result<WriteResult, ReplicationError> {
+    match policy.on_degraded {
+        OnDegraded::Queue if have > usize::from(!places.is_local_cache()) => {
+            Ok(WriteResult::BelowQuorum)
+        }
+        OnDegraded::Queue => Ok(WriteResult::NoReplication),
+        OnDegraded::Fail if core.is_stopped() => Err(ReplicationError::ShuttingDown),
+        OnDegraded::Fail => {
+            let reason = if no_place {
+                let why = why(core, places);
+                format!("too few backends in distinct failure domains are in reach ({why})")
+            } else {
+                "the backends are too slow".to_owned()
+            };
+            Err(ReplicationError::BelowLevel { have, want, reason })
+        }
+    }
+}
+
+/// Why each backend takes no copy.
+fn why(core: &Core, places: &Places) -> String {
+    let domain = places.domain_of(&BackendId::local());
+    let mut reasons = vec![format!("local: {}", domain.unwrap_or("a cache, which is no copy"))];
+    for status in core.registry.statuses() {
+        reasons.push(match status.last_error.as_str() {
+            _ if places.get(&status.id).is_some_and(|place| place.paused) => {
+                format!("{}: paused (`cairn queue resume`)", status.id)
+            }
+            "" => format!("{}: {}", status.id, status.domain),
+            error => format!("{}: {error}", status.id),
+        });
+    }
+    reasons.join("; ")
+}

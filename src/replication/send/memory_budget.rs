@@ -1,0 +1,75 @@
+//! Memory for what is on its way to backends, shared out among the workers.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Loans at a time: half of all the bytes, in two.
+const LOANS: usize = 2;
+
+/// Half of the bytes are every worker's in equal parts, for small contents; the rest is
+/// lent to who sends a large one, which fills a disk or a line only with several puts
+/// under way: in two parts, or as one where there is one place only.
+#[derive(Debug)]
+pub(crate) struct Room {
+    bytes: usize,
+    /// Parts that nobody has.
+    free: AtomicUsize,
+}
+
+/// A worker's part, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Share<'r> {
+    /// Bytes that it may hold.
+    pub bytes: usize,
+    lent: usize,
+    free: &'r AtomicUsize,
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.free.fetch_add(self.lent, Ordering::AcqRel);
+    }
+}
+
+impl Room {
+    pub fn new(bytes: usize) -> Self {
+        Self { bytes, free: AtomicUsize::new(LOANS) }
+    }
+
+    /// The part of one of so many workers of each of so many places, with a loan for a large
+    /// content if one is free.
+    pub fn share(&self, (places, workers): (usize, usize), large: bool) -> Share<'_> {
+        let own = self.bytes / 2 / (places * workers).max(1);
+        let wanted = if large { LOANS.div_ceil(places.max(1)) } else { 0 };
+        let take = |free: usize| Some(free - free.min(wanted));
+        let free = self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
+        let lent = free.map_or(0, |free| free.min(wanted));
+        Share { bytes: own + self.bytes / 2 / LOANS * lent, lent, free: &self.free }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_shares_together_are_no_more_than_there_is_and_loans_come_back() {
+        let room = Room::new(48 << 20);
+        let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share((3, 4), true)).collect();
+        let all: usize = shares.iter().map(|share| share.bytes).sum();
+        assert_eq!(all, 48 << 20);
+        let large: Vec<usize> = shares.iter().map(|share| share.bytes >> 20).collect();
+        assert_eq!(large, [14, 14, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
+        shares.remove(0);
+        assert_eq!(room.share((3, 4), false).bytes, 2 << 20, "small ones leave it");
+        let again = room.share((3, 4), true);
+        assert_eq!(again.bytes, 14 << 20);
+        drop((again, shares));
+        assert_eq!(room.free.load(Ordering::Acquire), LOANS);
+        let shares = [room.share((1, 4), true), room.share((1, 4), true)];
+        assert_eq!(
+            shares.map(|share| share.bytes >> 20),
+            [30, 6],
+            "one place has no other beside it"
+        );
+    }
+}

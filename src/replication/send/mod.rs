@@ -1,0 +1,10 @@
+//! Uploads contents to the backends, and lets writers wait for the resulting replicas.
+
+pub(super) mod acknowledge;
+pub(super) mod complete_nodes;
+pub(super) mod executor;
+pub(super) mod memory_budget;
+pub(super) mod sender;
+pub(super) mod streaming;
+pub(super) mod throttle;
+pub(super) mod waiters;

@@ -1,0 +1,554 @@
+//! Sends contents to one backend, children before parents.
+//!
+//! Blocks gather in a batch, many contents in one; full batches are put while
+//! the next one is read. Order: a node goes into a batch that is put after all with
+//! something below it are there, and `put_many` keeps the order within a batch, so a
+//! backend never holds a node without what it links to, wherever the work is cut off.
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::task::{JoinError, JoinSet};
+
+use super::complete_nodes::Below;
+use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
+use crate::content::{ContentError, Node, inline_block, parse_node, walk_post_order};
+use crate::replication::backend::calls::Calls;
+use crate::replication::error::ReplicationError;
+use crate::replication::fetch::fetcher::Fetcher;
+use crate::types::{Block, Cid, cid};
+
+/// Bytes of blocks in one put. Each of a lane's workers has at most
+/// `in_flight` of these and one that is being filled.
+pub(crate) const BATCH_BYTES: usize = 4 << 20;
+
+/// Blocks that a backend is asked for at a time: the next ones while others are on their way.
+const LOOK: usize = 128;
+/// Blocks that are remembered as sent; what is forgotten is sent again.
+const REMEMBERED: usize = 65_536;
+
+/// Leaves that are read while they are sent go together in so many, or so many bytes.
+const LATE: usize = 128;
+const LATE_BYTES: u64 = 128 << 20;
+/// Such calls at a time: each has some blocks in memory.
+const LATE_AT_ONCE: usize = 2;
+
+/// One backend's end of the pipe, on a thread of its own.
+pub(crate) struct Sender<'s> {
+    backend: &'s Arc<dyn Backend>,
+    calls: &'s Calls,
+    fetcher: &'s Arc<Fetcher>,
+    below: &'s Below<'s>,
+    batch: Vec<Block>,
+    /// Leaves that go before `batch`, with their lengths.
+    late: Vec<(Cid, u64)>,
+    source: Arc<Here>,
+    /// What was given to `batch` and `late`.
+    pushed: HashSet<Cid>,
+    bytes: usize,
+    batch_blocks: usize,
+    batch_bytes: usize,
+    /// Of `batch`; each has a higher one than those before.
+    number: u64,
+    in_flight: JoinSet<(u64, Result<(), BackendError>)>,
+    /// Their numbers.
+    under_way: BTreeSet<u64>,
+    most_in_flight: usize,
+    /// Nodes, in order, and their bytes.
+    waiting: VecDeque<Waiting>,
+    waiting_bytes: usize,
+    /// A node that waited is in `batch`.
+    released: bool,
+    /// Nodes that are whole once this batch and all before it are there.
+    walked: VecDeque<(u64, Cid)>,
+}
+
+/// Reads leaves when their turn comes. Why one cannot be read is kept: the place did nothing
+/// wrong.
+struct Here {
+    fetcher: Arc<Fetcher>,
+    failure: Mutex<Option<ReplicationError>>,
+}
+
+impl Source for Here {
+    fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
+        self.fetcher.block(id).map_err(|error| {
+            let message = format!("a block cannot be read here: {error}");
+            self.failure.lock().get_or_insert(error);
+            BackendError::new(ErrorKind::Invalid, message)
+        })
+    }
+}
+
+/// A node that goes when what is below it is there.
+struct Waiting {
+    /// That is in this batch, or in earlier ones.
+    below: u64,
+    cid: Cid,
+    /// `None`: the node itself is there already.
+    data: Option<Bytes>,
+}
+
+/// What a look at all blocks of a copy found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// All are there, and match their hashes.
+    Good,
+    /// All are there by the place's word; those that were read match their hashes.
+    Sound,
+    /// A block does not match its hash.
+    Wrong,
+    /// A block is not there.
+    Missing,
+}
+
+pub(crate) fn stopped() -> ContentError {
+    ContentError::Io(std::io::Error::other("stopped"))
+}
+
+/// The error that a callback kept, or the walk's own.
+fn outcome(
+    kept: Option<ReplicationError>,
+    walked: Result<(), ContentError>,
+) -> Result<(), ReplicationError> {
+    match (kept, walked) {
+        (Some(error), _) => Err(error),
+        (None, walked) => walked.map_err(|e| ReplicationError::Io(std::io::Error::other(e))),
+    }
+}
+
+impl<'s> Sender<'s> {
+    pub fn new(
+        backend: &'s Arc<dyn Backend>,
+        calls: &'s Calls,
+        fetcher: &'s Arc<Fetcher>,
+        below: &'s Below<'s>,
+        (most_in_flight, batch_bytes): (usize, usize),
+    ) -> Self {
+        // A place of single objects syncs each: more puts at a time bring more
+        // than longer ones. A place of archives writes each put as one, or keeps it as one.
+        let batch_blocks = match backend.capabilities().layout {
+            Layout::Blocks => 16,
+            Layout::Packs | Layout::Batches => 1024,
+        };
+        Self {
+            backend,
+            calls,
+            fetcher,
+            below,
+            batch: Vec::new(),
+            late: Vec::new(),
+            source: Arc::new(Here { fetcher: Arc::clone(fetcher), failure: Mutex::default() }),
+            pushed: HashSet::new(),
+            bytes: 0,
+            batch_blocks,
+            batch_bytes,
+            number: 1,
+            in_flight: JoinSet::new(),
+            under_way: BTreeSet::new(),
+            most_in_flight: most_in_flight.max(1),
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            released: false,
+            walked: VecDeque::new(),
+        }
+    }
+
+    /// Adds a content. It is there only when [`Sender::finish`] said so. After
+    /// an error nothing of it but children of nodes is sent.
+    pub fn add(&mut self, root: &Cid) -> Result<(), ReplicationError> {
+        if inline_block(root).is_some() {
+            return Ok(());
+        }
+        if root.codec() == cid::RAW {
+            let data = self.fetcher.block(root)?;
+            return self.push(Block { cid: *root, data });
+        }
+        self.add_dag(root)
+    }
+
+    /// Walks a DAG, pruned where the backend already holds a leaf of the right length,
+    /// or a node that was found whole not long ago; below other nodes that are there,
+    /// what is missing is sent.
+    fn add_dag(&mut self, root: &Cid) -> Result<(), ReplicationError> {
+        let (calls, backend, fetcher) = (self.calls, self.backend, self.fetcher);
+        let below = self.below;
+        let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
+        let failure = RefCell::new(None);
+        let fail = |error: ReplicationError| {
+            *failure.borrow_mut() = Some(error);
+            stopped()
+        };
+        // Answers for the children of nodes on the path, and those that are to be asked for.
+        let there: RefCell<HashMap<Cid, bool>> = RefCell::default();
+        let ahead: RefCell<VecDeque<(Cid, Option<u64>)>> = RefCell::default();
+        // Those that are read while they are sent.
+        let late: RefCell<HashMap<Cid, u64>> = RefCell::default();
+        let late_from = backend.leaves_from().unwrap_or(u64::MAX);
+        let look = |wanted: &[(Cid, Option<u64>)]| {
+            // A sparse file's node links to one leaf of zeros a thousand times.
+            let mut asked = HashSet::new();
+            let wanted: Vec<_> = wanted.iter().filter(|(id, _)| asked.insert(*id)).collect();
+            let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
+            let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
+            let ask = |cids: &[Cid]| calls.wait(backend.presence(cids)).map_err(fail);
+            // Leaves go in their order: where the ends of a run are missing, so is the rest.
+            let found = match cids.as_slice() {
+                [first, _, .., last]
+                    if wanted.iter().all(|(_, len)| is_late(len))
+                        && ask(&[*first, *last])? == [Presence::Absent; 2] =>
+                {
+                    vec![Presence::Absent; cids.len()]
+                }
+                all => ask(all)?,
+            };
+            let mut there = there.borrow_mut();
+            for ((id, len), presence) in wanted.iter().zip(found) {
+                let held =
+                    matches!(presence, Presence::Present(n) if len.is_none_or(|len| len == n));
+                there.insert(*id, held);
+                if let Some(len) = len.filter(|len| *len >= late_from)
+                    && presence == Presence::Absent
+                {
+                    late.borrow_mut().insert(*id, len);
+                }
+            }
+            Ok::<(), ContentError>(())
+        };
+        let holds = |id: &Cid| {
+            if let Some(held) = there.borrow_mut().remove(id) {
+                return Ok(held);
+            }
+            let mut wanted: Vec<_> = {
+                let mut ahead = ahead.borrow_mut();
+                let many = ahead.len().min(LOOK);
+                ahead.drain(..many).collect()
+            };
+            if !wanted.iter().any(|(next, _)| next == id) {
+                wanted.push((*id, None));
+            }
+            look(&wanted)?;
+            Ok::<bool, ContentError>(there.borrow_mut().remove(id).unwrap_or(false))
+        };
+        let sender = RefCell::new(self);
+        let walked = walk_post_order(
+            root,
+            &mut |id| {
+                let held = holds(id)?;
+                if held && id.codec() != cid::RAW && !below.is_whole(id) {
+                    held_nodes.borrow_mut().insert(*id);
+                    return Ok(true);
+                }
+                Ok(!held)
+            },
+            &mut |id| {
+                if late.borrow().contains_key(id) {
+                    return Ok(Bytes::new());
+                }
+                let data = fetcher.block(id).map_err(fail)?;
+                if id.codec() == cid::DAG_PB {
+                    let mut ahead = ahead.borrow_mut();
+                    let next = children(&parse_node(id, &data)?).into_iter().rev();
+                    next.for_each(|child| ahead.push_front(child));
+                }
+                Ok(data)
+            },
+            &mut |id, data| {
+                let mut sender = sender.borrow_mut();
+                if let Some(len) = late.borrow_mut().remove(id) {
+                    return sender.push_late(*id, len).map_err(fail);
+                }
+                let held = held_nodes.borrow_mut().remove(id);
+                // Some profiles have leaves that are nodes, too.
+                if !held && (id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty())
+                {
+                    return sender.push(Block { cid: *id, data: data.clone() }).map_err(fail);
+                }
+                sender.node(id, (!held).then(|| data.clone())).map_err(fail)
+            },
+        );
+        outcome(failure.into_inner(), walked)
+    }
+
+    /// A node, after all that is below it; without its data when it is there.
+    fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<(), ReplicationError> {
+        if data.is_some() && !self.pushed.insert(*id) {
+            return Ok(());
+        }
+        self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
+        self.waiting.push_back(Waiting { below: self.number, cid: *id, data });
+        self.release()?;
+        while self.waiting_bytes > self.batch_bytes {
+            self.flush()?;
+            self.drain()?;
+            self.release()?;
+        }
+        Ok(())
+    }
+
+    /// Gives nodes to the batch whose children are there, or before them in it.
+    fn release(&mut self) -> Result<(), ReplicationError> {
+        let is_due = |next: &Waiting, under_way: &BTreeSet<u64>| {
+            under_way.first().is_none_or(|first| *first > next.below)
+        };
+        while let Some(next) = self.waiting.pop_front_if(|next| is_due(next, &self.under_way)) {
+            // Nothing of this batch is below one that finds it empty.
+            let last = self.number - u64::from(next.data.is_none() && self.is_empty());
+            self.walked.push_back((last, next.cid));
+            if let Some(data) = next.data {
+                self.waiting_bytes -= data.len();
+                self.released = true;
+                self.gather(Block { cid: next.cid, data })?;
+            }
+        }
+        self.settle();
+        Ok(())
+    }
+
+    /// Tells of nodes that are whole as soon as that is durable: what fails later goes on
+    /// from there.
+    fn settle(&mut self) {
+        let open = self.under_way.first().copied().unwrap_or(self.number);
+        let done = self.walked.partition_point(|(last, _)| *last < open);
+        let nodes: Vec<Cid> = self.walked.drain(..done).map(|(_, id)| id).collect();
+        self.below.note(&nodes);
+    }
+
+    /// Whether a leaf was not given to this sender, as far as is remembered.
+    fn is_new(&mut self, id: &Cid) -> bool {
+        if self.pushed.len() >= REMEMBERED {
+            self.pushed.clear();
+        }
+        self.pushed.insert(*id)
+    }
+
+    fn push(&mut self, block: Block) -> Result<(), ReplicationError> {
+        if self.is_new(&block.cid) { self.gather(block) } else { Ok(()) }
+    }
+
+    fn push_late(&mut self, id: Cid, len: u64) -> Result<(), ReplicationError> {
+        if !self.is_new(&id) {
+            return Ok(());
+        }
+        self.late.push((id, len));
+        let bytes: u64 = self.late.iter().map(|(_, len)| len).sum();
+        if self.late.len() >= LATE || bytes >= LATE_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    /// Whether nothing is gathered.
+    fn is_empty(&self) -> bool {
+        self.batch.is_empty() && self.late.is_empty()
+    }
+
+    /// Puts what is gathered: leaves, then what may link to them.
+    fn put(&mut self) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
+        let (batch, late) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.late));
+        self.bytes = 0;
+        let source = Arc::clone(&self.source);
+        let (backend, late) = (Arc::clone(self.backend), Leaves::new(late, source));
+        async move {
+            if !late.rows().is_empty() {
+                backend.put_leaves(&late).await?;
+            }
+            if batch.is_empty() { Ok(()) } else { backend.put_many(&batch).await }
+        }
+    }
+
+    /// Why something could not be read here that was to be sent.
+    pub fn fault(&self) -> Option<ReplicationError> {
+        self.source.failure.lock().take()
+    }
+
+    fn gather(&mut self, block: Block) -> Result<(), ReplicationError> {
+        self.bytes += block.data.len();
+        self.batch.push(block);
+        if self.bytes >= self.batch_bytes || self.batch.len() >= self.batch_blocks {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Begins to put what is gathered; waits only for a place in flight.
+    fn flush(&mut self) -> Result<(), ReplicationError> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        let most = if self.late.is_empty() { self.most_in_flight } else { LATE_AT_ONCE };
+        let put = self.put();
+        let number = self.number;
+        self.number += 1;
+        if std::mem::take(&mut self.released) {
+            // What waits may link to a node in it.
+            self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
+        }
+        let (in_flight, under_way) = (&mut self.in_flight, &mut self.under_way);
+        self.calls.wait(async move {
+            while in_flight.len() >= most {
+                landed(in_flight.join_next().await, under_way)?;
+            }
+            while let Some(done) = in_flight.try_join_next() {
+                landed(Some(done), under_way)?;
+            }
+            under_way.insert(number);
+            in_flight.spawn(async move { (number, put.await) });
+            Ok(())
+        })
+    }
+
+    /// Waits for all puts in flight.
+    fn drain(&mut self) -> Result<(), ReplicationError> {
+        let (in_flight, under_way) = (&mut self.in_flight, &mut self.under_way);
+        self.calls.wait(async move {
+            while !in_flight.is_empty() {
+                landed(in_flight.join_next().await, under_way)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns when all that was added is durable there.
+    pub fn finish(&mut self) -> Result<(), ReplicationError> {
+        loop {
+            self.release()?;
+            if self.in_flight.is_empty() && self.waiting.is_empty() {
+                break;
+            }
+            self.flush()?;
+            self.drain()?;
+        }
+        self.released = false;
+        if !self.is_empty() {
+            let put = self.put();
+            self.calls.wait(put)?;
+        }
+        let nodes: Vec<Cid> = self.walked.drain(..).map(|(_, id)| id).collect();
+        self.below.note(&nodes);
+        Ok(())
+    }
+
+    /// Replaces every wrong or missing block of a content at the backend. A put
+    /// alone would not: a block of the right length counts as there. Nothing is
+    /// deleted on the word of a call that failed.
+    pub fn repair(&self, root: &Cid) -> Result<(), ReplicationError> {
+        let failure = RefCell::new(None);
+        let fail = |error: ReplicationError| {
+            *failure.borrow_mut() = Some(error);
+            stopped()
+        };
+        let walked = walk_post_order(
+            root,
+            &mut |_| Ok(true),
+            &mut |id| self.fetcher.block(id).map_err(fail),
+            &mut |id, data| {
+                match self.look(id).map_err(fail)? {
+                    Found::Good | Found::Sound => return Ok(()),
+                    Found::Wrong => self.calls.wait(self.backend.delete(id)).map_err(fail)?,
+                    Found::Missing => {}
+                }
+                let block = Block { cid: *id, data: data.clone() };
+                self.calls.wait(self.backend.put(&block)).map_err(fail)
+            },
+        );
+        outcome(failure.into_inner(), walked)
+    }
+
+    fn look(&self, id: &Cid) -> Result<Found, ReplicationError> {
+        match self.calls.wait(self.backend.get(id, None)) {
+            Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => Ok(Found::Good),
+            Ok(_) => Ok(Found::Wrong),
+            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
+                Ok(Found::Missing)
+            }
+            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => Ok(Found::Wrong),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+type Put = Result<(u64, Result<(), BackendError>), JoinError>;
+
+fn landed(put: Option<Put>, under_way: &mut BTreeSet<u64>) -> Result<(), BackendError> {
+    match put {
+        None => Ok(()),
+        Some(Ok((number, result))) => {
+            // What failed never counts as there.
+            result?;
+            under_way.remove(&number);
+            Ok(())
+        }
+        Some(Err(cut)) => {
+            Err(BackendError::new(ErrorKind::Other, format!("a put was cut off: {cut}")))
+        }
+    }
+}
+
+/// A node's children, with the length of the block where the node says it.
+pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
+    let outside = |id: &Cid| inline_block(id).is_none();
+    match node {
+        Node::File { links, .. } => links
+            .iter()
+            .filter(|link| outside(&link.cid))
+            .map(|link| (link.cid, (link.cid.codec() == cid::RAW).then_some(link.size)))
+            .collect(),
+        other => other.children().into_iter().filter(outside).map(|id| (id, None)).collect(),
+    }
+}
+
+/// Blocks that a walk met already: a sparse file links to one leaf of zeros a
+/// million times. Bounded: what is forgotten is read again.
+#[derive(Debug, Default)]
+pub(crate) struct Met(HashSet<Cid>);
+
+impl Met {
+    /// Whether it is new.
+    pub fn first(&mut self, id: &Cid) -> bool {
+        if self.0.len() >= 65_536 {
+            self.0.clear();
+        }
+        self.0.insert(*id)
+    }
+}
+
+/// Reads a content back from a backend and hashes every block. The second part
+/// of the answer is the number of bytes read.
+pub(crate) fn read_back(
+    backend: &Arc<dyn Backend>,
+    calls: &Calls,
+    root: &Cid,
+) -> Result<(Found, u64), ReplicationError> {
+    let failure = RefCell::new(None);
+    let (mut bytes, mut met) = (0, Met::default());
+    let walked = walk_post_order(
+        root,
+        &mut |id| Ok(met.first(id)),
+        &mut |id| match calls.wait(backend.get(id, None)) {
+            Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
+                bytes += data.len() as u64;
+                Ok(data)
+            }
+            Ok(_) => Err(ContentError::Mismatch(*id)),
+            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => {
+                Err(ContentError::Mismatch(*id))
+            }
+            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
+                Err(ContentError::Missing(*id))
+            }
+            Err(error) => {
+                *failure.borrow_mut() = Some(error);
+                Err(stopped())
+            }
+        },
+        &mut |_, _| Ok(()),
+    );
+    match (failure.into_inner(), walked) {
+        (Some(error), _) => Err(error),
+        (None, Ok(())) => Ok((Found::Good, bytes)),
+        (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
+        (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),
+        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
+    }
+}
