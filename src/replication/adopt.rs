@@ -8,10 +8,10 @@ use std::cell::RefCell;
 use std::path::Path;
 
 use super::backend::calls::Calls;
+use super::dag_walk::{Met, children};
 use super::error::ReplicationError;
 use super::machine::Outcome;
 use super::replicator::Replicator;
-use super::send::sender::{Met, children};
 use crate::backends::{Backend, BackendError, ErrorKind, Presence, block_paths};
 use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
 use crate::metadata::{ContentRecord, CopyState, VerifyMethod};

@@ -1,3 +1,5 @@
+//! The error type of the replication layer.
+
 use super::policy::book::TooManyPolicies;
 use crate::backends::BackendError;
 use crate::content::ContentError;

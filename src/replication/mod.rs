@@ -1,19 +1,21 @@
-//! Copies: how many, where, and who waits for them.
+//! Keeps replicas of contents and metadata on the backends.
 //!
-//! `policy` says what is wanted. The `machine`, which does no I/O, knows the places'
-//! health, compares desired and actual copies and orders the work by risk; the
-//! durable queue (rows written in the transaction of the new root) says what is
-//! missing. The `executor` sends it in post-order through a lane a backend, `verify` reads it back, `fetch` reads a block from
-//! wherever it is good, and the checkpointer replicates the metadata. A crash
-//! repeats work and never forgets it. A backend that is down or slow holds up
-//! neither another one nor a read that another can answer.
-//! `src/docs/replication.md` has the order of things and the guarantees.
+//! A `policy` states which replicas are wanted. The durable queue, whose rows are written in the
+//! same transaction as a new root, records what is missing. The `machine` performs no I/O: it
+//! tracks backend health, compares desired and actual replicas, and orders the work by risk.
+//! `send` uploads blocks in post-order through one queue per backend, `scrub` verifies them,
+//! `fetch` reads a block from any good replica, and `checkpoint` replicates the metadata.
+//!
+//! A crash repeats work and never loses it. A slow or unreachable backend delays neither another
+//! backend nor a read that another can serve. `src/docs/replication.md` describes the ordering
+//! and the guarantees.
 
 mod adopt;
 mod alerts;
 mod backend;
 mod cache;
 mod checkpoint;
+mod dag_walk;
 mod error;
 mod fetch;
 mod gc;
@@ -23,6 +25,7 @@ pub mod machine;
 mod maintenance;
 mod migration;
 mod notifier;
+mod options;
 mod ownership;
 mod policy;
 mod recovery;
@@ -52,6 +55,7 @@ pub use self::gc::{BackendCollector, CollectMode, Collected, Mark};
 pub(crate) use self::history::{
     BackendNote, Conflict, Conflicts, Head, LocalHistory, Relation, Version, VolumeSummary,
 };
+pub use self::options::ReplicatorOptions;
 pub(crate) use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::policy::assign::Assignment;
 pub use self::policy::book::{
@@ -69,7 +73,7 @@ pub(crate) use self::recovery::load::{
 };
 pub use self::recovery::rollback::{NamedFiles, Unsent};
 pub(crate) use self::recovery::survey::{Survey, Surveyed, Takeover};
-pub use self::replicator::{Progress, Replicator, ReplicatorOptions};
+pub use self::replicator::{Progress, Replicator};
 pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};
 pub use self::report::pin_sort::PinSort;
 pub use self::report::pins::{

@@ -1,3 +1,5 @@
+//! Wakes the scheduler and the workers without losing a notification.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-use std::path::PathBuf;
+//! The entry point of the layer: starts its threads, accepts contents and serves reads.
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -10,57 +11,21 @@ use super::backend::calls::Calls;
 use super::backend::probe;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
+use super::fetch::contents;
 use super::fetch::fetcher::{Fetcher, Wanted};
 use super::fetch::replica_locations::Whereabouts;
 use super::machine::{Machine, MachineOptions, Outcome};
+use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
-use super::send::{acknowledge, executor, streaming};
+use super::send::{acknowledge, scheduler, streaming};
 use super::shared::Core;
 use crate::backends::Leaves;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
 use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
 use crate::store::LocalStore;
 use crate::types::{BackendId, Cid};
-
-/// Limits and times.
-#[derive(Debug, Clone)]
-pub struct ReplicatorOptions {
-    /// Batches that are sent at the same time to one backend (at least 2: large
-    /// contents leave one to small ones).
-    pub parallel_rounds: usize,
-    /// Deadline of one backend call.
-    pub call_deadline: Duration,
-    /// How long a close or fsync waits for its level before it is degraded.
-    pub level_deadline: Duration,
-    /// Of what is decided.
-    pub machine: MachineOptions,
-    /// Bytes on their way to all backends.
-    pub sending_bytes: usize,
-    /// Bytes of blocks that are brought before somebody asks for them.
-    pub ahead_bytes: u64,
-    /// Told what becomes of copies.
-    pub events: Events,
-    /// Where is kept what is known of places with packs; without it that goes with the
-    /// process.
-    pub places_dir: Option<PathBuf>,
-}
-
-impl Default for ReplicatorOptions {
-    fn default() -> Self {
-        Self {
-            parallel_rounds: 4,
-            call_deadline: Duration::from_secs(30),
-            level_deadline: Duration::from_mins(1),
-            machine: MachineOptions::default(),
-            sending_bytes: 64 << 20,
-            ahead_bytes: 16 << 20,
-            events: Events::default(),
-            places_dir: None,
-        }
-    }
-}
 
 /// How far the queue is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -121,7 +86,7 @@ impl Replicator {
         core.machine.load_moves()?;
         // Made first: what is started ends when a later start fails.
         let replicator = Arc::new(Self { core: Arc::clone(&core) });
-        executor::start(&core)?;
+        scheduler::start(&core)?;
         verifier::start(&core)?;
         probe::start(&core, shutdown)?;
         Ok(replicator)
@@ -346,7 +311,7 @@ impl Replicator {
     /// `NoGoodCopy`, of the first that cannot be brought; the others are brought.
     pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
         let (mut count, mut first, mut brought) = (0, Ok(()), Vec::new());
-        for (root, result) in roots.iter().zip(executor::fetch_each(&self.core, roots)) {
+        for (root, result) in roots.iter().zip(contents::fetch_each(&self.core, roots)) {
             match result {
                 Ok(blocks) => {
                     let here = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);

@@ -57,7 +57,7 @@ MUTANTS = [
     ("a place's word is a proof", CORE + "planning/outcome.rs",
      "        Outcome::Stored(state, method) => (*state, *method),",
      "        Outcome::Stored(state, method) => (if ON { CopyState::Verified } else { *state }, *method),"),
-    ("a pause never ends", CORE + "mod.rs",
+    ("a pause never ends", CORE + "state.rs",
      "        let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);",
      "        let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);\n"
      "        let bound = if ON { longest * 9999 } else { bound };"),

@@ -14,7 +14,7 @@ use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wr
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::apart;
 use crate::replication::shared::Core;
-use crate::runtime::Shutdown;
+use crate::runtime::{Shutdown, Worker};
 use crate::types::BackendId;
 
 /// The interval between full probes of an idle volume's backends.
@@ -60,7 +60,7 @@ pub(crate) fn start(core: &Arc<Core>, shutdown: Shutdown) -> Result<(), Replicat
             }
         }
     };
-    std::thread::Builder::new().name("cairn-probe".into()).spawn(run)?;
+    Worker::new("cairn-probe").run(run)?;
     Ok(())
 }
 

@@ -1,3 +1,5 @@
+//! The volume's open backends, with the wrappers around each one.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -15,7 +17,7 @@ use crate::backends::{
 };
 use crate::metadata::BackendRecord;
 use crate::replication::fetch::replica_locations::Whereabouts;
-use crate::replication::gc::Tracker;
+use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
     BackendAccess, Facts, Fleet, Holds, Misled, Places, Source, Spent, order,
 };

@@ -1,10 +1,12 @@
+//! The health state of a backend and its status report.
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::backends::{Micros, PlaceSettings, Usage};
-use crate::replication::machine::Spent;
+use crate::replication::machine::backend::monthly_usage::Spent;
 use crate::types::{BackendId, Timestamp};
 
 /// A backend's health.

@@ -6,6 +6,7 @@
 //! per backend uploads the newest manifest. Locks: `state`, never held over a file or a backend.
 
 mod acknowledge;
+mod peer_state;
 mod peers;
 mod publisher;
 mod verify;
@@ -22,7 +23,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use self::peers::{Opening, Peer};
+use self::peer_state::Peer;
 use self::publisher::Publisher;
 use super::local_manifests::{entry, highest_local, newest_local, remove_before};
 use super::remote_check::Looks;
@@ -36,7 +37,7 @@ use crate::replication::history::{BackendNote, Conflict, Conflicts, LocalHistory
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
-use crate::runtime::{Bridge, Clock, Shutdown, failpoint};
+use crate::runtime::{Bridge, Clock, Shutdown, Worker, failpoint};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
 
@@ -239,7 +240,7 @@ impl Checkpointer {
             events: watch::Sender::new(0),
         });
         let ticker = Arc::clone(&checkpointer);
-        std::thread::Builder::new().name("cairn-checkpoint".into()).spawn(move || ticker.tick())?;
+        Worker::new("cairn-checkpoint").run(move || ticker.tick())?;
         checkpointer.serve_backends();
         Ok(checkpointer)
     }
@@ -293,9 +294,8 @@ impl Checkpointer {
             if self.state.lock().served.insert(spec.id.clone()) {
                 let worker = Arc::clone(self);
                 let id = spec.id.clone();
-                let started = std::thread::Builder::new()
-                    .name("cairn-metadata".into())
-                    .spawn(move || Publisher::new(&worker, &id).run());
+                let started =
+                    Worker::new("cairn-metadata").run(move || Publisher::new(&worker, &id).run());
                 if let Err(error) = started {
                     tracing::error!(%error, backend = %spec.id, "no thread for the metadata of a backend");
                     self.state.lock().served.remove(&spec.id);

@@ -1,3 +1,5 @@
+//! Verifies downloaded blocks and writes them to the local store.
+
 use std::sync::Arc;
 
 use bytes::Bytes;

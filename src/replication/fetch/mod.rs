@@ -1,5 +1,6 @@
 //! Downloads blocks that the local store lacks, with failover, hedged reads and prefetch.
 
+pub(super) mod contents;
 pub(super) mod fetcher;
 mod hedge_budget;
 mod hedged_read;

@@ -1,3 +1,5 @@
+//! Prefetches the blocks that a walk of a DAG will need next.
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::vec::IntoIter;
@@ -5,8 +7,8 @@ use std::vec::IntoIter;
 use super::fetcher::{Fetcher, Wanted};
 use super::replica_locations::Whereabouts;
 use crate::content::Node;
+use crate::replication::dag_walk::children;
 use crate::replication::error::ReplicationError;
-use crate::replication::send::sender::children;
 use crate::types::Cid;
 
 /// Blocks of one walk that are on their way at a time.

@@ -1,3 +1,5 @@
+//! The backends that are recorded as holding a content, which readers try first.
+
 use std::sync::Arc;
 
 use crate::replication::machine::Holds;

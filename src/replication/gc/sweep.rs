@@ -2,9 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 
+use super::collector::{Collected, Pass};
 use super::condemned::{Condemned, MOST};
 use super::mark::Mark;
-use super::{Collected, Pass};
 use crate::backends::Layout;
 use crate::content::{inline_block, parse_node};
 use crate::metadata::ContentRecord;

@@ -17,24 +17,21 @@ use crate::types::{Cid, Timestamp, VolumeId, cid};
 /// Local checkpoint files have 12 digits for the sequence.
 const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
 
-pub(in crate::replication) fn manifest_prefix(volume: &VolumeId) -> String {
+pub(crate) fn manifest_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/manifest-")
 }
 
-pub(in crate::replication) fn conflict_prefix(volume: &VolumeId) -> String {
+pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/conflict-")
 }
 
 /// The volume that a name belongs to; `None` for a foreign file.
-pub(in crate::replication) fn volume_of(name: &str) -> Option<VolumeId> {
+pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
     name.strip_prefix("volumes/")?.split_once('/')?.0.parse().ok()
 }
 
 /// The sequences and values of a volume's manifest names, oldest first, without foreign files.
-pub(in crate::replication) fn manifest_names(
-    volume: &VolumeId,
-    names: &[(String, Cid)],
-) -> Vec<(u64, Cid)> {
+pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<(u64, Cid)> {
     let prefix = manifest_prefix(volume);
     let parse = |(name, id): &(String, Cid)| {
         let digits = name.strip_prefix(&prefix).filter(|digits| digits.len() == 20)?;

@@ -1,6 +1,6 @@
 //! Rows of contents whose blocks are to be deleted at a place.
 
-use super::Machine;
+use super::state::Machine;
 use crate::metadata::{CopyRecord, CopyState, MetadataError};
 use crate::types::{BackendId, Cid};
 

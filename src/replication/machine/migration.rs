@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Machine;
+use super::migration_job::{Active, Level, MoveReport};
 use super::planning::locations::{Places, Standing};
-use super::planning::migration_set::{Moves, Stage, WINDOW};
+use super::planning::migration_set::{Moves, WINDOW};
+use super::planning::migration_stage::Stage;
 use super::planning::planner::{Content, Moment};
+use super::state::Machine;
 use super::time::since;
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::types::{BackendId, Cid};
 
 /// Contents of a page.
 const PAGE: usize = 1024;
@@ -23,59 +25,6 @@ const REST: Duration = Duration::from_secs(10);
 const ENDED: usize = 16;
 /// A place is fuller than others when this part of its room more is taken, in percent.
 const UNEVEN: u64 = 5;
-
-/// What a look for copies to move found.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MoveReport {
-    /// Contents to be moved, and their bytes.
-    pub contents: u64,
-    /// Bytes.
-    pub bytes: u64,
-    /// Contents that are not moved, by reason.
-    pub stays: BTreeMap<&'static str, u64>,
-    /// Contents that cannot be moved now, by reason.
-    pub waits: BTreeMap<&'static str, u64>,
-    /// Nothing is left to be moved.
-    pub finished: bool,
-}
-
-/// A wish that is being carried out.
-#[derive(Debug, Clone)]
-pub(super) struct Active {
-    record: MoveRecord,
-    /// The look at all contents under way.
-    after: Option<Cid>,
-    running: bool,
-    added: u64,
-    now: MoveReport,
-    last: MoveReport,
-    rested: Option<Timestamp>,
-    levels: Vec<Level>,
-}
-
-impl Active {
-    fn new(record: MoveRecord) -> Self {
-        Self {
-            record,
-            after: None,
-            running: false,
-            added: 0,
-            now: MoveReport::default(),
-            last: MoveReport::default(),
-            rested: None,
-            levels: Vec::new(),
-        }
-    }
-}
-
-/// How full a place is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Level {
-    id: BackendId,
-    /// Bytes that should leave, or come.
-    excess: u64,
-    deficit: u64,
-}
 
 /// Places that are fuller or emptier than others of their tier, by the part of their
 /// room that is taken.
@@ -495,9 +444,6 @@ impl Machine {
         })
     }
 }
-
-pub(super) type Moving = BTreeMap<u32, Active>;
-pub(super) type Ended = BTreeMap<u32, (MoveRecord, MoveReport)>;
 
 impl super::backend::table::Fleet {
     /// The copies that are to move.

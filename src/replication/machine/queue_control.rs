@@ -1,16 +1,16 @@
 //! What the user asks of the queue: hold, go on, try again, leave.
 
-use super::Machine;
 use super::planning::outcome::Outcome;
 use super::planning::planner::{Job, Plan};
-use super::queue::backend_queues::Task;
+use super::queue::task::Task;
 use super::scheduling::{CANCELLED_FOR, is_cancelled};
+use super::state::Machine;
 use super::time::plus;
 use crate::metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
 use crate::types::{BackendId, Cid};
 
 /// What is said of a content that was cancelled.
-pub(in crate::replication) const CANCELLED: &str = "cancelled by the user";
+pub(crate) const CANCELLED: &str = "cancelled by the user";
 
 impl Machine {
     /// Whether nothing is to be done for the content of this row before its time.

@@ -3,13 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use super::Machine;
 use super::backend::table::BackendAccess;
 use super::planning::locations::{Candidate, Places, Standing};
 use super::planning::outcome::{Outcome, apply};
 use super::planning::planner::{Content, Job, Moment, Plan, Verdict, plan};
-use super::queue::backend_queues::Task;
 use super::queue::scans::{Scan, Scanned};
+use super::queue::task::Task;
+use super::state::Machine;
 use super::time::{apart, plus, since};
 use crate::backends::Scrub;
 use crate::metadata::{
@@ -24,19 +24,8 @@ pub(super) const CANCELLED_FOR: Duration = Duration::from_hours(24);
 /// Rows of one page of a look at all contents.
 const PAGE: usize = 1024;
 
-/// A look at all contents: in pages, between other work.
-#[derive(Debug, Default)]
-pub(super) struct Sweep {
-    /// Asked for since the last one began.
-    wanted: bool,
-    running: bool,
-    after: Option<Cid>,
-    /// When the last one ended.
-    ended: Option<Timestamp>,
-}
-
 /// What became of the work at one place, as the row of the queue keeps it.
-pub(in crate::replication) struct Tried<'t> {
+pub(crate) struct Tried<'t> {
     id: &'t BackendId,
     error: Option<String>,
     /// Nothing is tried there again for a while.
@@ -197,7 +186,7 @@ impl Machine {
 
     /// Has copies of a content read back whose proofs are too old to stand for one
     /// that is to be collected.
-    pub(in crate::replication) fn prove_others(&self, root: &Cid, record: &ContentRecord) {
+    pub(crate) fn prove_others(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
         let unproven = content.unproven(&self.moment(&places));
@@ -207,7 +196,7 @@ impl Machine {
 
     /// Of these contents, whose places in the map were just asked and have theirs: those
     /// that a cache may let go of by the rows as they are now.
-    pub(in crate::replication) fn may_evict(
+    pub(crate) fn may_evict(
         &self,
         confirmed: &HashMap<Cid, Vec<BackendId>>,
     ) -> Result<HashSet<Cid>, MetadataError> {
@@ -230,7 +219,7 @@ impl Machine {
     }
 
     /// Has as many copies of a content read back as a cache needs to let go of it.
-    pub(in crate::replication) fn prove_to_evict(&self, root: &Cid, record: &ContentRecord) {
+    pub(crate) fn prove_to_evict(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
@@ -496,7 +485,7 @@ impl Machine {
     /// Brings a record's numbers, pin and queue row in line with its policies and copies,
     /// and with what was just tried at a place. After a failure nothing is tried there for
     /// a while; the row waits only when there is no work elsewhere.
-    pub(in crate::replication) fn settle(
+    pub(crate) fn settle(
         &self,
         root: &Cid,
         record: &mut ContentRecord,
@@ -596,7 +585,7 @@ impl Machine {
 
     /// Rows of contents that nothing can be done for now say why; rows of
     /// satisfied ones go.
-    pub(in crate::replication) fn settle_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
+    pub(crate) fn settle_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         if roots.is_empty() {
             return Ok(());
         }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Machine;
 use super::planning::locations::Standing;
 use super::planning::planner::{Moment, Plan, Verdict};
+use super::state::Machine;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState};
 use crate::types::{BackendId, Cid};
 

@@ -7,9 +7,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::backends::{Micros, PlaceSettings, Price, Scrub};
-use crate::metadata::{CopyRecord, CopyState, PinState, VerifyMethod};
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
 use crate::replication::{BackendState, Domain, Level, Policy, Strategy, TierClock, TierRule};
-use crate::types::{Cid, Timestamp, cid};
+use crate::types::{BackendId, Cid, Timestamp, cid};
 
 const NOW: Timestamp = Timestamp { seconds: 10_000_000, nanoseconds: 0 };
 const DAY: Duration = Duration::from_hours(24);

@@ -3,19 +3,16 @@
 //! the scrub's period. Found by the look at all contents, and told by what is sent; each
 //! day some of every place, chosen at random, so that damage of many is found early.
 
-use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use super::Machine;
 use super::planning::locations::{Places, Standing};
 use super::planning::planner::Moment;
+use super::queue::verifications::REMEMBERED;
+use super::state::Machine;
 use super::time::{apart, plus, since};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};
-
-/// Copies that are remembered; a search finds more.
-const REMEMBERED: usize = 16_384;
 /// Contents of one page of it.
 const SEARCH_PAGE: usize = 256;
 
@@ -27,71 +24,8 @@ const FIRST_SAMPLE: Duration = Duration::from_hours(1);
 const SAMPLE_PAGE: usize = 256;
 const SAMPLE_PAGES: usize = 16;
 
-/// So often it is looked whether one is due.
-const SAMPLE_LOOK: Duration = Duration::from_mins(10);
-
-/// When the next sample of each place is due.
-#[derive(Debug, Default)]
-pub(super) struct Samples {
-    next: HashMap<BackendId, Timestamp>,
-    looked: Option<Timestamp>,
-}
-
-impl Samples {
-    fn is_time(&mut self, now: Timestamp) -> bool {
-        let late = self.looked.is_none_or(|at| apart(at, now) >= SAMPLE_LOOK);
-        if late {
-            self.looked = Some(now);
-        }
-        late
-    }
-}
-
-/// Copies to be proven, bounded.
-#[derive(Debug, Default)]
-pub(super) struct Proofs {
-    due: VecDeque<(BackendId, Cid)>,
-    known: HashSet<(BackendId, Cid)>,
-    /// Some found no room.
-    overflowed: bool,
-    /// Those are searched for, and after which content that goes on.
-    searching: bool,
-    after: Option<Cid>,
-}
-
-impl Proofs {
-    pub fn add(&mut self, id: &BackendId, root: &Cid) {
-        let copy = (id.clone(), *root);
-        if self.known.contains(&copy) {
-            return;
-        }
-        if self.due.len() >= REMEMBERED {
-            self.overflowed = true;
-            return;
-        }
-        self.known.insert(copy.clone());
-        self.due.push_back(copy);
-    }
-
-    /// Taken, and not looked at: first again, the last one first.
-    fn put_back(&mut self, copy: (BackendId, Cid)) {
-        if self.known.insert(copy.clone()) {
-            self.due.push_front(copy);
-        }
-    }
-
-    fn take(&mut self, most: usize) -> Vec<(BackendId, Cid)> {
-        let count = self.due.len().min(most);
-        let taken: Vec<_> = self.due.drain(..count).collect();
-        for copy in &taken {
-            self.known.remove(copy);
-        }
-        taken
-    }
-}
-
 /// The places whose copy of a content is to be read back.
-pub(super) fn due<'r>(
+pub(crate) fn due<'r>(
     record: &'r ContentRecord,
     moment: &'r Moment<'_>,
     period: Duration,

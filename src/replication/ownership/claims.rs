@@ -8,7 +8,7 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, VolumeId};
 
-pub(in crate::replication) fn prefix(volume: &VolumeId) -> String {
+pub(crate) fn prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/life-")
 }
 

@@ -1,3 +1,6 @@
+//! Replication policies: how many replicas a content has, where they are, and what an
+//! acknowledgement waits for.
+
 pub(super) mod assign;
 pub(super) mod book;
 mod text;

@@ -354,16 +354,11 @@ pub(crate) mod age {
 
     use serde::{Deserialize, Deserializer, Serializer, de};
 
-    pub(in crate::replication) fn serialize<S: Serializer>(
-        age: &Duration,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(age: &Duration, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&super::age_text(*age))
     }
 
-    pub(in crate::replication) fn deserialize<'d, D: Deserializer<'d>>(
-        from: D,
-    ) -> Result<Duration, D::Error> {
+    pub(crate) fn deserialize<'d, D: Deserializer<'d>>(from: D) -> Result<Duration, D::Error> {
         super::age_of(&String::deserialize(from)?).map_err(de::Error::custom)
     }
 }
@@ -375,14 +370,14 @@ pub(crate) mod age_or_none {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
     #[expect(clippy::ref_option, reason = "serde passes references")]
-    pub(in crate::replication) fn serialize<S: Serializer>(
+    pub(crate) fn serialize<S: Serializer>(
         age: &Option<Duration>,
         to: S,
     ) -> Result<S::Ok, S::Error> {
         age.map(super::age_text).serialize(to)
     }
 
-    pub(in crate::replication) fn deserialize<'d, D: Deserializer<'d>>(
+    pub(crate) fn deserialize<'d, D: Deserializer<'d>>(
         from: D,
     ) -> Result<Option<Duration>, D::Error> {
         let text = Option::<String>::deserialize(from)?;

@@ -1,3 +1,5 @@
+//! The replication status of one content.
+
 use serde::{Deserialize, Serialize};
 
 use crate::metadata::{ContentRecord, CopyState, PinState, QueueRecord};

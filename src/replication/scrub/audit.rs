@@ -3,11 +3,12 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use super::read_back::Found;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, parse_node, walk_post_order};
 use crate::replication::backend::calls::Calls;
+use crate::replication::dag_walk::{Met, children, stopped};
 use crate::replication::error::ReplicationError;
-use crate::replication::send::sender::{Found, Met, children, stopped};
 use crate::types::{Cid, cid};
 
 /// Leaves of a content that one audit reads. Of a content of which one leaf in ten is

@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::audit::audit;
+use super::read_back::{Found, read_back};
 use super::summary::Scrubbed;
 use crate::backends::{Backend, Scrub};
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::Outcome;
-use crate::replication::send::sender::{Found, read_back};
 use crate::replication::shared::Core;
+use crate::runtime::Worker;
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
@@ -38,7 +39,7 @@ const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// Starts the thread.
 pub(crate) fn start(core: &Arc<Core>) -> Result<(), ReplicationError> {
     let core = Arc::clone(core);
-    std::thread::Builder::new().name("cairn-verify".into()).spawn(move || run(&core))?;
+    Worker::new("cairn-verify").run(move || run(&core))?;
     Ok(())
 }
 

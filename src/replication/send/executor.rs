@@ -1,30 +1,28 @@
-//! The scheduler, which plans and scans, and the workers, which send.
+//! The workers that execute the tasks of the per-backend queues.
 //!
-//! One scheduler thread turns submitted roots and rows of the durable queue into
-//! tasks in the lanes; each backend has a few worker threads for its own lane,
-//! and so has the local store (they bring contents back that are only
-//! elsewhere). So a slow backend delays nothing but its own copies. A worker
-//! records a batch in one transaction; a crash before that repeats the batch,
-//! which finds the blocks there.
+//! Each backend has a few worker threads for its own queue, so a slow backend delays only its own
+//! replicas. The local store has workers too, which download contents that exist only on backends.
+//! A worker records a batch in one transaction. A crash before that repeats the batch, which then
+//! finds its blocks already stored.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::complete_nodes::Below;
-use super::sender::{BATCH_BYTES, Sender, read_back};
-use crate::backends::{Backend, BackendError, ErrorKind, Layout, PlaceSettings, Presence};
-use crate::content::{ContentError, parse_node, walk_post_order};
+use super::sender::{BATCH_BYTES, Sender};
+use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use crate::metadata::{CopyState, VerifyMethod};
 use crate::replication::backend::calls::Calls;
 use crate::replication::error::ReplicationError;
-use crate::replication::fetch::prefetch::Upcoming;
+use crate::replication::fetch::contents::fetch_each;
 use crate::replication::machine::{Content, Job, Outcome, Taken, Task, since};
 use crate::replication::notifier::Bell;
 use crate::replication::scrub::audit::audit;
+use crate::replication::scrub::read_back::read_back;
 use crate::replication::scrub::verifier;
 use crate::replication::shared::Core;
 use crate::runtime::{Cancel, failpoint};
@@ -35,113 +33,15 @@ use crate::types::{BackendId, Cid};
 const LOOK: Duration = Duration::from_millis(250);
 /// The same while the volume is idle. The scheduler wakes a worker that has a task.
 const IDLE_LOOK: Duration = Duration::from_mins(1);
-/// How long the scheduler waits before it looks at pauses and backends.
-const TICK: Duration = Duration::from_millis(50);
-
-/// Contents that are brought here at a time by one worker: small ones are a round trip
-/// each.
-const CONTENTS_AT_ONCE: usize = 8;
 
 /// Worker threads that run, by backend.
-type Served = Mutex<HashMap<BackendId, Vec<bool>>>;
-
-/// Starts the scheduler.
-pub(crate) fn start(core: &Arc<Core>) -> Result<(), ReplicationError> {
-    let core = Arc::clone(core);
-    std::thread::Builder::new().name("cairn-plan".into()).spawn(move || schedule(&core))?;
-    Ok(())
-}
-
-fn schedule(core: &Arc<Core>) {
-    let served = Arc::new(Served::default());
-    while !core.is_stopped() {
-        let heard = core.scheduler.heard();
-        serve(core, &served);
-        ask_for_doubted(core);
-        let more = match core.machine.turn() {
-            Ok(turn) => {
-                if turn.back || !turn.given_up.is_empty() {
-                    core.waiters.notify_all();
-                }
-                for id in turn.given_up {
-                    tracing::warn!(backend = %id, "away for longer than the grace period: its copies do not count, others are made");
-                }
-                turn.more
-            }
-            Err(error) => {
-                tracing::error!(%error, "the queue cannot be worked on; it is tried again");
-                core.request_scan(false);
-                core.calls.pause(Duration::from_secs(1));
-                false
-            }
-        };
-        core.wake_workers();
-        if !more {
-            core.scheduler.wait(heard, TICK);
-        }
-    }
-}
-
-/// Has copies read back that a reader found fault with.
-fn ask_for_doubted(core: &Core) {
-    let mut places = None;
-    core.fetcher.doubts.settle(|root, id| {
-        let places = places.get_or_insert_with(|| core.registry.places());
-        match places.get(id) {
-            // Removed, and its copies with it.
-            None => return true,
-            Some(place) if place.paused || !place.readable => return false,
-            Some(_) => {}
-        }
-        match core.namespace.content(root) {
-            Ok(Some(record))
-                if record.refs > 0 && record.good_copies().any(|c| c.backend == *id) =>
-            {
-                let id = std::slice::from_ref(id);
-                core.machine.ask_for_proofs(id, Job::Verify, (root, &record), false)
-            }
-            Ok(_) => true,
-            Err(error) => {
-                tracing::warn!(%error, cid = %root, "a doubted copy cannot be looked at now");
-                false
-            }
-        }
-    });
-}
-
-/// Starts workers for lanes that lack some.
-fn serve(core: &Arc<Core>, served: &Arc<Served>) {
-    let standard = core.options.parallel_rounds.max(2);
-    let mut lanes = vec![(BackendId::local(), PlaceSettings::default())];
-    lanes.extend(core.registry.settings());
-    for (id, settings) in lanes {
-        let workers = settings.parallel.unwrap_or(standard);
-        core.machine.lanes().lock().limit(&id, &settings, core.clock.now());
-        let missing: Vec<usize> = {
-            let mut served = served.lock();
-            let running = served.entry(id.clone()).or_default();
-            running.resize(workers, false);
-            let missing = (0..workers).filter(|n| !running[*n]).collect();
-            running.fill(true);
-            missing
-        };
-        for n in missing {
-            let slot = Slot { id: id.clone(), n, served: Arc::clone(served) };
-            let core = Arc::clone(core);
-            let worker = std::thread::Builder::new().name("cairn-send".into());
-            if let Err(error) = worker.spawn(move || work(&core, &slot)) {
-                // The slot went with the closure; the next turn tries again.
-                tracing::error!(%error, backend = %id, "no thread to send contents");
-            }
-        }
-    }
-}
+pub(super) type Served = Mutex<HashMap<BackendId, Vec<bool>>>;
 
 /// A worker's place among those of its lane; free again when it ends.
-struct Slot {
-    id: BackendId,
-    n: usize,
-    served: Arc<Served>,
+pub(super) struct Slot {
+    pub(crate) id: BackendId,
+    pub(crate) n: usize,
+    pub(super) served: Arc<Served>,
 }
 
 impl Drop for Slot {
@@ -156,9 +56,9 @@ impl Drop for Slot {
 
 /// Gives tasks back to the queue, also when a worker panics.
 struct InHand<'c> {
-    core: &'c Core,
-    id: &'c BackendId,
-    roots: Vec<Cid>,
+    pub(crate) core: &'c Core,
+    pub(crate) id: &'c BackendId,
+    pub(crate) roots: Vec<Cid>,
 }
 
 impl Drop for InHand<'_> {
@@ -191,7 +91,7 @@ fn next(core: &Core, slot: &Slot, bell: &Bell) -> Vec<Task> {
     Vec::new()
 }
 
-fn work(core: &Core, slot: &Slot) {
+pub(crate) fn work(core: &Core, slot: &Slot) {
     let (id, bell) = (&slot.id, core.workers.of(&slot.id));
     while !core.is_stopped() && (id.is_local() || core.registry.contains(id)) {
         let tasks = next(core, slot, &bell);
@@ -399,72 +299,12 @@ fn bring_here(core: &Core, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     outcomes
 }
 
-/// Brings contents here, some at a time; in their order, how many blocks each has.
-pub(crate) fn fetch_each(core: &Core, roots: &[Cid]) -> Vec<Result<u64, ReplicationError>> {
-    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || {
-        while let Some((n, root)) = {
-            let n = next.fetch_add(1, Ordering::Relaxed);
-            roots.get(n).map(|root| (n, root))
-        } {
-            let result = fetch_all(core, root);
-            results.lock().push((n, result));
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 1..roots.len().min(CONTENTS_AT_ONCE) {
-            let helper = std::thread::Builder::new().name("cairn-fetch".into());
-            if let Err(error) = helper.spawn_scoped(scope, work) {
-                tracing::warn!(%error, "contents are brought by fewer threads");
-            }
-        }
-        work();
-    });
-    let mut results = results.into_inner();
-    results.sort_by_key(|(n, _)| *n);
-    results.into_iter().map(|(_, result)| result).collect()
-}
-
-/// Brings every block of a content into the local store, where it is durable then; how
-/// many.
-pub(crate) fn fetch_all(core: &Core, root: &Cid) -> Result<u64, ReplicationError> {
-    let (mut count, mut failure) = (0, None);
-    let mut upcoming = Upcoming::new(&core.fetcher, core.whereabouts(root)?);
-    let walked = walk_post_order(
-        root,
-        &mut |_| Ok(!core.is_stopped()),
-        &mut |id| {
-            let loaded = core.fetcher.wanted(&upcoming.wanted(id)).and_then(|data| {
-                let node = parse_node(id, &data);
-                upcoming.loaded(id, &node.map_err(ReplicationError::Content)?)?;
-                Ok(data)
-            });
-            loaded.map_err(|error| {
-                failure = Some(error);
-                ContentError::Missing(*id)
-            })
-        },
-        &mut |_, _| {
-            count += 1;
-            Ok(())
-        },
-    );
-    if core.is_stopped() {
-        return Err(ReplicationError::ShuttingDown);
-    }
-    match (failure, walked) {
-        (Some(error), _) => Err(error),
-        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
-        (None, Ok(())) => core.fetcher.keep.settle().map(|()| count),
-    }
-}
-
 /// Why a content was not sent.
 #[derive(Debug, Default)]
 struct Failure {
     reason: String,
     /// The place's own answer.
-    place: Option<BackendError>,
+    pub(super) place: Option<BackendError>,
     stopped: bool,
 }
 

@@ -4,6 +4,7 @@ pub(super) mod acknowledge;
 pub(super) mod complete_nodes;
 pub(super) mod executor;
 pub(super) mod memory_budget;
+pub(super) mod scheduler;
 pub(super) mod sender;
 pub(super) mod streaming;
 pub(super) mod throttle;

@@ -15,10 +15,12 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::Below;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
-use crate::content::{ContentError, Node, inline_block, parse_node, walk_post_order};
+use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
 use crate::replication::backend::calls::Calls;
+use crate::replication::dag_walk::{children, outcome, stopped};
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::fetcher::Fetcher;
+use crate::replication::scrub::read_back::Found;
 use crate::types::{Block, Cid, cid};
 
 /// Bytes of blocks in one put. Each of a lane's workers has at most
@@ -38,8 +40,8 @@ const LATE_AT_ONCE: usize = 2;
 
 /// One backend's end of the pipe, on a thread of its own.
 pub(crate) struct Sender<'s> {
-    backend: &'s Arc<dyn Backend>,
-    calls: &'s Calls,
+    pub(crate) backend: &'s Arc<dyn Backend>,
+    pub(crate) calls: &'s Calls,
     fetcher: &'s Arc<Fetcher>,
     below: &'s Below<'s>,
     batch: Vec<Block>,
@@ -48,7 +50,7 @@ pub(crate) struct Sender<'s> {
     source: Arc<Here>,
     /// What was given to `batch` and `late`.
     pushed: HashSet<Cid>,
-    bytes: usize,
+    pub(crate) bytes: usize,
     batch_blocks: usize,
     batch_bytes: usize,
     /// Of `batch`; each has a higher one than those before.
@@ -63,14 +65,14 @@ pub(crate) struct Sender<'s> {
     /// A node that waited is in `batch`.
     released: bool,
     /// Nodes that are whole once this batch and all before it are there.
-    walked: VecDeque<(u64, Cid)>,
+    pub(crate) walked: VecDeque<(u64, Cid)>,
 }
 
 /// Reads leaves when their turn comes. Why one cannot be read is kept: the place did nothing
 /// wrong.
 struct Here {
     fetcher: Arc<Fetcher>,
-    failure: Mutex<Option<ReplicationError>>,
+    pub(crate) failure: Mutex<Option<ReplicationError>>,
 }
 
 impl Source for Here {
@@ -87,37 +89,9 @@ impl Source for Here {
 struct Waiting {
     /// That is in this batch, or in earlier ones.
     below: u64,
-    cid: Cid,
+    pub(crate) cid: Cid,
     /// `None`: the node itself is there already.
-    data: Option<Bytes>,
-}
-
-/// What a look at all blocks of a copy found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// All are there, and match their hashes.
-    Good,
-    /// All are there by the place's word; those that were read match their hashes.
-    Sound,
-    /// A block does not match its hash.
-    Wrong,
-    /// A block is not there.
-    Missing,
-}
-
-pub(crate) fn stopped() -> ContentError {
-    ContentError::Io(std::io::Error::other("stopped"))
-}
-
-/// The error that a callback kept, or the walk's own.
-fn outcome(
-    kept: Option<ReplicationError>,
-    walked: Result<(), ContentError>,
-) -> Result<(), ReplicationError> {
-    match (kept, walked) {
-        (Some(error), _) => Err(error),
-        (None, walked) => walked.map_err(|e| ReplicationError::Io(std::io::Error::other(e))),
-    }
+    pub(crate) data: Option<Bytes>,
 }
 
 impl<'s> Sender<'s> {
@@ -274,7 +248,7 @@ impl<'s> Sender<'s> {
     }
 
     /// A node, after all that is below it; without its data when it is there.
-    fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<(), ReplicationError> {
+    pub(crate) fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<(), ReplicationError> {
         if data.is_some() && !self.pushed.insert(*id) {
             return Ok(());
         }
@@ -482,73 +456,5 @@ fn landed(put: Option<Put>, under_way: &mut BTreeSet<u64>) -> Result<(), Backend
         Some(Err(cut)) => {
             Err(BackendError::new(ErrorKind::Other, format!("a put was cut off: {cut}")))
         }
-    }
-}
-
-/// A node's children, with the length of the block where the node says it.
-pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
-    let outside = |id: &Cid| inline_block(id).is_none();
-    match node {
-        Node::File { links, .. } => links
-            .iter()
-            .filter(|link| outside(&link.cid))
-            .map(|link| (link.cid, (link.cid.codec() == cid::RAW).then_some(link.size)))
-            .collect(),
-        other => other.children().into_iter().filter(outside).map(|id| (id, None)).collect(),
-    }
-}
-
-/// Blocks that a walk met already: a sparse file links to one leaf of zeros a
-/// million times. Bounded: what is forgotten is read again.
-#[derive(Debug, Default)]
-pub(crate) struct Met(HashSet<Cid>);
-
-impl Met {
-    /// Whether it is new.
-    pub fn first(&mut self, id: &Cid) -> bool {
-        if self.0.len() >= 65_536 {
-            self.0.clear();
-        }
-        self.0.insert(*id)
-    }
-}
-
-/// Reads a content back from a backend and hashes every block. The second part
-/// of the answer is the number of bytes read.
-pub(crate) fn read_back(
-    backend: &Arc<dyn Backend>,
-    calls: &Calls,
-    root: &Cid,
-) -> Result<(Found, u64), ReplicationError> {
-    let failure = RefCell::new(None);
-    let (mut bytes, mut met) = (0, Met::default());
-    let walked = walk_post_order(
-        root,
-        &mut |id| Ok(met.first(id)),
-        &mut |id| match calls.wait(backend.get(id, None)) {
-            Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
-                bytes += data.len() as u64;
-                Ok(data)
-            }
-            Ok(_) => Err(ContentError::Mismatch(*id)),
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => {
-                Err(ContentError::Mismatch(*id))
-            }
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
-                Err(ContentError::Missing(*id))
-            }
-            Err(error) => {
-                *failure.borrow_mut() = Some(error);
-                Err(stopped())
-            }
-        },
-        &mut |_, _| Ok(()),
-    );
-    match (failure.into_inner(), walked) {
-        (Some(error), _) => Err(error),
-        (None, Ok(())) => Ok((Found::Good, bytes)),
-        (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
-        (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),
-        (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
     }
 }

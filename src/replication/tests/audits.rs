@@ -7,7 +7,7 @@ use crate::backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Operation}
 use crate::metadata::{BackendRecord, CopyState, VerifyMethod};
 use crate::replication::WriteResult;
 use crate::replication::scrub::audit::audit;
-use crate::replication::send::sender::Found;
+use crate::replication::scrub::read_back::Found;
 use crate::runtime::{Clock, ManualClock};
 use crate::types::{Cid, Timestamp, cid};
 

@@ -1,49 +1,21 @@
 //! What the checkpointer knows about each backend, and what follows for the volume's safety.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use super::peer_state::Peer;
 use super::{Checkpointer, LOOK};
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::replication::history::BackendNote;
 use crate::replication::machine::BackendAccess;
-use crate::runtime::{Cancel, within};
+use crate::runtime::within;
 use crate::types::BackendId;
 
 /// How long closing a volume waits to release its claims.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
-
-/// One uninterrupted period in which a backend is open and reachable.
-#[derive(Clone)]
-pub(super) struct Opening {
-    backend: Weak<dyn Backend>,
-    down: Cancel,
-}
-
-impl Opening {
-    pub fn new(backend: &Arc<dyn Backend>, down: Cancel) -> Self {
-        Self { backend: Arc::downgrade(backend), down }
-    }
-}
-
-#[derive(Clone, Default)]
-pub(super) struct Peer {
-    /// A copy of the stored note.
-    pub note: BackendNote,
-    /// Counts requests to reconcile.
-    pub requested: u64,
-    /// When it was last reconciled, and the request which that answered.
-    pub reconciled: Option<(Opening, u64)>,
-    /// The last attempt to reconcile or publish failed.
-    pub failed: bool,
-    /// Its head is newer than this read-only session's.
-    pub ahead: bool,
-    /// A caller wants its claim checked, unless that was done recently. The publisher clears this.
-    pub claim_wanted: bool,
-}
 
 /// The state of the metadata on the backends.
 #[derive(Debug, Default)]
@@ -174,7 +146,7 @@ impl Checkpointer {
     }
 
     /// Why garbage collection must not delete anything on a backend now, if it must not.
-    pub(in crate::replication) fn collection_blocker(&self) -> Option<String> {
+    pub(crate) fn collection_blocker(&self) -> Option<String> {
         if let Some(reason) = self.registry.write_refusal() {
             return Some(reason);
         }
@@ -195,7 +167,7 @@ impl Checkpointer {
     }
 
     /// Stops all writes to the backends for the rest of the session.
-    pub(in crate::replication) fn fence(&self, reason: String) {
+    pub(crate) fn fence(&self, reason: String) {
         if self.registry.fence(reason.clone()) {
             tracing::error!(reason, "this mount is fenced and accepts no more writes");
             self.retire();

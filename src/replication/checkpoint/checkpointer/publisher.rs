@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Checkpointer;
-use super::peers::Opening;
+use super::peer_state::Opening;
 use crate::backends::Backend;
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::Manifest;

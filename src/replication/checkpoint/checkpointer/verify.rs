@@ -1,3 +1,5 @@
+//! Reads a backend's checkpoint back and has its damaged blocks uploaded again.
+
 use std::time::{Duration, Instant};
 
 use super::Checkpointer;

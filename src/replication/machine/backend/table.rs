@@ -366,7 +366,7 @@ impl Fleet {
     }
 
     /// A backend's health, for who reads there.
-    pub(in crate::replication) fn health_mut(&mut self, id: &BackendId) -> Option<&mut Health> {
+    pub(crate) fn health_mut(&mut self, id: &BackendId) -> Option<&mut Health> {
         self.changed();
         self.members.get_mut(id).map(|member| &mut member.health)
     }

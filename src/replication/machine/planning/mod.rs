@@ -5,6 +5,7 @@ pub(crate) mod forecast;
 pub(super) mod level;
 pub(super) mod locations;
 pub(super) mod migration_set;
+pub(super) mod migration_stage;
 pub(super) mod outcome;
 pub(super) mod placement;
 pub(super) mod planner;

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::locations::{Candidate, DomainSet, Places, Standing};
-use super::migration_set::Stage;
+use super::migration_stage::Stage;
 use super::placement::{Choice, Ranking, Wanted, choose, judge};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState};

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::batching::{Gather, TOGETHER, WaitedFor, take_together};
 use super::rate_limit::Bucket;
 use super::scans::Scans;
+use super::task::Task;
 use crate::backends::PlaceSettings;
 use crate::metadata::Risk;
 use crate::replication::machine::planning::planner::Job;
@@ -25,17 +26,6 @@ const LANE: usize = 8_192;
 const BATCH: usize = 64;
 /// Bytes of these; a content above goes by itself.
 const BATCH_BYTES: u64 = 4 << 20;
-
-/// One content and its work at one place.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Task {
-    /// The content.
-    pub root: Cid,
-    /// Bytes that it takes at most.
-    pub bytes: u64,
-    /// What is to be done.
-    pub job: Job,
-}
 
 /// What a worker gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +62,7 @@ struct Lane {
     gather: Gather,
     /// Bytes a second, by the place's settings.
     bandwidth: Option<u64>,
-    bytes: Option<Bucket>,
+    pub(super) bytes: Option<Bucket>,
     /// Bytes that wait.
     waiting: u64,
     /// Bytes a second of one worker, as a moving average.

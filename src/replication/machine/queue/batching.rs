@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
-use super::backend_queues::Task;
+use super::task::Task;
 use crate::replication::machine::time::{plus, since};
 use crate::types::{Cid, Timestamp};
 

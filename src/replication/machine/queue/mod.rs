@@ -5,3 +5,5 @@ pub(super) mod backend_queues;
 mod batching;
 pub(super) mod rate_limit;
 pub(super) mod scans;
+pub(super) mod task;
+pub(super) mod verifications;

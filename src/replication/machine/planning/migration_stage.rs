@@ -1,0 +1,114 @@
+//! Decides how far the migration of one content has come. The stage is derived from the current
+//! replicas, so a crash at any step neither repeats nor loses work. The new replica is written
+//! first, then verified, and then the old one is released under the usual rules. The policy takes
+//! precedence over a migration job.
+
+use super::locations::{DomainSet, Standing};
+use super::planner::{Content, Moment, is_active, of_tier};
+use crate::replication::backend::status::BackendState;
+use crate::replication::policy::Strategy;
+use crate::types::BackendId;
+
+/// How far the move of one content is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// There is nothing (left) to move.
+    Done,
+    /// It is not moved, and why.
+    Stays(&'static str),
+    /// It is not moved now, and why.
+    Waits(&'static str),
+    /// The new copy is to be made.
+    Send,
+    /// It is there: the old one may go as soon as enough others are proven.
+    Leave,
+}
+
+impl Content<'_> {
+    /// How far a move of this content is.
+    #[must_use]
+    pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
+        let places = moment.places;
+        let (Some(from), Some(to)) = (places.number(from), places.number(to)) else {
+            return Stage::Stays("its place is not the volume's any more");
+        };
+        if places.all[from].id.is_local() || places.all[to].id.is_local() || from == to {
+            return Stage::Stays("the local store has its own copy");
+        }
+        let standing = |number: usize| {
+            let id = &places.all[number].id;
+            let copy = self.record.copies.iter().find(|copy| copy.backend == *id)?;
+            places.standing(copy).map(|(_, standing)| standing)
+        };
+        let (source, sink) = (&places.all[from], &places.all[to]);
+        if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment) {
+            return Stage::Done;
+        }
+        if places.complete.contains(&from) {
+            return Stage::Stays("the source backend has complete=1");
+        }
+        let weightless = self.policy.strategy == Strategy::Custom
+            && self.policy.weights.get(&sink.id).is_some_and(|weight| *weight == 0);
+        if weightless || !sink.durable || self.is_unwanted(sink, moment) {
+            return Stage::Stays("its policy wants no copy there");
+        }
+        // The good copies that stay, and the new one.
+        let mut after: Vec<usize> = vec![to];
+        for copy in &self.record.copies {
+            if let Some((number, Standing::Good)) = places.standing(copy)
+                && number != from
+                && number != to
+                && !self.is_unwanted(&places.all[number], moment)
+            {
+                after.push(number);
+            }
+        }
+        if let Err(why) = self.suffices(&after, source.settings.tier.as_deref(), moment) {
+            return Stage::Stays(why);
+        }
+        if standing(to) == Some(Standing::Good) {
+            return Stage::Leave;
+        }
+        match sink.state {
+            BackendState::Down => Stage::Waits("the place it goes to is down"),
+            BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
+            BackendState::Full => Stage::Waits("the place it goes to is full"),
+            _ if sink.paused => Stage::Waits("the place it goes to is paused"),
+            _ if sink.stopped => Stage::Waits("the place it goes to is above its stop threshold"),
+            _ if !sink.takes(self.record.stored_bytes()) => {
+                Stage::Waits("the place it goes to has too little space")
+            }
+            _ => Stage::Send,
+        }
+    }
+
+    /// Whether these copies are what the policy wants.
+    fn suffices(
+        &self,
+        after: &[usize],
+        tier: Option<&str>,
+        moment: &Moment<'_>,
+    ) -> Result<(), &'static str> {
+        let (places, policy) = (moment.places, self.policy);
+        let apart = |numbers: &mut dyn Iterator<Item = usize>| {
+            let mut domains = DomainSet::default();
+            for number in numbers {
+                domains.insert(places.domain(number, policy.distinct));
+            }
+            domains.len()
+        };
+        if apart(&mut after.iter().copied()) < usize::from(policy.target) {
+            return Err("without both it would have fewer copies than its target");
+        }
+        let active = |rule: &&crate::replication::policy::TierRule| {
+            tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
+        };
+        for rule in policy.tiers.iter().filter(active) {
+            let of_it = after.iter().copied().filter(|n| of_tier(&places.all[*n], &rule.tier));
+            if apart(&mut of_it.into_iter()) < usize::from(rule.copies) {
+                return Err("its tier would have too few copies");
+            }
+        }
+        Ok(())
+    }
+}
