@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::path::Path;
 
-use super::backend::calls::Calls;
-use super::dag_walk::{Met, children};
+use super::backend::calls::BackendCalls;
+use super::dag_walk::{VisitedBlocks, children};
 use super::error::ReplicationError;
 use super::machine::Outcome;
 use super::replicator::Replicator;
@@ -55,7 +55,7 @@ fn verdict(
 /// Whether all of a content is there: nodes by their bytes, leaves by their lengths.
 fn is_whole(
     backend: &dyn Backend,
-    calls: &Calls,
+    calls: &BackendCalls,
     root: &Cid,
     record: &ContentRecord,
 ) -> Result<bool, ReplicationError> {
@@ -68,7 +68,7 @@ fn is_whole(
     if root.codec() == cid::RAW {
         return there(&[(*root, Some(record.size))]);
     }
-    let (failure, mut met) = (RefCell::new(None), Met::default());
+    let (failure, mut met) = (RefCell::new(None), VisitedBlocks::default());
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
         ContentError::Io(std::io::Error::other("stopped"))
@@ -121,9 +121,9 @@ pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes:
 }
 
 /// Puts what a source has of a content, children first, where it is missing.
-fn bring_from(
+fn import_from(
     source: &BlockSource<'_>,
-    (backend, calls): (&dyn Backend, &Calls),
+    (backend, calls): (&dyn Backend, &BackendCalls),
     root: &Cid,
 ) -> Result<bool, ReplicationError> {
     let failure = RefCell::new(None);
@@ -156,7 +156,7 @@ fn bring_from(
 
 /// A place of others' files looks through them before it lists any: pages are empty until
 /// then.
-fn look_anew(backend: &dyn Backend, calls: &Calls) -> Result<(), ReplicationError> {
+fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<(), ReplicationError> {
     let mut from = None;
     loop {
         let page = calls.wait(backend.list(from.as_deref(), 1))?;
@@ -180,14 +180,14 @@ impl Replicator {
         dry_run: bool,
         progress: &mut dyn FnMut(&Adopted),
     ) -> Result<Adopted, ReplicationError> {
-        let core = &self.core;
+        let shared = &self.shared;
         let away = || BackendError::new(ErrorKind::Unavailable, "it is not in reach");
-        let (backend, down) = core.registry.until_down(id).ok_or_else(away)?;
-        let calls = core.calls.until(down);
-        look_anew(&*backend, &calls)?;
+        let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(away)?;
+        let calls = shared.calls.until(down);
+        rescan(&*backend, &calls)?;
         let (mut found, mut after) = (Adopted::default(), None);
         loop {
-            let page = core.namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(found) };
             after = Some(*last);
             let mut wanted: Vec<&(Cid, ContentRecord)> = Vec::new();
@@ -211,7 +211,7 @@ impl Replicator {
                 let mut at_all = matches!(presence, Presence::Present(_));
                 if let (false, Some(source)) = (at_all, source) {
                     let has = source(root)?.is_some();
-                    if has && !dry_run && !bring_from(source, (&*backend, &calls), root)? {
+                    if has && !dry_run && !import_from(source, (&*backend, &calls), root)? {
                         found.incomplete += 1;
                         continue;
                     }
@@ -233,7 +233,7 @@ impl Replicator {
                 outcomes.push((*root, Outcome::Stored(CopyState::Claimed, VerifyMethod::None)));
             }
             if !dry_run {
-                core.record(id, &outcomes)?;
+                shared.record(id, &outcomes)?;
             }
             progress(&found);
         }

@@ -37,9 +37,9 @@ pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
 /// Blocks that a walk met already: a sparse file links to one leaf of zeros a
 /// million times. Bounded: what is forgotten is read again.
 #[derive(Debug, Default)]
-pub(crate) struct Met(HashSet<Cid>);
+pub(crate) struct VisitedBlocks(HashSet<Cid>);
 
-impl Met {
+impl VisitedBlocks {
     /// Whether it is new.
     pub fn first(&mut self, id: &Cid) -> bool {
         if self.0.len() >= 65_536 {

@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::backend::status::BackendState;
-use super::machine::forecast;
-use super::machine::{Candidate, Content, Job, Moment, Places, Standing};
+use super::machine::{Candidate, Content, Job, Moment, Places, Standing, forecast};
 use super::policy::Policy;
 use crate::backends::Price;
 use crate::metadata::{ContentRecord, CopyState};
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// CIDs that are kept of what is affected, the worst first.
-const NAMED: usize = 4096;
+const MAX_LISTED_CIDS: usize = 4096;
 /// Millionths of the prices' money, times bytes of a gigabyte.
 const GB: u128 = 1_000_000_000;
 
@@ -194,7 +193,7 @@ impl Loss {
 
     fn name(&mut self, harm: Harm, root: &Cid) {
         let known: usize = self.affected.range(..=harm).map(|(_, named)| named.len()).sum();
-        if known < NAMED {
+        if known < MAX_LISTED_CIDS {
             self.affected.entry(harm).or_default().push(*root);
         }
     }

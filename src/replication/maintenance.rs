@@ -17,8 +17,8 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 impl Replicator {
     /// Opens a backend anew and asks it, now.
     fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, ReplicationError> {
-        let calls = &self.core.calls;
-        let (wanted, dir) = (spec.clone(), self.core.options.places_dir.clone());
+        let calls = &self.shared.calls;
+        let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
         let opening = async {
             let open = move || open_in(&wanted, false, dir.as_deref());
             let opened = calls.bridge.spawn_blocking(open).await;
@@ -27,18 +27,18 @@ impl Replicator {
         let opened = calls.bridge.wait(OPEN_DEADLINE, opening).unwrap_or_else(|late| {
             Err(BackendError::new(ErrorKind::Timeout, format!("{late}: does its disk hang?")))
         });
-        let opened = self.core.registry.admit(&spec.id, opened)?;
+        let opened = self.shared.registry.admit(&spec.id, opened)?;
         let backend = wrap::standard(opened, calls.deadline, &spec.settings());
         calls.wait(backend.probe())?;
         if let Ok(usage) = calls.wait(backend.usage()) {
-            self.core.registry.set_usage(&spec.id, usage);
+            self.shared.registry.set_usage(&spec.id, usage);
         }
         Ok(backend)
     }
 
     fn spec(&self, id: &BackendId) -> Result<BackendSpec, ReplicationError> {
         let gone = || BackendError::new(ErrorKind::NotFound, "the volume has no such backend");
-        Ok(self.core.registry.spec_of(id).ok_or_else(gone)?)
+        Ok(self.shared.registry.spec_of(id).ok_or_else(gone)?)
     }
 
     /// The user says that a backend is well: it is opened anew and asked now, its past
@@ -47,14 +47,14 @@ impl Replicator {
     /// # Errors
     /// `Backend` when it does not answer; of the metadata.
     pub fn recover_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
-        let core = &self.core;
+        let shared = &self.shared;
         let backend = self.reopen(&self.spec(id)?).inspect_err(|error| {
             if let ReplicationError::Backend(error) = error {
-                core.registry.failed(id, error);
+                shared.registry.failed(id, error);
             }
         })?;
-        core.registry.recovered(id, backend);
-        self.keep(id)?;
+        shared.registry.recovered(id, backend);
+        self.persist_backend(id)?;
         self.look_at_all();
         Ok(())
     }
@@ -64,14 +64,14 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn set_read_only(&self, id: &BackendId, on: bool) -> Result<(), ReplicationError> {
-        let core = &self.core;
-        core.registry.set_read_only(id, on);
-        self.keep(id)?;
+        let shared = &self.shared;
+        shared.registry.set_read_only(id, on);
+        self.persist_backend(id)?;
         if !on {
             // It may have been opened without leave to write.
             match self.reopen(&self.spec(id)?) {
                 Ok(backend) => {
-                    core.registry.succeeded(id, Some(backend));
+                    shared.registry.succeeded(id, Some(backend));
                 }
                 Err(error) => tracing::warn!(%error, backend = %id, "it is opened later"),
             }
@@ -81,33 +81,33 @@ impl Replicator {
     }
 
     /// Makes what is known of a backend durable.
-    pub(super) fn keep(&self, id: &BackendId) -> Result<(), ReplicationError> {
-        let core = &self.core;
+    pub(super) fn persist_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
+        let shared = &self.shared;
         let record: Option<BackendRecord> =
-            core.registry.fleet().read().get(id).map(|member| member.record.clone());
+            shared.registry.fleet().read().get(id).map(|member| member.record.clone());
         if record.is_some() {
-            core.namespace.set_backend_record(id, record.as_ref())?;
+            shared.namespace.set_backend_record(id, record.as_ref())?;
         }
-        core.namespace.engine().persist()?;
+        shared.namespace.engine().persist()?;
         Ok(())
     }
 
     /// Asks the backends that are away, at the same time; returns when each answered or
     /// its deadline passed.
     pub fn ask_those_away(&self) {
-        let statuses = self.core.registry.statuses();
+        let statuses = self.shared.registry.statuses();
         let away = statuses.into_iter().filter(|one| one.state == BackendState::Down);
         let ids: Vec<BackendId> = away.map(|one| one.id).collect();
         std::thread::scope(|scope| {
             for id in &ids {
-                scope.spawn(move || self.ask(id));
+                scope.spawn(move || self.probe_now(id));
             }
         });
     }
 
-    fn ask(&self, id: &BackendId) {
+    fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
-        let registry = &self.core.registry;
+        let registry = &self.shared.registry;
         // One that flaps has to answer several times.
         for _ in 0..MOST_ANSWERS {
             match self.reopen(&spec) {
@@ -124,14 +124,18 @@ impl Replicator {
     /// Asks every backend in reach how much room it has; one that is not there any more
     /// is found.
     pub fn look_at_space(&self) {
-        let core = &self.core;
+        let shared = &self.shared;
         std::thread::scope(|scope| {
-            for id in core.registry.specs().into_iter().map(|spec| spec.id) {
+            for id in shared.registry.specs().into_iter().map(|spec| spec.id) {
                 scope.spawn(move || {
-                    let Some((backend, down)) = core.registry.until_down(&id) else { return };
-                    match core.calls.until(down).wait(backend.usage()) {
-                        Ok(usage) => core.registry.set_usage(&id, usage),
-                        Err(ReplicationError::Backend(error)) => core.registry.failed(&id, &error),
+                    let Some((backend, down)) = shared.registry.get_with_cancel(&id) else {
+                        return;
+                    };
+                    match shared.calls.until(down).wait(backend.usage()) {
+                        Ok(usage) => shared.registry.set_usage(&id, usage),
+                        Err(ReplicationError::Backend(error)) => {
+                            shared.registry.failed(&id, &error);
+                        }
                         Err(error) => {
                             tracing::debug!(%error, backend = %id, "no answer about space");
                         }
@@ -143,8 +147,8 @@ impl Replicator {
 
     /// All contents and rows are looked at again, now.
     pub fn look_at_all(&self) {
-        self.core.machine.request_sweep();
-        self.core.request_scan(true);
+        self.shared.machine.request_sweep();
+        self.shared.request_scan(true);
     }
 
     /// How many of a place's copies are proven.
@@ -152,7 +156,7 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn proven_at(&self, id: &BackendId) -> Result<Proven, ReplicationError> {
-        Ok(self.core.machine.proven_at(id)?)
+        Ok(self.shared.machine.proven_at(id)?)
     }
 
     /// Looks at these contents: rows of those that lack something are due now.
@@ -160,7 +164,7 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
-        Ok(self.core.machine.heal(roots, found)?)
+        Ok(self.shared.machine.heal(roots, found)?)
     }
 
     /// As [`Replicator::heal`], and changes nothing.
@@ -168,16 +172,16 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
-        Ok(self.core.machine.survey(roots, found)?)
+        Ok(self.shared.machine.survey(roots, found)?)
     }
 
     /// Bytes a second that go to all places now, and when what waits will be there;
     /// `None` when nothing was measured yet.
     #[must_use]
     pub fn pace(&self) -> Option<(u64, Duration)> {
-        let lanes = self.core.machine.lanes().lock();
+        let lanes = self.shared.machine.lanes().lock();
         let (mut all, mut last) = (0.0, 0.0f64);
-        for id in self.core.registry.specs().into_iter().map(|spec| spec.id) {
+        for id in self.shared.registry.specs().into_iter().map(|spec| spec.id) {
             let (tasks, bytes, rate) = lanes.lane(&id);
             if tasks > 0 && rate <= 0.0 {
                 return None;

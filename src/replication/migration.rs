@@ -13,13 +13,13 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn begin_move(&self, record: &MoveRecord) -> Result<u32, ReplicationError> {
-        let core = &self.core;
-        let number = core.machine.begin_move(record)?;
+        let shared = &self.shared;
+        let number = shared.machine.begin_move(record)?;
         if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
             self.set_draining(from, true)?;
         }
-        core.namespace.engine().persist()?;
-        core.scheduler.ring();
+        shared.namespace.engine().persist()?;
+        shared.scheduler.notify();
         Ok(number)
     }
 
@@ -28,13 +28,13 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn end_move(&self, number: u32, record: &MoveRecord) -> Result<(), ReplicationError> {
-        let core = &self.core;
-        core.machine.end_move(number)?;
+        let shared = &self.shared;
+        shared.machine.end_move(number)?;
         if let (MoveKind::Replace, Some(from)) = (record.kind, &record.from) {
             self.set_draining(from, false)?;
         }
-        core.namespace.engine().persist()?;
-        core.scheduler.ring();
+        shared.namespace.engine().persist()?;
+        shared.scheduler.notify();
         Ok(())
     }
 
@@ -43,8 +43,8 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn set_draining(&self, id: &BackendId, draining: bool) -> Result<(), ReplicationError> {
-        self.core.registry.fleet().write().set_draining(id, draining);
-        self.keep(id)
+        self.shared.registry.fleet().write().set_draining(id, draining);
+        self.persist_backend(id)
     }
 
     /// Carries wishes out by a step; how far each is.
@@ -52,8 +52,8 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>, ReplicationError> {
-        let reports = self.core.machine.move_some()?;
-        self.core.scheduler.ring();
+        let reports = self.shared.machine.move_some()?;
+        self.shared.scheduler.notify();
         Ok(reports)
     }
 }

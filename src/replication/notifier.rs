@@ -9,61 +9,61 @@ use parking_lot::{Condvar, Mutex};
 use crate::runtime::Activity;
 use crate::types::BackendId;
 
-/// Wakes threads that found nothing to do. Who looks first asks [`Bell::heard`],
+/// Wakes threads that found nothing to do. Who looks first asks [`Notifier::generation`],
 /// so that what rings during the look is not missed.
 #[derive(Debug, Default)]
-pub(super) struct Bell {
-    rung: Mutex<u64>,
-    heard: Condvar,
+pub(super) struct Notifier {
+    count: Mutex<u64>,
+    changed: Condvar,
     activity: Option<Activity>,
 }
 
-impl Bell {
+impl Notifier {
     /// A bell whose rings count as activity, and whose waiter sleeps while the volume is idle.
-    pub fn of_activity(activity: Activity) -> Self {
+    pub fn with_activity(activity: Activity) -> Self {
         Self { activity: Some(activity), ..Self::default() }
     }
 
     /// To be asked before the look.
-    pub fn heard(&self) -> u64 {
-        *self.rung.lock()
+    pub fn generation(&self) -> u64 {
+        *self.count.lock()
     }
 
     /// Wakes all.
-    pub fn ring(&self) {
-        let mut rung = self.rung.lock();
-        *rung = rung.wrapping_add(1);
-        drop(rung);
-        self.heard.notify_all();
+    pub fn notify(&self) {
+        let mut count = self.count.lock();
+        *count = count.wrapping_add(1);
+        drop(count);
+        self.changed.notify_all();
         self.activity.iter().for_each(Activity::note);
     }
 
-    /// Returns when it rang since `heard`, or late.
-    pub fn wait(&self, heard: u64, most: Duration) {
+    /// Returns when it rang since `generation`, or late.
+    pub fn wait(&self, generation: u64, timeout: Duration) {
         if self.activity.as_ref().is_some_and(Activity::sleep) {
             return;
         }
-        let mut rung = self.rung.lock();
-        if *rung == heard {
-            self.heard.wait_for(&mut rung, most);
+        let mut count = self.count.lock();
+        if *count == generation {
+            self.changed.wait_for(&mut count, timeout);
         }
     }
 }
 
 /// A bell for the workers of each lane: those of others sleep on.
 #[derive(Debug, Default)]
-pub(super) struct Bells(Mutex<HashMap<BackendId, Arc<Bell>>>);
+pub(super) struct WorkerNotifiers(Mutex<HashMap<BackendId, Arc<Notifier>>>);
 
-impl Bells {
-    pub fn of(&self, lane: &BackendId) -> Arc<Bell> {
-        Arc::clone(self.0.lock().entry(lane.clone()).or_default())
+impl WorkerNotifiers {
+    pub fn of(&self, backend: &BackendId) -> Arc<Notifier> {
+        Arc::clone(self.0.lock().entry(backend.clone()).or_default())
     }
 
-    pub fn ring(&self, lanes: &[BackendId]) {
-        lanes.iter().for_each(|lane| self.of(lane).ring());
+    pub fn notify(&self, backends: &[BackendId]) {
+        backends.iter().for_each(|backend| self.of(backend).notify());
     }
 
-    pub fn ring_all(&self) {
-        self.0.lock().values().for_each(|bell| bell.ring());
+    pub fn notify_all(&self) {
+        self.0.lock().values().for_each(|notifier| notifier.notify());
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::alerts::events::Events;
-use super::backend::calls::Calls;
+use super::backend::calls::BackendCalls;
 use super::backend::probe;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
@@ -20,7 +20,7 @@ use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
 use super::send::{acknowledge, scheduler, streaming};
-use super::shared::Core;
+use super::shared::Shared;
 use crate::backends::Leaves;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
 use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
@@ -42,12 +42,12 @@ pub struct Progress {
 /// Dropped or shut down, it cuts off the calls in flight; the durable queue
 /// goes on with them at the next start.
 pub struct Replicator {
-    pub(super) core: Arc<Core>,
+    pub(super) shared: Arc<Shared>,
 }
 
 impl Drop for Replicator {
     fn drop(&mut self) {
-        self.core.stop();
+        self.shared.stop();
     }
 }
 
@@ -66,8 +66,12 @@ impl Replicator {
         shutdown: Shutdown,
         options: ReplicatorOptions,
     ) -> Result<Arc<Self>, ReplicationError> {
-        let calls =
-            Calls { bridge, stop: Cancel::default(), deadline: options.call_deadline, down: None };
+        let calls = BackendCalls {
+            bridge,
+            stop: Cancel::default(),
+            deadline: options.call_deadline,
+            down: None,
+        };
         let policies = Arc::new(PolicyBook::new(namespace.policy_expressions()?));
         let book = Arc::clone(&policies);
         namespace.keep_strictest_by(Box::new(move |numbers| {
@@ -81,56 +85,56 @@ impl Replicator {
             options.events.clone(),
             options.ahead_bytes,
         ));
-        let core =
-            Arc::new(Core::new(namespace, fetcher, registry, calls, clock, options, policies));
-        core.machine.load_moves()?;
+        let shared =
+            Arc::new(Shared::new(namespace, fetcher, registry, calls, clock, options, policies));
+        shared.machine.load_moves()?;
         // Made first: what is started ends when a later start fails.
-        let replicator = Arc::new(Self { core: Arc::clone(&core) });
-        scheduler::start(&core)?;
-        verifier::start(&core)?;
-        probe::start(&core, shutdown)?;
+        let replicator = Arc::new(Self { shared: Arc::clone(&shared) });
+        scheduler::start(&shared)?;
+        verifier::start(&shared)?;
+        probe::start(&shared, shutdown)?;
         Ok(replicator)
     }
 
     #[cfg(test)]
-    pub(super) fn core_for_tests(&self) -> &Arc<Core> {
-        &self.core
+    pub(super) fn shared_for_tests(&self) -> &Arc<Shared> {
+        &self.shared
     }
 
     /// The volume's backends.
     pub fn registry(&self) -> &Arc<Registry> {
-        &self.core.registry
+        &self.shared.registry
     }
 
     /// Where a content with these copies stands (distinct failure domains count).
     pub fn judge(&self, policy: &Policy, copies: &[CopyRecord]) -> PinState {
-        self.core.judge(policy, copies)
+        self.shared.judge(policy, copies)
     }
 
     /// What happens is told here.
     pub fn events(&self) -> &Events {
-        &self.core.options.events
+        &self.shared.options.events
     }
 
     /// Whether nothing is planned, sent or looked for.
     pub fn is_idle(&self) -> bool {
-        self.core.is_idle()
+        self.shared.is_idle()
     }
 
     /// What decides.
     pub fn machine(&self) -> &Machine {
-        &self.core.machine
+        &self.shared.machine
     }
 
     /// Times are others from now on: as [`Machine::set_options`].
     pub fn set_times(&self, grace: Duration, change: impl FnOnce(&mut MachineOptions)) {
-        self.core.machine.set_options(grace, change);
-        self.core.scheduler.ring();
+        self.shared.machine.set_options(grace, change);
+        self.shared.scheduler.notify();
     }
 
     /// Whether copies beyond the local one are wanted at all.
     pub fn wants_copies(&self, policy: &Policy) -> bool {
-        let registry = &self.core.registry;
+        let registry = &self.shared.registry;
         let beyond = policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
         (beyond || !registry.places().complete.is_empty()) && !registry.is_empty()
     }
@@ -138,8 +142,8 @@ impl Replicator {
     /// These contents were just committed with queue rows. They are planned at the
     /// scheduler's next look, together: who waits for one wakes it.
     pub fn submit(&self, roots: &[Cid]) {
-        self.core.machine.ask_for(roots);
-        self.core.registry.activity().note();
+        self.shared.machine.ask_for(roots);
+        self.shared.registry.activity().note();
     }
 
     /// Begins to send leaves of a file that has `file_bytes` so far to those places that
@@ -149,7 +153,7 @@ impl Replicator {
     /// `run` is held weakly, and only until it was tried everywhere: who drops it takes back
     /// what has not begun.
     pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-        !self.core.registry.is_fenced() && streaming::send(&self.core, policy, file_bytes, run)
+        !self.shared.registry.is_fenced() && streaming::send(&self.shared, policy, file_bytes, run)
     }
 
     /// Waits as [`Replicator::level`] does, on this thread.
@@ -162,7 +166,7 @@ impl Replicator {
 
     /// Runs a wait of this layer on the caller's thread.
     pub fn block_on<T>(&self, wait: impl Future<Output = T>) -> T {
-        self.core.calls.bridge.block_on(wait)
+        self.shared.calls.bridge.block_on(wait)
     }
 
     /// Waits until `root` has the copies of `policy`'s level, in distinct failure
@@ -177,69 +181,69 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult, ReplicationError>> + Send + use<> {
-        acknowledge::wait(Arc::clone(&self.core), *root, policy.clone())
+        acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone())
     }
 
     /// The way to tasks.
     pub fn bridge(&self) -> &Bridge {
-        &self.core.calls.bridge
+        &self.shared.calls.bridge
     }
 
     /// Ends all waits: the volume is being closed.
     pub fn stop(&self) {
-        self.core.stop();
+        self.shared.stop();
     }
 
     /// Waits until the queue is empty; false when some remain: the deadline
     /// passed, or (without one) nothing moves any more, since what is left keeps
     /// failing or no backend in reach can take it.
     pub fn drain(&self, deadline: Option<Duration>, progress: &mut dyn FnMut(Progress)) -> bool {
-        let core = &self.core;
-        if core.registry.write_refusal().is_some() {
+        let shared = &self.shared;
+        if shared.registry.write_refusal().is_some() {
             return self.progress().pending == 0;
         }
         let start = Instant::now();
-        core.request_scan(true);
+        shared.request_scan(true);
         let (mut last, mut moved) = (self.progress(), Instant::now());
         // Two probes and two rounds have had their chance.
-        let times = core.machine.options();
+        let times = shared.machine.options();
         let patience = times.retry_interval * 2 + times.backoff.0 * 3;
         // Unless the user wants none.
-        let paused = core.registry.fleet().read().is_paused();
+        let paused = shared.registry.fleet().read().is_paused();
         let patience = if paused { Duration::ZERO } else { patience };
         loop {
             let now = self.progress();
             progress(now);
             // A copy that should go and cannot yet is nobody's loss.
-            if now.pending == 0 || (core.is_idle() && self.lacks_nothing()) {
+            if now.pending == 0 || (shared.is_idle() && self.is_fully_replicated()) {
                 return true;
             }
-            if now != last || !core.is_idle() {
+            if now != last || !shared.is_idle() {
                 (last, moved) = (now, Instant::now());
             }
             let over = match deadline {
                 Some(limit) => start.elapsed() >= limit,
                 None => moved.elapsed() >= patience,
             };
-            if over || !core.calls.pause(Duration::from_millis(20)) {
-                return self.progress().pending == 0 || self.lacks_nothing();
+            if over || !shared.calls.pause(Duration::from_millis(20)) {
+                return self.progress().pending == 0 || self.is_fully_replicated();
             }
         }
     }
 
     /// Every content has its target's copies.
-    fn lacks_nothing(&self) -> bool {
-        let [below_min, below_target, ..] = self.core.namespace.stats().pins_by_state;
+    fn is_fully_replicated(&self) -> bool {
+        let [below_min, below_target, ..] = self.shared.namespace.stats().pins_by_state;
         below_min == 0 && below_target == 0
     }
 
     /// How far the queue is.
     pub fn progress(&self) -> Progress {
-        let stats = self.core.namespace.stats();
+        let stats = self.shared.namespace.stats();
         Progress {
             pending: stats.queued,
             failed: stats.failed,
-            bytes_sent: self.core.bytes_sent.load(Ordering::Relaxed),
+            bytes_sent: self.shared.bytes_sent.load(Ordering::Relaxed),
         }
     }
 
@@ -249,7 +253,7 @@ impl Replicator {
     /// # Errors
     /// `NoGoodCopy` with each backend's answer.
     pub fn fetch(&self, id: &Cid) -> Result<Bytes, ReplicationError> {
-        self.core.fetcher.block(id)
+        self.shared.fetcher.block(id)
     }
 
     /// The block when it is here and good; asks no backend.
@@ -257,7 +261,7 @@ impl Replicator {
     /// # Errors
     /// Of the store.
     pub fn here(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
-        self.core.fetcher.here(id)
+        self.shared.fetcher.here(id)
     }
 
     /// Whether a block is here, without reading it.
@@ -265,7 +269,7 @@ impl Replicator {
     /// # Errors
     /// Of the store.
     pub fn is_here(&self, id: &Cid) -> Result<bool, ReplicationError> {
-        self.core.fetcher.is_here(id)
+        self.shared.fetcher.is_here(id)
     }
 
     /// A block that is not here, from the other backends; kept here, too. Holds
@@ -277,24 +281,24 @@ impl Replicator {
         &self,
         wanted: Wanted,
     ) -> impl Future<Output = Result<Bytes, ReplicationError>> + Send + use<> {
-        Arc::clone(&self.core.fetcher).bring(wanted)
+        Arc::clone(&self.shared.fetcher).bring(wanted)
     }
 
     /// Sends for a block that somebody will wait for. Never waits.
     pub fn begin(&self, wanted: Wanted) {
-        self.core.fetcher.begin(wanted);
+        self.shared.fetcher.begin(wanted);
     }
 
     /// Sends for a block that somebody may ask for soon; `whole`: for a walk of a whole
     /// content. False when memory or the disk has no room for it now. Never waits.
     pub fn ahead(&self, wanted: &Wanted, whole: bool) -> bool {
-        self.core.fetcher.ahead(wanted, whole)
+        self.shared.fetcher.ahead(wanted, whole)
     }
 
     /// Whether any block is on its way here.
     #[cfg(test)]
     pub(crate) fn is_bringing(&self) -> bool {
-        self.core.fetcher.is_bringing()
+        self.shared.fetcher.is_bringing()
     }
 
     /// Where a content's blocks are to be looked for.
@@ -302,7 +306,7 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts, ReplicationError> {
-        self.core.whereabouts(root)
+        self.shared.whereabouts(root)
     }
 
     /// Brings every block of these contents into the local store; how many blocks.
@@ -311,7 +315,7 @@ impl Replicator {
     /// `NoGoodCopy`, of the first that cannot be brought; the others are brought.
     pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
         let (mut count, mut first, mut brought) = (0, Ok(()), Vec::new());
-        for (root, result) in roots.iter().zip(contents::fetch_each(&self.core, roots)) {
+        for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots)) {
             match result {
                 Ok(blocks) => {
                     let here = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
@@ -321,7 +325,7 @@ impl Replicator {
                 Err(error) => first = first.and(Err(error)),
             }
         }
-        self.core.record(&BackendId::local(), &brought)?;
+        self.shared.record(&BackendId::local(), &brought)?;
         first.map(|()| count)
     }
 
@@ -331,14 +335,14 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn replan(&self) -> Result<u64, ReplicationError> {
-        let places = self.core.registry.places();
-        let moment = self.core.machine.moment(&places);
-        let count = self.core.namespace.update_all_contents(&mut |root, record, row| {
-            self.core.machine.settle(root, record, row, &moment, None);
+        let places = self.shared.registry.places();
+        let moment = self.shared.machine.moment(&places);
+        let count = self.shared.namespace.update_all_contents(&mut |root, record, row| {
+            self.shared.machine.settle(root, record, row, &moment, None);
         })?;
-        self.core.request_scan(true);
-        self.core.machine.request_sweep();
-        self.core.waiters.notify_all();
+        self.shared.request_scan(true);
+        self.shared.machine.request_sweep();
+        self.shared.waiters.notify_all();
         Ok(count)
     }
 
@@ -348,10 +352,10 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn plan_recovered(&self) -> Result<u64, ReplicationError> {
-        let places = self.core.registry.places();
-        let moment = self.core.machine.moment(&places);
-        Ok(self.core.namespace.update_loaded_contents(&mut |root, record, row| {
-            self.core.machine.settle(root, record, row, &moment, None);
+        let places = self.shared.registry.places();
+        let moment = self.shared.machine.moment(&places);
+        Ok(self.shared.namespace.update_loaded_contents(&mut |root, record, row| {
+            self.shared.machine.settle(root, record, row, &moment, None);
         })?)
     }
 }

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::backend::calls::Calls;
+use super::backend::calls::BackendCalls;
 use super::backend::registry::Registry;
 use super::error::ReplicationError;
 use super::fetch::fetcher::Fetcher;
 use super::fetch::replica_locations::Whereabouts;
 use super::machine::{Holds, Machine, Outcome, judge};
-use super::notifier::{Bell, Bells};
+use super::notifier::{Notifier, WorkerNotifiers};
 use super::options::ReplicatorOptions;
 use super::policy::Policy;
 use super::policy::book::PolicyBook;
-use super::send::complete_nodes::Whole;
-use super::send::memory_budget::Room;
-use super::send::streaming::Early;
+use super::send::complete_nodes::CompleteNodes;
+use super::send::memory_budget::MemoryBudget;
+use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
 use crate::metadata::{CopyRecord, CopyState, Namespace, PinState};
 use crate::runtime::Clock;
@@ -24,35 +24,35 @@ use crate::types::{BackendId, Cid};
 /// Shared by scheduler, workers, verifier and probes. What is decided is decided
 /// by the machine; its locks and those of `waiters` and of the registry
 /// are taken alone. None is held over a call of a backend.
-pub(super) struct Core {
+pub(super) struct Shared {
     pub namespace: Arc<Namespace>,
     pub registry: Arc<Registry>,
     pub fetcher: Arc<Fetcher>,
-    pub calls: Calls,
+    pub calls: BackendCalls,
     pub clock: Arc<dyn Clock>,
     pub options: ReplicatorOptions,
     pub machine: Machine,
     /// There may be something to plan.
-    pub scheduler: Bell,
+    pub scheduler: Notifier,
     /// There is something to send.
-    pub workers: Bells,
+    pub workers: WorkerNotifiers,
     pub waiters: Waiters,
     /// What the numbers in contents' records ask for.
     pub policies: Arc<PolicyBook>,
     pub bytes_sent: AtomicU64,
     /// Nodes that places hold with all below.
-    pub whole: Whole,
+    pub complete_nodes: CompleteNodes,
     /// For bytes on their way.
-    pub room: Room,
-    pub early: Early,
+    pub memory_budget: MemoryBudget,
+    pub streaming_uploads: StreamingUploads,
 }
 
-impl Core {
+impl Shared {
     pub fn new(
         namespace: Arc<Namespace>,
         fetcher: Arc<Fetcher>,
         registry: Arc<Registry>,
-        calls: Calls,
+        calls: BackendCalls,
         clock: Arc<dyn Clock>,
         options: ReplicatorOptions,
         policies: Arc<PolicyBook>,
@@ -64,8 +64,8 @@ impl Core {
             options.machine.clone(),
             Arc::clone(&policies),
         );
-        let room = Room::new(options.sending_bytes);
-        let scheduler = Bell::of_activity(registry.activity().clone());
+        let memory_budget = MemoryBudget::new(options.sending_bytes);
+        let scheduler = Notifier::with_activity(registry.activity().clone());
         Self {
             namespace,
             registry,
@@ -75,13 +75,13 @@ impl Core {
             options,
             machine,
             scheduler,
-            workers: Bells::default(),
+            workers: WorkerNotifiers::default(),
             waiters: Waiters::new(),
             policies,
             bytes_sent: AtomicU64::new(0),
-            whole: Whole::default(),
-            room,
-            early: Early::default(),
+            complete_nodes: CompleteNodes::default(),
+            memory_budget,
+            streaming_uploads: StreamingUploads::default(),
         }
     }
 
@@ -90,8 +90,8 @@ impl Core {
         self.calls.stop.cancel();
         self.machine.stop();
         self.registry.activity().end();
-        self.scheduler.ring();
-        self.workers.ring_all();
+        self.scheduler.notify();
+        self.workers.notify_all();
         self.waiters.notify_all();
     }
 
@@ -102,25 +102,25 @@ impl Core {
     /// These contents are to be planned soon.
     pub fn submit(&self, roots: &[Cid]) {
         self.machine.submit(roots);
-        self.scheduler.ring();
+        self.scheduler.notify();
     }
 
     /// Files were written that have these contents, or somebody waits for them.
     pub fn ask_for(&self, roots: &[Cid]) {
         self.machine.ask_for(roots);
-        self.scheduler.ring();
+        self.scheduler.notify();
     }
 
     /// Wakes the workers of lanes that have something for them now.
     pub fn wake_workers(&self) {
         let ready = self.machine.lanes().lock().ready(self.clock.now());
-        self.workers.ring(&ready);
+        self.workers.notify(&ready);
     }
 
     /// The rows are to be scanned; `hurry` ends all pauses.
     pub fn request_scan(&self, hurry: bool) {
         self.machine.lanes().lock().request_scan(hurry);
-        self.scheduler.ring();
+        self.scheduler.notify();
     }
 
     /// Whether nothing is planned, sent or looked for.
@@ -157,12 +157,12 @@ impl Core {
     ) -> Result<(), ReplicationError> {
         let mut noted = self.options.events.note(id);
         self.machine.record(id, outcomes, &mut |root, before, record| {
-            noted.saw(root, before, record);
+            noted.observe_row(root, before, record);
         })?;
-        noted.say(outcomes);
+        noted.emit_outcomes(outcomes);
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
         self.waiters.notify(&roots);
-        self.scheduler.ring();
+        self.scheduler.notify();
         Ok(())
     }
 }

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use crate::types::Timestamp;
 
 /// Subjects of one kind that are kept apart.
-const SUBJECTS: usize = 128;
+const MAX_SUBJECTS: usize = 128;
 /// Stands for the subjects beyond them.
 pub const OTHERS: &str = "others";
 /// Alarms that a limit remembers.
-const REMEMBERED: usize = 1024;
+const MAX_TRACKED_ALARMS: usize = 1024;
 
 /// What somebody has to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -148,8 +148,8 @@ impl Alarms {
             detail.clone_into(&mut alarm.detail);
             return None;
         }
-        if self.count(kind) >= SUBJECTS && subject != OTHERS {
-            let detail = format!("and more than these {SUBJECTS}; the first of them: {detail}");
+        if self.count(kind) >= MAX_SUBJECTS && subject != OTHERS {
+            let detail = format!("and more than these {MAX_SUBJECTS}; the first of them: {detail}");
             let known = self.active.contains_key(&(kind, OTHERS.to_owned()));
             return if known { None } else { self.raise(kind, OTHERS, &detail, now) };
         }
@@ -216,7 +216,7 @@ pub struct Notice {
 }
 
 #[derive(Debug)]
-struct Told {
+struct Delivery {
     at: Timestamp,
     held_back: u64,
     /// Raised, and to be told when the interval is over.
@@ -230,7 +230,7 @@ struct Told {
 #[derive(Debug)]
 pub struct RateLimit {
     interval: Duration,
-    told: BTreeMap<Key, Told>,
+    told: BTreeMap<Key, Delivery>,
 }
 
 impl RateLimit {
@@ -242,7 +242,7 @@ impl RateLimit {
 
     /// The last life of the volume told of it, and it still holds.
     pub fn resume(&mut self, alarm: &Alarm) {
-        let told = Told { at: alarm.since, held_back: 0, waiting: None, holds: true };
+        let told = Delivery { at: alarm.since, held_back: 0, waiting: None, holds: true };
         self.told.insert((alarm.kind, alarm.subject.clone()), told);
     }
 
@@ -268,7 +268,7 @@ impl RateLimit {
             }
         }
         let before =
-            self.told.insert(key, Told { at: now, held_back: 0, waiting: None, holds: true });
+            self.told.insert(key, Delivery { at: now, held_back: 0, waiting: None, holds: true });
         let held_back = before.map_or(0, |told| told.held_back);
         Some(Notice { fire: fire.clone(), held_back })
     }
@@ -288,8 +288,8 @@ impl RateLimit {
     /// What was held back, still holds, and may be told now.
     pub fn due(&mut self, now: Timestamp) -> Vec<Notice> {
         let interval = self.interval;
-        let over = |told: &&mut Told| since(told.at, now) >= interval;
-        let notice = |told: &mut Told| {
+        let over = |told: &&mut Delivery| since(told.at, now) >= interval;
+        let notice = |told: &mut Delivery| {
             let alarm = told.waiting.take()?;
             let held_back = std::mem::take(&mut told.held_back).saturating_sub(1);
             (told.at, told.holds) = (now, true);
@@ -303,7 +303,7 @@ impl RateLimit {
         let interval = self.interval;
         self.told
             .retain(|_, told| told.holds || told.held_back > 0 || since(told.at, now) < interval);
-        while self.told.len() >= REMEMBERED {
+        while self.told.len() >= MAX_TRACKED_ALARMS {
             let oldest = self.told.iter().min_by_key(|(_, told)| told.at);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else { return };
             self.told.remove(&key);
@@ -389,7 +389,7 @@ mod tests {
         let mut alarms = Alarms::default();
         let raised = (0..1000)
             .filter(|n| alarms.raise(AlarmKind::Corrupt, &n.to_string(), "x", at(0)).is_some());
-        assert_eq!(raised.count(), SUBJECTS + 1);
+        assert_eq!(raised.count(), MAX_SUBJECTS + 1);
         assert!(alarms.active().iter().any(|alarm| alarm.subject == OTHERS));
         assert_eq!(alarms.clear_others(AlarmKind::Corrupt), None);
         for n in 0..1000 {
@@ -470,7 +470,7 @@ mod tests {
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), false), at(n));
         }
-        assert!(limit.told.len() <= REMEMBERED);
+        assert!(limit.told.len() <= MAX_TRACKED_ALARMS);
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), true), at(5000));
         }

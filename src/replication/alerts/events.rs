@@ -23,14 +23,14 @@ use crate::telemetry;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Single events that wait at most.
-const WAITING: usize = 4096;
+const MAX_PENDING_EVENTS: usize = 4096;
 /// Copies of one second, kind and backend that are events of their own; of more, as
 /// many are named in one event.
-const NAMED: usize = 16;
+const MAX_LISTED_CIDS: usize = 16;
 /// Alarms that wait at most: they do so only while the tree cannot be written.
-const ALARMS_WAITING: usize = 65_536;
+const MAX_PENDING_ALARMS: usize = 65_536;
 /// Alarms that wait to be told at most.
-const FIRES: usize = 1024;
+const MAX_PENDING_FIRES: usize = 1024;
 
 /// Takes what happens. The default takes it and forgets it.
 #[derive(Clone, Default)]
@@ -45,7 +45,7 @@ impl std::fmt::Debug for Events {
 struct Inner {
     namespace: Arc<Namespace>,
     clock: Arc<dyn Clock>,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<PendingEvents>,
     changed: Condvar,
     writing: Mutex<()>,
     alarms: Mutex<Alarms>,
@@ -56,23 +56,23 @@ struct Inner {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingEvents {
     single: Vec<EventRecord>,
-    many: BTreeMap<(EventKind, BackendId), Many>,
+    many: BTreeMap<(EventKind, BackendId), EventGroup>,
     dropped: u64,
     /// Somebody wants them written now.
     urgent: bool,
 }
 
 /// Events of one kind at one backend.
-struct Many {
+struct EventGroup {
     at: Timestamp,
     count: u64,
     first: Vec<Cid>,
     detail: String,
 }
 
-impl Many {
+impl EventGroup {
     fn into_events(self, kind: EventKind, backend: &BackendId) -> Vec<EventRecord> {
         let event = |subject: String| {
             EventRecord::new(self.at, kind, subject).backend(backend.as_str()).detail(&*self.detail)
@@ -90,7 +90,7 @@ impl Many {
     }
 }
 
-impl Waiting {
+impl PendingEvents {
     fn take(&mut self, now: Timestamp) -> Vec<EventRecord> {
         let mut events = std::mem::take(&mut self.single);
         for ((kind, backend), many) in std::mem::take(&mut self.many) {
@@ -118,8 +118,8 @@ impl Inner {
         let alarm = event.severity == Severity::Alarm;
         let full = {
             let mut waiting = self.waiting.lock();
-            let full = waiting.single.len() >= WAITING;
-            if full && (!alarm || waiting.single.len() >= ALARMS_WAITING) {
+            let full = waiting.single.len() >= MAX_PENDING_EVENTS;
+            if full && (!alarm || waiting.single.len() >= MAX_PENDING_ALARMS) {
                 waiting.dropped += event.count;
                 telemetry::metrics().metadata_events_dropped.inc();
                 return;
@@ -163,7 +163,11 @@ impl Inner {
         let mut waiting = self.waiting.lock();
         let later = std::mem::take(&mut waiting.single);
         for event in events.into_iter().chain(later) {
-            let most = if event.severity == Severity::Alarm { ALARMS_WAITING } else { WAITING };
+            let most = if event.severity == Severity::Alarm {
+                MAX_PENDING_ALARMS
+            } else {
+                MAX_PENDING_EVENTS
+            };
             if waiting.single.len() < most {
                 waiting.single.push(event);
             } else {
@@ -191,7 +195,7 @@ impl Inner {
         }
         self.emit(event);
         let mut fires = self.fires.lock();
-        if fires.len() == FIRES {
+        if fires.len() == MAX_PENDING_FIRES {
             tracing::error!("alarms come faster than hooks can tell them; the oldest is left out");
             fires.pop_front();
         }
@@ -293,7 +297,7 @@ impl Events {
         }
         inner.activity.note();
         let mut waiting = inner.waiting.lock();
-        let many = waiting.many.entry((kind, backend.clone())).or_insert_with(|| Many {
+        let many = waiting.many.entry((kind, backend.clone())).or_insert_with(|| EventGroup {
             at: inner.clock.now(),
             count: 0,
             first: Vec::new(),
@@ -301,7 +305,7 @@ impl Events {
         });
         for root in cids {
             many.count += 1;
-            if many.first.len() < NAMED {
+            if many.first.len() < MAX_LISTED_CIDS {
                 many.first.push(*root);
             }
         }
@@ -394,13 +398,13 @@ impl Events {
     }
 
     /// What is noted while results of a backend are recorded.
-    pub(crate) fn note<'e>(&'e self, backend: &'e BackendId) -> Noted<'e> {
-        Noted { events: self, backend, seen: HashMap::new() }
+    pub(crate) fn note<'e>(&'e self, backend: &'e BackendId) -> OutcomeEvents<'e> {
+        OutcomeEvents { events: self, backend, seen: HashMap::new() }
     }
 }
 
 /// Results of one backend, as the rows say what they mean.
-pub(crate) struct Noted<'e> {
+pub(crate) struct OutcomeEvents<'e> {
     events: &'e Events,
     backend: &'e BackendId,
     seen: HashMap<Cid, (Option<EventKind>, bool)>,
@@ -411,9 +415,9 @@ pub(crate) fn state_at(record: &ContentRecord, backend: &BackendId) -> Option<Co
     record.copies.iter().find(|copy| copy.backend == *backend).map(|copy| copy.state)
 }
 
-impl Noted<'_> {
+impl OutcomeEvents<'_> {
     /// A row was changed. A transaction that is repeated says it again.
-    pub fn saw(&mut self, root: &Cid, before: Option<CopyState>, record: &ContentRecord) {
+    pub fn observe_row(&mut self, root: &Cid, before: Option<CopyState>, record: &ContentRecord) {
         if self.events.0.is_none() {
             return;
         }
@@ -441,7 +445,7 @@ impl Noted<'_> {
     }
 
     /// The rows are committed.
-    pub fn say(self, outcomes: &[(Cid, Outcome)]) {
+    pub fn emit_outcomes(self, outcomes: &[(Cid, Outcome)]) {
         let mut by_kind: BTreeMap<EventKind, Vec<&Cid>> = BTreeMap::new();
         for (root, (kind, _)) in &self.seen {
             if let Some(kind) = kind {

@@ -8,7 +8,7 @@ use crate::runtime::{Bridge, Cancel};
 
 /// The way of a thread to a backend.
 #[derive(Debug, Clone)]
-pub(crate) struct Calls {
+pub(crate) struct BackendCalls {
     pub bridge: Bridge,
     /// Set when the replicator is to end.
     pub stop: Cancel,
@@ -18,7 +18,7 @@ pub(crate) struct Calls {
     pub down: Option<Cancel>,
 }
 
-impl Calls {
+impl BackendCalls {
     /// The way to one backend, which ends when `down` is set.
     pub fn until(&self, down: Cancel) -> Self {
         Self { down: Some(down), ..self.clone() }

@@ -13,7 +13,7 @@ use super::status::BackendState;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wrap};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::apart;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::{Shutdown, Worker};
 use crate::types::BackendId;
 
@@ -24,38 +24,39 @@ const READING_PROBES: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
 
 /// Starts the thread that paces the probes. It also hears of the shutdown, and
 /// tells the others.
-pub(crate) fn start(core: &Arc<Core>, shutdown: Shutdown) -> Result<(), ReplicationError> {
-    let core = Arc::clone(core);
+pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), ReplicationError> {
+    let shared = Arc::clone(shared);
     let run = move || {
         // A backend that hangs has one probe under way, not one a round.
         let under_way: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
         let mut asked: Option<Instant> = None;
-        let mut fully_probed = core.clock.now();
+        let mut fully_probed = shared.clock.now();
         loop {
-            let all = asked.is_none_or(|at| at.elapsed() >= core.machine.options().probe_interval);
-            let resting = core.registry.activity().is_idle()
-                && apart(fully_probed, core.clock.now()) < IDLE_FULL_PROBE;
+            let all =
+                asked.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
+            let resting = shared.registry.activity().is_idle()
+                && apart(fully_probed, shared.clock.now()) < IDLE_FULL_PROBE;
             if all {
                 asked = Some(Instant::now());
                 if !resting {
-                    fully_probed = core.clock.now();
+                    fully_probed = shared.clock.now();
                 }
             }
-            for (spec, backend) in core.registry.to_probe(all) {
-                let light = resting && may_rest(&core, &spec.id);
+            for (spec, backend) in shared.registry.to_probe(all) {
+                let light = resting && allows_light_probe(&shared, &spec.id);
                 if (all || !light) && under_way.lock().insert(spec.id.clone()) {
-                    let (core, under_way) = (Arc::clone(&core), Arc::clone(&under_way));
-                    core.calls.bridge.clone().spawn(async move {
+                    let (shared, under_way) = (Arc::clone(&shared), Arc::clone(&under_way));
+                    shared.calls.bridge.clone().spawn(async move {
                         tokio::select! {
-                            () = core.calls.stop.cancelled() => {}
-                            () = probe(&core, &spec, backend, light) => {}
+                            () = shared.calls.stop.cancelled() => {}
+                            () = probe(&shared, &spec, backend, light) => {}
                         }
                         under_way.lock().remove(&spec.id);
                     });
                 }
             }
-            if end_comes(&core, &shutdown) {
-                core.stop();
+            if wait_for_next_round(&shared, &shutdown) {
+                shared.stop();
                 return;
             }
         }
@@ -65,24 +66,24 @@ pub(crate) fn start(core: &Arc<Core>, shutdown: Shutdown) -> Result<(), Replicat
 }
 
 /// Whether nothing depends on learning soon that a backend accepts writes.
-fn may_rest(core: &Core, id: &BackendId) -> bool {
-    match core.registry.state(id) {
+fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
+    match shared.registry.state(id) {
         Some(BackendState::Up) => true,
-        Some(BackendState::ReadOnly | BackendState::Full) => core.namespace.stats().queued == 0,
+        Some(BackendState::ReadOnly | BackendState::Full) => shared.namespace.stats().queued == 0,
         Some(BackendState::Down | BackendState::Degraded) | None => false,
     }
 }
 
 /// Waits for the next round; true means the end.
-fn end_comes(core: &Core, shutdown: &Shutdown) -> bool {
+fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     let mut waited = Duration::ZERO;
     loop {
-        let times = core.machine.options();
+        let times = shared.machine.options();
         let round = times.retry_interval.min(times.probe_interval);
         // The replicator may be dropped while the daemon goes on: looked at often.
-        let idle = core.registry.activity().is_idle();
+        let idle = shared.registry.activity().is_idle();
         let slice = Duration::from_millis(if idle { 5000 } else { 250 }).min(round);
-        if shutdown.wait(slice) || core.is_stopped() {
+        if shutdown.wait(slice) || shared.is_stopped() {
             return true;
         }
         waited += slice;
@@ -92,48 +93,53 @@ fn end_comes(core: &Core, shutdown: &Shutdown) -> bool {
     }
 }
 
-async fn probe(core: &Core, spec: &BackendSpec, backend: Option<Arc<dyn Backend>>, light: bool) {
-    let Some(backend) = backend else { return reopen(core, spec).await };
+async fn probe(
+    shared: &Shared,
+    spec: &BackendSpec,
+    backend: Option<Arc<dyn Backend>>,
+    light: bool,
+) {
+    let Some(backend) = backend else { return reopen(shared, spec).await };
     // This also checks that the backend is still there. A full probe classifies a failure.
     if light
         && !READING_PROBES.contains(&backend.kind())
         && let Ok(usage) = backend.usage().await
     {
-        return core.registry.set_usage(&spec.id, usage);
+        return shared.registry.set_usage(&spec.id, usage);
     }
     let start = Instant::now();
     match backend.probe().await {
         Ok(()) => {
-            core.registry.probed(&spec.id, start.elapsed());
+            shared.registry.probed(&spec.id, start.elapsed());
             match backend.usage().await {
-                Ok(usage) => core.registry.set_usage(&spec.id, usage),
+                Ok(usage) => shared.registry.set_usage(&spec.id, usage),
                 Err(error) => tracing::debug!(%error, backend = %spec.id, "no answer about space"),
             }
-            core.registry.succeeded(&spec.id, None);
+            shared.registry.succeeded(&spec.id, None);
         }
         Err(error) => {
-            core.registry.failed(&spec.id, &error);
+            shared.registry.failed(&spec.id, &error);
             if error.kind == ErrorKind::Unavailable {
                 // A disk that was mounted again is another directory: open it anew.
-                reopen(core, spec).await;
+                reopen(shared, spec).await;
             }
         }
     }
 }
 
-async fn reopen(core: &Core, spec: &BackendSpec) {
-    let (wanted, dir) = (spec.clone(), core.options.places_dir.clone());
+async fn reopen(shared: &Shared, spec: &BackendSpec) {
+    let (wanted, dir) = (spec.clone(), shared.options.places_dir.clone());
     let open = move || open_in(&wanted, false, dir.as_deref());
-    let opened = core.calls.bridge.spawn_blocking(open).await;
-    match opened.map(|opened| core.registry.admit(&spec.id, opened)) {
+    let opened = shared.calls.bridge.spawn_blocking(open).await;
+    match opened.map(|opened| shared.registry.admit(&spec.id, opened)) {
         Ok(Ok(backend)) => {
-            let wrapped = wrap::standard(backend, core.calls.deadline, &spec.settings());
-            core.registry.succeeded(&spec.id, Some(wrapped));
+            let wrapped = wrap::standard(backend, shared.calls.deadline, &spec.settings());
+            shared.registry.succeeded(&spec.id, Some(wrapped));
         }
-        Ok(Err(error)) => core.registry.failed(&spec.id, &error),
+        Ok(Err(error)) => shared.registry.failed(&spec.id, &error),
         Err(error) => {
             let error = BackendError::new(ErrorKind::Other, error.to_string());
-            core.registry.failed(&spec.id, &error);
+            shared.registry.failed(&spec.id, &error);
         }
     }
 }

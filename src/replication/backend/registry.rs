@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::status::{BackendState, BackendStatus};
-use super::write_gate::{Gate, GateState};
+use super::write_gate::{GateState, WriteGate};
 use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
 use crate::backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Micros, PlaceSettings, Usage,
@@ -23,7 +23,7 @@ use crate::replication::machine::{
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
-use crate::replication::send::throttle::Pace;
+use crate::replication::send::throttle::Throttle;
 use crate::runtime::{Activity, Cancel, Clock};
 use crate::types::{BackendId, Timestamp};
 
@@ -44,7 +44,7 @@ struct Entry {
     busy: Arc<AtomicU32>,
     /// Turns of reads that nobody waits for: half of the calls that it takes
     /// (`wrap::standard`), so that others have theirs at once.
-    ahead: Arc<Semaphore>,
+    prefetch_permits: Arc<Semaphore>,
     gate: Arc<GateState>,
     /// The id in its marker, when it was last open.
     marker: Option<Uuid>,
@@ -52,7 +52,7 @@ struct Entry {
 
 /// A backend that is asked for a block.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct ReadSource {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
     /// After this long without an answer the next one is asked, too, if it may be.
@@ -62,22 +62,22 @@ pub(crate) struct Place {
     /// The content is said to have a good copy there.
     pub should_have: bool,
     /// Turns of reads that nobody waits for.
-    pub ahead: Arc<Semaphore>,
+    pub prefetch_permits: Arc<Semaphore>,
     busy: Arc<AtomicU32>,
 }
 
 /// A read that is under way.
-pub(crate) struct Busy(Arc<AtomicU32>);
+pub(crate) struct ReadGuard(Arc<AtomicU32>);
 
-impl Place {
+impl ReadSource {
     /// A read begins there.
-    pub fn enter(&self) -> Busy {
+    pub fn enter(&self) -> ReadGuard {
         self.busy.fetch_add(1, Ordering::Relaxed);
-        Busy(Arc::clone(&self.busy))
+        ReadGuard(Arc::clone(&self.busy))
     }
 }
 
-impl Drop for Busy {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -126,10 +126,11 @@ impl Entry {
 
     fn opened(&mut self, backend: Arc<dyn Backend>, fleet: &Arc<RwLock<Fleet>>) {
         let closed = Arc::clone(&self.closed);
-        self.ahead = Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
+        self.prefetch_permits =
+            Arc::new(Semaphore::new(backend.capabilities().parallel_puts.max(1)));
         let metered = Arc::new(Wrapped::new(backend, Spending::new(Arc::clone(&self.meter))));
         let switched = Arc::new(Wrapped::new(metered, ReadOnly::new(closed)));
-        let gated = Arc::new(Wrapped::new(switched, Gate(Arc::clone(&self.gate))));
+        let gated = Arc::new(Wrapped::new(switched, WriteGate(Arc::clone(&self.gate))));
         self.marker = gated.id();
         self.backend = Some(self.tracker.wrap(gated));
         self.renew_paced(fleet);
@@ -138,7 +139,7 @@ impl Entry {
     /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
     fn renew_paced(&mut self, fleet: &Arc<RwLock<Fleet>>) {
         self.paced = self.backend.as_ref().map(|backend| {
-            let pace = Pace::new(&self.spec, backend.as_ref(), Arc::clone(fleet));
+            let pace = Throttle::new(&self.spec, backend.as_ref(), Arc::clone(fleet));
             Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
         });
     }
@@ -324,7 +325,7 @@ impl Registry {
             down: Cancel::default(),
             closed,
             busy: Arc::default(),
-            ahead: Arc::new(Semaphore::new(1)),
+            prefetch_permits: Arc::new(Semaphore::new(1)),
             gate: Arc::clone(&self.gate),
             marker: None,
         };
@@ -364,25 +365,25 @@ impl Registry {
     }
 
     /// Backends that are open and not down, in the order in which they are asked for
-    /// a block of so many bytes: see `machine::sources`.
+    /// a block of so many bytes: see `machine::order`.
     pub(crate) fn sources(
         &self,
         bytes: u64,
         whereabouts: &Whereabouts,
         by_cost: bool,
-    ) -> Vec<Place> {
+    ) -> Vec<ReadSource> {
         let now = self.clock.now();
         let (entries, fleet) = (self.entries.read(), self.fleet.read());
         let source = |(id, entry): (&'_ BackendId, &Entry)| {
             let (member, holds) = (fleet.get(id)?, whereabouts.at(id));
             let health = &member.health;
-            let place = Place {
+            let place = ReadSource {
                 id: id.clone(),
                 backend: entry.backend.clone()?,
                 hedge_after: health.speed.hedge_after(bytes),
                 patience: health.speed.patience(bytes),
                 should_have: holds.is_some_and(|holds| holds != Holds::No),
-                ahead: Arc::clone(&entry.ahead),
+                prefetch_permits: Arc::clone(&entry.prefetch_permits),
                 busy: Arc::clone(&entry.busy),
             };
             let facts = (
@@ -466,11 +467,11 @@ impl Registry {
 
     /// The backend, when it is open and not down.
     pub fn get(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
-        self.until_down(id).map(|(backend, _)| backend)
+        self.get_with_cancel(id).map(|(backend, _)| backend)
     }
 
     /// As [`Registry::get`], with what is set when it goes down.
-    pub(crate) fn until_down(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, Cancel)> {
+    pub(crate) fn get_with_cancel(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, Cancel)> {
         let entries = self.entries.read();
         let entry = entries.get(id)?;
         self.state(id).filter(|state| *state != BackendState::Down)?;
@@ -623,15 +624,15 @@ impl Registry {
     /// A call failed: the breaker counts. What says nothing about the place
     /// (a block that is not there, a wrong request) counts for nothing.
     pub(crate) fn failed(&self, id: &BackendId, error: &BackendError) {
-        self.told(id, error, false);
+        self.report_change(id, error, false);
     }
 
     /// As [`Registry::failed`], of a call that was to prove a copy.
     pub(crate) fn unread(&self, id: &BackendId, error: &BackendError) {
-        self.told(id, error, error.kind != ErrorKind::Throttled);
+        self.report_change(id, error, error.kind != ErrorKind::Throttled);
     }
 
-    fn told(&self, id: &BackendId, error: &BackendError, unread: bool) {
+    fn report_change(&self, id: &BackendId, error: &BackendError, unread: bool) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };
         let (before, now) = (self.state(id), self.clock.now());

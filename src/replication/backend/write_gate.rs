@@ -27,10 +27,10 @@ impl GateState {
     }
 }
 
-pub(crate) struct Gate(pub Arc<GateState>);
+pub(crate) struct WriteGate(pub Arc<GateState>);
 
 #[async_trait]
-impl Around for Gate {
+impl Around for WriteGate {
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,

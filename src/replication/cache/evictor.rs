@@ -26,7 +26,7 @@ use crate::replication::error::ReplicationError;
 use crate::replication::gc::Mark;
 use crate::replication::machine::{Content, Dirty};
 use crate::replication::replicator::Replicator;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::failpoint;
 use crate::store::{CollectReport, LocalStore, Location, Staging, StoreError};
 use crate::telemetry;
@@ -47,11 +47,11 @@ const ROOTS_MAX: usize = 16_384;
 /// Blocks that one pass may let go of (some 100 bytes each while it runs).
 const BLOCKS_MAX: usize = 131_072;
 /// Contents whose copies are read back because of one pass.
-const PROOFS_MAX: usize = 256;
+const VERIFICATIONS_MAX: usize = 256;
 /// A content up to this size goes whole.
-const SMALL: u64 = 4 << 20;
+const SMALL_CONTENT_BYTES: u64 = 4 << 20;
 /// Roots that a place is asked about in one call.
-const ASKED_AT_ONCE: usize = 512;
+const PRESENCE_BATCH: usize = 512;
 
 /// What a cache has, as its last look found.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -83,7 +83,7 @@ pub struct Evicted {
 
 /// Makes room in a local store that is a cache.
 pub struct Evictor {
-    core: Arc<Core>,
+    shared: Arc<Shared>,
     store: Arc<LocalStore>,
     state: Mutex<CacheState>,
     /// A part of a content was not enough: the next pass takes whole ones.
@@ -92,23 +92,23 @@ pub struct Evictor {
 
 /// By age; the youngest is dropped first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Aged {
+struct LruEntry {
     last_used_us: u64,
     root: Cid,
 }
 
 /// The oldest of many.
-struct Oldest {
-    heap: BinaryHeap<Aged>,
+struct LruHeap {
+    heap: BinaryHeap<LruEntry>,
     most: usize,
 }
 
-impl Oldest {
+impl LruHeap {
     fn new(most: usize) -> Self {
         Self { heap: BinaryHeap::new(), most }
     }
 
-    fn offer(&mut self, aged: Aged) {
+    fn offer(&mut self, aged: LruEntry) {
         self.heap.push(aged);
         if self.heap.len() > self.most {
             self.heap.pop();
@@ -131,7 +131,7 @@ struct Survey {
 
 /// What is to go.
 #[derive(Default)]
-struct Chosen {
+struct Selection {
     roots: HashSet<Cid>,
     victims: HashSet<Cid>,
     bytes: u64,
@@ -141,12 +141,12 @@ struct Chosen {
 
 /// What a content has here.
 #[derive(Default)]
-struct Held {
+struct LocalBlocks {
     leaves: Vec<(Location, Cid)>,
     nodes: Vec<(Location, Cid)>,
 }
 
-impl Held {
+impl LocalBlocks {
     fn bytes(&self) -> u64 {
         self.leaves.iter().chain(&self.nodes).map(|(place, _)| u64::from(place.len)).sum()
     }
@@ -156,8 +156,8 @@ impl Evictor {
     /// Of this volume's local store.
     #[must_use]
     pub fn new(replicator: &Replicator, store: Arc<LocalStore>) -> Self {
-        let core = Arc::clone(&replicator.core);
-        Self { core, store, state: Mutex::default(), whole: Mutex::new(false) }
+        let shared = Arc::clone(&replicator.shared);
+        Self { shared, store, state: Mutex::default(), whole: Mutex::new(false) }
     }
 
     /// What the last look found.
@@ -185,7 +185,7 @@ impl Evictor {
     /// a part of what may go, is gone then.
     pub fn pass(&self) -> Result<Option<Evicted>, ReplicationError> {
         let wanted = self.store.excess()?;
-        if wanted == 0 || !self.core.registry.is_local_cache() {
+        if wanted == 0 || !self.shared.registry.is_local_cache() {
             self.settle(CacheState { stuck: false, ..self.state() });
             return Ok(Some(Evicted::default()));
         }
@@ -207,13 +207,13 @@ impl Evictor {
                 self.mark_content(&mut mark, refused, true)?;
             }
             chosen.victims.retain(|id| !mark.contains(id));
-            let stopped = || self.core.is_stopped();
+            let stopped = || self.shared.is_stopped();
             let live = |id: &Cid| stopped() || !chosen.victims.contains(id);
             let mut persist = || {
-                let persisted = self.core.namespace.engine().persist();
+                let persisted = self.shared.namespace.engine().persist();
                 persisted.map_err(|e| StoreError::Index(e.to_string()))
             };
-            let named = || staged_files(&self.core.namespace);
+            let named = || staged_files(&self.shared.namespace);
             report = collection.run(&live, &named, &mut persist)?;
             self.store.recount()?;
         }
@@ -240,16 +240,16 @@ impl Evictor {
 
     /// Sorts the contents that have something here.
     fn survey(&self) -> Result<Survey, ReplicationError> {
-        let machine = &self.core.machine;
+        let machine = &self.shared.machine;
         let places = machine.places();
         let moment = machine.moment(&places);
         let mut busy: HashSet<Cid> = machine.lanes().lock().all_in_hand().into_iter().collect();
-        let staged = self.core.namespace.staged()?;
+        let staged = self.shared.namespace.staged()?;
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
-        let (mut clean, mut unproven) = (Oldest::new(ROOTS_MAX), Oldest::new(PROOFS_MAX));
+        let (mut clean, mut unproven) = (LruHeap::new(ROOTS_MAX), LruHeap::new(VERIFICATIONS_MAX));
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
         let mut outcome = Ok(());
-        self.core.namespace.each_content(&mut |root, record| {
+        self.shared.namespace.each_content(&mut |root, record| {
             if record.refs == 0 || inline_block(root).is_some() {
                 return ControlFlow::Continue(());
             }
@@ -262,7 +262,7 @@ impl Evictor {
                 }
             };
             let policy = machine.policy_of(record);
-            let aged = Aged { last_used_us, root: *root };
+            let aged = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
             match (Content { root, record, policy: &policy }).dirty(&moment) {
                 None => {
@@ -277,7 +277,7 @@ impl Evictor {
                     unproven.offer(aged);
                 }
             }
-            if self.core.is_stopped() {
+            if self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
                 return ControlFlow::Break(());
             }
@@ -288,8 +288,8 @@ impl Evictor {
     }
 
     /// Takes what is wanted from the oldest.
-    fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Chosen, ReplicationError> {
-        let mut chosen = Chosen::default();
+    fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Selection, ReplicationError> {
+        let mut chosen = Selection::default();
         let whole = *self.whole.lock();
         for root in clean {
             if chosen.bytes >= wanted || chosen.victims.len() >= BLOCKS_MAX {
@@ -299,7 +299,7 @@ impl Evictor {
             let (bytes, left) = (held.bytes(), wanted - chosen.bytes);
             let room = BLOCKS_MAX - chosen.victims.len();
             chosen.roots.insert(*root);
-            if held.leaves.len() <= room && (bytes <= left.max(SMALL) || whole) {
+            if held.leaves.len() <= room && (bytes <= left.max(SMALL_CONTENT_BYTES) || whole) {
                 chosen.bytes += bytes;
                 chosen.victims.extend(held.leaves.iter().chain(&held.nodes).map(|(_, id)| *id));
                 continue;
@@ -319,8 +319,8 @@ impl Evictor {
     }
 
     /// The blocks of a content that are here, by the nodes that are here.
-    fn held(&self, root: &Cid) -> Result<Held, ReplicationError> {
-        let mut held = Held::default();
+    fn held(&self, root: &Cid) -> Result<LocalBlocks, ReplicationError> {
+        let mut held = LocalBlocks::default();
         let (mut stack, mut seen) = (vec![*root], HashSet::new());
         while let Some(id) = stack.pop() {
             if inline_block(&id).is_some() || !seen.insert(id) {
@@ -334,7 +334,7 @@ impl Evictor {
                 continue;
             }
             held.nodes.push((place, id));
-            if let Some(data) = self.core.fetcher.here(&id)? {
+            if let Some(data) = self.shared.fetcher.here(&id)? {
                 stack.extend(parse_node(&id, &data).map_err(std::io::Error::other)?.children());
             }
         }
@@ -343,7 +343,7 @@ impl Evictor {
 
     /// All that other contents lead to.
     fn mark(&self, chosen: &HashSet<Cid>) -> Result<Mark, ReplicationError> {
-        let namespace = &self.core.namespace;
+        let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes >> 18));
         for (_, staged) in namespace.staged()? {
@@ -358,7 +358,7 @@ impl Evictor {
                 let elsewhere = record.good_copies().next().is_some();
                 outcome = self.mark_content(&mut mark, root, elsewhere);
             }
-            if outcome.is_ok() && self.core.is_stopped() {
+            if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -378,37 +378,37 @@ impl Evictor {
             if partial && let Ok(here) = self.store.get(id) {
                 return Ok(here);
             }
-            self.core.fetcher.block(id).map(Some)
+            self.shared.fetcher.block(id).map(Some)
         })
     }
 
     /// Those that may go: their places were asked just now, and the rows say so in one
     /// transaction.
     fn decide(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>, ReplicationError> {
-        let core = &self.core;
-        let places = core.machine.places();
-        let moment = core.machine.moment(&places);
+        let shared = &self.shared;
+        let places = shared.machine.places();
+        let moment = shared.machine.moment(&places);
         let mut witnesses: HashMap<BackendId, Vec<Cid>> = HashMap::new();
         let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
         for root in roots {
-            let Some(record) = core.namespace.content(root)? else { continue };
-            let policy = core.machine.policy_of(&record);
+            let Some(record) = shared.namespace.content(root)? else { continue };
+            let policy = shared.machine.policy_of(&record);
             for id in (Content { root, record: &record, policy: &policy }).witnesses(&moment) {
                 witnesses.entry(id).or_default().push(*root);
             }
             confirmed.insert(*root, Vec::new());
         }
         for (id, asked) in witnesses {
-            let Some((backend, down)) = core.registry.until_down(&id) else { continue };
-            let calls = core.calls.until(down);
-            for some in asked.chunks(ASKED_AT_ONCE) {
+            let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
+            let calls = shared.calls.until(down);
+            for some in asked.chunks(PRESENCE_BATCH) {
                 let answers = match calls.wait(backend.presence(some)) {
                     Ok(answers) => answers,
                     Err(ReplicationError::ShuttingDown) => {
                         return Err(ReplicationError::ShuttingDown);
                     }
                     Err(ReplicationError::Backend(error)) => {
-                        core.registry.failed(&id, &error);
+                        shared.registry.failed(&id, &error);
                         break;
                     }
                     Err(_) => break,
@@ -420,27 +420,27 @@ impl Evictor {
                 }
             }
         }
-        Ok(core.machine.may_evict(&confirmed)?)
+        Ok(shared.machine.may_evict(&confirmed)?)
     }
 
     /// Has copies read back that keep the oldest from going.
     fn ask_for_proofs(&self, unproven: &[Cid], wanted: u64) -> Result<(), ReplicationError> {
-        let core = &self.core;
+        let shared = &self.shared;
         let mut bytes = 0;
         for root in unproven {
             if bytes >= wanted {
                 break;
             }
-            let Some(record) = core.namespace.content(root)?.filter(|record| record.refs > 0)
+            let Some(record) = shared.namespace.content(root)?.filter(|record| record.refs > 0)
             else {
                 continue;
             };
             bytes += ContentRecord::stored_bytes(&record);
-            if !core.machine.lanes().lock().is_busy(root) {
-                core.machine.prove_to_evict(root, &record);
+            if !shared.machine.lanes().lock().is_busy(root) {
+                shared.machine.verify_for_eviction(root, &record);
             }
         }
-        core.wake_workers();
+        shared.wake_workers();
         Ok(())
     }
 }

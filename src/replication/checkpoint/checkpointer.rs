@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use self::peer_state::Peer;
 use self::publisher::Publisher;
 use super::local_manifests::{entry, highest_local, newest_local, remove_before};
-use super::remote_check::Looks;
+use super::remote_check::RemoteChecks;
 use super::transfer::Source;
 use crate::metadata::checkpoint::{BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest};
 use crate::metadata::{MarkToken, Namespace, Note};
@@ -42,7 +42,7 @@ use crate::telemetry;
 use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
 
 /// How often who waits looks at the places.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A file in the checkpoint folder that says that the base came from another volume folder.
 pub(crate) const INHERITED: &str = "inherited";
 
@@ -118,7 +118,7 @@ struct State {
     /// The value of `local_syncs` that the last checkpoint contains.
     local_syncs_written: u64,
     /// Backends with a thread.
-    served: BTreeSet<BackendId>,
+    publishers: BTreeSet<BackendId>,
     /// Group commit: writes begun and ended, and whether one runs.
     begun: u64,
     ended: u64,
@@ -145,7 +145,7 @@ pub struct Checkpointer {
     conflicts: Conflicts,
     /// Counts the syncs that were acknowledged without a checkpoint.
     local_syncs: AtomicU64,
-    looks: Looks,
+    remote_checks: RemoteChecks,
     state: Mutex<State>,
     changed: Condvar,
     /// As `changed`, for who holds no thread.
@@ -233,7 +233,7 @@ impl Checkpointer {
             session,
             conflicts,
             local_syncs,
-            looks: Looks::default(),
+            remote_checks: RemoteChecks::default(),
             options,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -291,14 +291,14 @@ impl Checkpointer {
     /// Starts a thread for each backend that has none.
     pub fn serve_backends(self: &Arc<Self>) {
         for spec in self.registry.specs() {
-            if self.state.lock().served.insert(spec.id.clone()) {
+            if self.state.lock().publishers.insert(spec.id.clone()) {
                 let worker = Arc::clone(self);
                 let id = spec.id.clone();
                 let started =
                     Worker::new("cairn-metadata").run(move || Publisher::new(&worker, &id).run());
                 if let Err(error) = started {
                     tracing::error!(%error, backend = %spec.id, "no thread for the metadata of a backend");
-                    self.state.lock().served.remove(&spec.id);
+                    self.state.lock().publishers.remove(&spec.id);
                 }
             }
         }
@@ -306,7 +306,7 @@ impl Checkpointer {
 
     /// A backend is back: it may be another disk.
     pub fn doubt(&self, id: &BackendId) {
-        self.looks.doubt(id);
+        self.remote_checks.doubt(id);
         self.request_reconcile(id);
     }
 
@@ -401,7 +401,7 @@ impl Checkpointer {
             if !lagging {
                 break;
             }
-            self.changed.wait_for(&mut state, LOOK.min(most));
+            self.changed.wait_for(&mut state, POLL_INTERVAL.min(most));
         }
         drop(state);
         Ok(self.status())

@@ -20,9 +20,9 @@ use crate::runtime::{Bridge, Shutdown};
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
 /// Deadline of one call.
-const CALL: Duration = Duration::from_mins(2);
+const CALL_DEADLINE: Duration = Duration::from_mins(2);
 /// A backend that failed is left alone for so long.
-const PAUSE: Duration = Duration::from_mins(1);
+const RETRY_PAUSE: Duration = Duration::from_mins(1);
 
 /// Brings sealed files to every backend, and takes the names of old ones away.
 pub struct EventFiles {
@@ -30,11 +30,11 @@ pub struct EventFiles {
     bridge: Bridge,
     shutdown: Shutdown,
     volume: VolumeId,
-    state: Mutex<HashMap<BackendId, Known>>,
+    state: Mutex<HashMap<BackendId, SyncState>>,
 }
 
 /// What is known of a backend.
-enum Known {
+enum SyncState {
     /// It has these, and no other.
     Has(Vec<EventFile>),
     /// Something failed.
@@ -77,8 +77,8 @@ impl EventFiles {
         for id in ids {
             let due = match self.state.lock().get(&id) {
                 None => !files.is_empty(),
-                Some(Known::Has(has)) => *has != files,
-                Some(Known::Failed(at)) => at.elapsed() >= PAUSE,
+                Some(SyncState::Has(has)) => *has != files,
+                Some(SyncState::Failed(at)) => at.elapsed() >= RETRY_PAUSE,
             };
             let Some(backend) = self.registry.get(&id).filter(|_| due) else { continue };
             if backend.capabilities().read_only || self.shutdown.is_triggered() {
@@ -86,11 +86,11 @@ impl EventFiles {
             }
             let tracker = self.registry.tracker(&id);
             let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-            let known = match self.bring_to(&backend, log.dir(), &files) {
-                Ok(()) => Known::Has(files.clone()),
+            let known = match self.upload_to(&backend, log.dir(), &files) {
+                Ok(()) => SyncState::Has(files.clone()),
                 Err(error) => {
                     tracing::warn!(%error, backend = %id, "event files wait for a backend");
-                    Known::Failed(Instant::now())
+                    SyncState::Failed(Instant::now())
                 }
             };
             self.state.lock().insert(id, known);
@@ -101,13 +101,13 @@ impl EventFiles {
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, ReplicationError> {
-        match self.bridge.wait(CALL, future) {
+        match self.bridge.wait(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }
     }
 
-    fn bring_to(
+    fn upload_to(
         &self,
         backend: &Arc<dyn Backend>,
         dir: &Path,
@@ -166,7 +166,7 @@ pub fn recover_events(
     });
     for (name, root) in names {
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
-        match bring_back(&source, &root, (dir, &file)) {
+        match download(&source, &root, (dir, &file)) {
             Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
             Err(error) => tracing::warn!(name, %error, "an event file is passed over"),
         }
@@ -206,7 +206,7 @@ pub fn repair_event_file(
         let source = Source { backend: &backend, bridge };
         let found = source.call(backend.names(&name_of(volume, file)));
         let brought = found.and_then(|names| match names.first() {
-            Some((_, root)) => bring_back(&source, root, (dir, file)),
+            Some((_, root)) => download(&source, root, (dir, file)),
             None => Err(missing(file)),
         });
         match brought {
@@ -222,7 +222,7 @@ fn missing(file: &EventFile) -> ReplicationError {
     BackendError::new(ErrorKind::NotFound, text).into()
 }
 
-fn bring_back(
+fn download(
     source: &Source<'_>,
     root: &Cid,
     (dir, file): (&Path, &EventFile),

@@ -20,15 +20,15 @@ use crate::runtime::Bridge;
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
 /// Until a backend that was in reach all the time is asked again.
-const AGAIN: Duration = Duration::from_hours(1);
+const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// Until all of the checkpoint there is read back again; less than a hundred bytes a file.
-const READ_AGAIN: Duration = Duration::from_hours(24);
+const READ_BACK_INTERVAL: Duration = Duration::from_hours(24);
 /// After some of it was bad: what lies below a node is known when that is good.
-const READ_SOON: Duration = Duration::from_mins(1);
+const READ_BACK_RETRY: Duration = Duration::from_mins(1);
 
 /// What is known of one.
 #[derive(Debug, Clone, Copy)]
-struct Look {
+struct CheckTimes {
     /// When it was asked last; `None`: it is to be asked as soon as it answers.
     asked: Option<Timestamp>,
     /// When all is to be read back.
@@ -37,22 +37,22 @@ struct Look {
 
 /// Of each backend.
 #[derive(Debug, Default)]
-pub(crate) struct Looks(Mutex<BTreeMap<BackendId, Look>>);
+pub(crate) struct RemoteChecks(Mutex<BTreeMap<BackendId, CheckTimes>>);
 
-impl Looks {
+impl RemoteChecks {
     /// It was away, or somebody brought it back.
     pub fn doubt(&self, id: &BackendId) {
-        let first = Look { asked: None, read: Timestamp::default() };
+        let first = CheckTimes { asked: None, read: Timestamp::default() };
         self.0.lock().entry(id.clone()).or_insert(first).asked = None;
     }
 
     /// Whether it is to be asked, and whether all is to be read. Who was never asked was looked
     /// at when the checkpoint came there.
     fn due(&self, id: &BackendId, now: Timestamp) -> (bool, bool) {
-        let first = || Look { asked: Some(now), read: plus(now, AGAIN) };
-        let look = *self.0.lock().entry(id.clone()).or_insert_with(first);
-        let reads = now >= look.read || apart(now, look.read) > READ_AGAIN;
-        (reads || look.asked.is_none_or(|at| apart(at, now) >= AGAIN), reads)
+        let first = || CheckTimes { asked: Some(now), read: plus(now, CHECK_INTERVAL) };
+        let times = *self.0.lock().entry(id.clone()).or_insert_with(first);
+        let reads = now >= times.read || apart(now, times.read) > READ_BACK_INTERVAL;
+        (reads || times.asked.is_none_or(|at| apart(at, now) >= CHECK_INTERVAL), reads)
     }
 
     /// Whether a backend that had a checkpoint lacks some of it; asked when that is due.
@@ -77,10 +77,11 @@ impl Looks {
         });
         match whole {
             Ok(whole) => {
-                if let Some(look) = self.0.lock().get_mut(id) {
-                    look.asked = Some(now);
+                if let Some(times) = self.0.lock().get_mut(id) {
+                    times.asked = Some(now);
                     if reads {
-                        look.read = plus(now, if whole { READ_AGAIN } else { READ_SOON });
+                        times.read =
+                            plus(now, if whole { READ_BACK_INTERVAL } else { READ_BACK_RETRY });
                     }
                 }
                 if !whole {

@@ -16,9 +16,9 @@ use crate::types::{Block, Cid, cid};
 /// Bytes of blocks in one put.
 const BATCH_BYTES: usize = 4 << 20;
 /// Deadline of one put of a batch.
-const PUT: Duration = Duration::from_mins(10);
+const PUT_DEADLINE: Duration = Duration::from_mins(10);
 /// Deadline of one other call.
-const CALL: Duration = Duration::from_mins(2);
+const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Sends a file; its root. Leaves are durable before the nodes above them are sent.
 pub(crate) fn upload(
@@ -29,7 +29,7 @@ pub(crate) fn upload(
     let mut batch: Vec<Block> = Vec::new();
     let mut failure = None;
     let mut send = |batch: &mut Vec<Block>| {
-        let sent = match bridge.wait(PUT, backend.put_many(batch)) {
+        let sent = match bridge.wait(PUT_DEADLINE, backend.put_many(batch)) {
             Ok(sent) => sent,
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string())),
         };
@@ -74,7 +74,7 @@ pub(crate) fn is_damage(error: &ReplicationError) -> bool {
 }
 
 /// So often a block comes wrong before it counts as bad.
-const READS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 
 /// A backend to read from.
 pub(crate) struct Source<'s> {
@@ -87,7 +87,7 @@ impl Source<'_> {
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, ReplicationError> {
-        match self.bridge.wait(CALL, future) {
+        match self.bridge.wait(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
             Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
         }
@@ -106,7 +106,7 @@ impl Source<'_> {
     /// A block that matches its CID. One wrong answer may be the network's: on `Corrupt` a
     /// recovery takes an older checkpoint, and a proof deletes the block.
     pub fn block(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
-        for _ in 1..READS {
+        for _ in 1..READ_ATTEMPTS {
             match self.read(id) {
                 Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {}
                 answer => return answer,

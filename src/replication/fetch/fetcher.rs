@@ -8,23 +8,23 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::hedge_budget::Hedges;
-use super::hedged_read::{Race, Raced};
-use super::local_writer::Keep;
+use super::hedge_budget::HedgeBudget;
+use super::hedged_read::{HedgedRead, ReadOutcome};
+use super::local_writer::LocalWriter;
 use super::replica_locations::Whereabouts;
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, inline_block, walk_post_order};
 use crate::metadata::EventKind;
 use crate::replication::alerts::events::Events;
-use crate::replication::backend::calls::Calls;
-use crate::replication::backend::registry::{Place, Registry};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::backend::registry::{ReadSource, Registry};
 use crate::replication::checkpoint::transfer::Source;
-use crate::replication::dag_walk::Met;
+use crate::replication::dag_walk::VisitedBlocks;
 use crate::replication::error::ReplicationError;
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Strategy;
 use crate::replication::policy::book::PolicyBook;
-use crate::replication::scrub::suspects::Doubts;
+use crate::replication::scrub::suspects::SuspectReplicas;
 use crate::runtime::Bridge;
 use crate::store::{LocalStore, StoreError};
 use crate::telemetry;
@@ -34,10 +34,10 @@ use crate::types::{BackendId, Block, Cid, cid};
 const LEAF_BYTES: u64 = 1 << 20;
 const NODE_BYTES: u64 = 48 << 10;
 /// Turns of what is brought before it is asked for are of so many bytes.
-const TURN_BYTES: u64 = 4 << 10;
+const PERMIT_BYTES: u64 = 4 << 10;
 
 /// Of an event.
-const READER: &str = "found by a reader";
+const FOUND_BY_READER: &str = "found by a reader";
 
 /// A block that is not here.
 #[derive(Debug, Clone)]
@@ -60,52 +60,52 @@ impl Wanted {
 }
 
 /// Reads blocks: the local store first, then the other backends in the order of
-/// `machine::sources`. Lock: `flights`, not while anything is read.
+/// `machine::order`. Lock: `flights`, not while anything is read.
 pub(crate) struct Fetcher {
     store: Arc<LocalStore>,
     pub registry: Arc<Registry>,
-    pub hedges: Hedges,
-    pub keep: Arc<Keep>,
-    pub doubts: Doubts,
+    pub hedges: HedgeBudget,
+    pub local_writer: Arc<LocalWriter>,
+    pub suspects: SuspectReplicas,
     policies: Arc<PolicyBook>,
     events: Events,
-    calls: Calls,
+    calls: BackendCalls,
     /// Blocks that are on their way; who wants one of them waits for it.
     flights: Mutex<HashMap<Cid, Flight>>,
     /// Memory for blocks that come before somebody asks for them.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The part of it for whole contents: it leaves some for who reads on.
-    whole_turns: Arc<Semaphore>,
+    full_content_permits: Arc<Semaphore>,
 }
 
 /// A block, or each backend's answer.
-type Answer = Result<Bytes, String>;
+type FetchResult = Result<Bytes, String>;
 
 #[derive(Clone)]
 struct Flight {
-    landed: watch::Receiver<Option<Answer>>,
+    landed: watch::Receiver<Option<FetchResult>>,
     /// Set when somebody waits for it.
     urgent: Arc<watch::Sender<bool>>,
 }
 
 /// Lands a flight, also when its task is dropped or panics.
-struct Pilot {
+struct FlightGuard {
     fetcher: Arc<Fetcher>,
     wanted: Wanted,
-    landed: watch::Sender<Option<Answer>>,
-    answer: Answer,
-    _turns: Vec<OwnedSemaphorePermit>,
+    landed: watch::Sender<Option<FetchResult>>,
+    answer: FetchResult,
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl Drop for Pilot {
+impl Drop for FlightGuard {
     fn drop(&mut self) {
         self.fetcher.flights.lock().remove(&self.wanted.cid);
         self.landed.send_replace(Some(self.answer.clone()));
     }
 }
 
-fn turns_of(bytes: u64) -> u32 {
-    u32::try_from(bytes.div_ceil(TURN_BYTES).max(1)).unwrap_or(u32::MAX)
+fn permits_for(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(PERMIT_BYTES).max(1)).unwrap_or(u32::MAX)
 }
 
 impl Fetcher {
@@ -113,27 +113,27 @@ impl Fetcher {
     pub fn new(
         store: Arc<LocalStore>,
         registry: Arc<Registry>,
-        calls: Calls,
+        calls: BackendCalls,
         policies: Arc<PolicyBook>,
         events: Events,
         ahead_bytes: u64,
     ) -> Self {
         // At least one block of any length.
-        let turns = |bytes: u64| {
-            Arc::new(Semaphore::new(turns_of(bytes.max(Block::MAX_LEN as u64)) as usize))
+        let permits = |bytes: u64| {
+            Arc::new(Semaphore::new(permits_for(bytes.max(Block::MAX_LEN as u64)) as usize))
         };
         Self {
-            keep: Keep::new(Arc::clone(&store), calls.bridge.clone()),
+            local_writer: LocalWriter::new(Arc::clone(&store), calls.bridge.clone()),
             store,
             registry,
-            hedges: Hedges::default(),
-            doubts: Doubts::default(),
+            hedges: HedgeBudget::default(),
+            suspects: SuspectReplicas::default(),
             policies,
             events,
             calls,
             flights: Mutex::default(),
-            turns: turns(ahead_bytes),
-            whole_turns: turns(ahead_bytes / 2),
+            permits: permits(ahead_bytes),
+            full_content_permits: permits(ahead_bytes / 2),
         }
     }
 
@@ -165,14 +165,14 @@ impl Fetcher {
 
     /// Sends for a block, for somebody who will wait for it.
     pub fn begin(self: &Arc<Self>, wanted: Wanted) {
-        self.fly(wanted, Vec::new(), true);
+        self.run_flight(wanted, Vec::new(), true);
     }
 
     /// The block from elsewhere. It goes on its way although nobody waits for it
     /// any more: each backend's calls have deadlines, so it lands.
     pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes, ReplicationError> {
         let id = wanted.cid;
-        let mut landed = self.fly(wanted, Vec::new(), true).landed;
+        let mut landed = self.run_flight(wanted, Vec::new(), true).landed;
         let answer = tokio::select! {
             biased;
             landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),
@@ -194,27 +194,29 @@ impl Fetcher {
         if self.flights.lock().contains_key(&wanted.cid) {
             return true;
         }
-        let mut turns = Vec::with_capacity(2);
-        let most = turns_of(Block::MAX_LEN as u64);
-        for from in [Some(&self.turns), whole.then_some(&self.whole_turns)].into_iter().flatten() {
-            let count = turns_of(wanted.bytes).min(most);
+        let mut permits = Vec::with_capacity(2);
+        let most = permits_for(Block::MAX_LEN as u64);
+        for from in
+            [Some(&self.permits), whole.then_some(&self.full_content_permits)].into_iter().flatten()
+        {
+            let count = permits_for(wanted.bytes).min(most);
             let Ok(turn) = Arc::clone(from).try_acquire_many_owned(count) else { return false };
-            turns.push(turn);
+            permits.push(turn);
         }
         // A block that cannot be kept would come twice.
         if self.calls.stop.is_cancelled() || !self.store.has_room(wanted.bytes) {
             return false;
         }
-        self.fly(wanted.clone(), turns, false);
+        self.run_flight(wanted.clone(), permits, false);
         telemetry::metrics().replication_blocks_ahead.inc();
         true
     }
 
     /// Joins the block's flight, or begins it.
-    fn fly(
+    fn run_flight(
         self: &Arc<Self>,
         wanted: Wanted,
-        turns: Vec<OwnedSemaphorePermit>,
+        permits: Vec<OwnedSemaphorePermit>,
         urgent: bool,
     ) -> Flight {
         let mut flights = self.flights.lock();
@@ -229,15 +231,15 @@ impl Fetcher {
                 let (sender, landed) = watch::channel(None);
                 let urgent = Arc::new(watch::Sender::new(urgent));
                 let told = urgent.subscribe();
-                let pilot = Pilot {
+                let guard = FlightGuard {
                     fetcher: Arc::clone(self),
                     wanted,
                     landed: sender,
                     answer: Err("the read was cut off".to_owned()),
-                    _turns: turns,
+                    _permits: permits,
                 };
                 let flight = none.insert(Flight { landed, urgent }).clone();
-                self.calls.bridge.spawn(fly(pilot, told));
+                self.calls.bridge.spawn(run_flight(guard, told));
                 flight
             }
         }
@@ -251,11 +253,11 @@ impl Fetcher {
     /// Reads every block of the local copy again and hashes it; what is wrong or
     /// missing is brought from elsewhere. False when there is no local copy at all;
     /// also says how many bytes were read.
-    pub fn prove_here(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64), ReplicationError> {
+    pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64), ReplicationError> {
         if inline_block(root).is_none() && !self.store.contains(root)? {
             return Ok((false, 0));
         }
-        let (mut bytes, mut failure, mut met) = (0, None, Met::default());
+        let (mut bytes, mut failure, mut met) = (0, None, VisitedBlocks::default());
         let walked = walk_post_order(
             root,
             &mut |id| Ok(!self.calls.stop.is_cancelled() && met.first(id)),
@@ -289,12 +291,12 @@ impl Fetcher {
         }
         match (failure, walked) {
             (Some(error), _) => Err(error),
-            (None, Ok(())) => self.keep.settle().map(|()| (true, bytes)),
+            (None, Ok(())) => self.local_writer.settle().map(|()| (true, bytes)),
             (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),
         }
     }
 
-    async fn elsewhere(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> Answer {
+    async fn fetch_remote(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> FetchResult {
         // An earlier flight may have landed after somebody saw that it was not here.
         let (store, id) = (Arc::clone(&self.store), wanted.cid);
         let here = self.calls.bridge.spawn_blocking(move || match store.contains(&id) {
@@ -310,12 +312,12 @@ impl Fetcher {
         let by_cost = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
         let by_cost = by_cost == Strategy::Cost;
         let places = self.registry.sources(wanted.bytes, whereabouts, by_cost);
-        let raced = tokio::select! {
+        let outcome = tokio::select! {
             biased;
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
-            raced = Race::new(self, wanted, urgent).run(places) => raced,
+            outcome = HedgedRead::new(self, wanted, urgent).run(places) => outcome,
         };
-        let Raced { answer, wrong } = raced;
+        let ReadOutcome { answer, wrong } = outcome;
         let data = answer?;
         telemetry::metrics().replication_blocks_fetched.inc();
         if rotten {
@@ -323,34 +325,39 @@ impl Fetcher {
             self.calls.bridge.spawn_blocking(move || {
                 // What could not be kept is bad still.
                 if matches!(store.get(&id), Ok(Some(_))) {
-                    events.emit_many(EventKind::BlockRepaired, &BackendId::local(), [&id], READER);
+                    events.emit_many(
+                        EventKind::BlockRepaired,
+                        &BackendId::local(),
+                        [&id],
+                        FOUND_BY_READER,
+                    );
                 }
             });
         }
         let block = Block { cid: wanted.cid, data: data.clone() };
         for place in wrong {
-            let mend = self.mend(place, block.clone());
+            let mend = self.repair(place, block.clone());
             self.calls.bridge.spawn(mend);
         }
         Ok(data)
     }
 
     /// Puts good bytes in the place of wrong ones that no row knows.
-    fn mend(&self, place: Place, block: Block) -> impl Future<Output = ()> + use<> {
+    fn repair(&self, place: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
         let (bridge, fence) = (self.calls.bridge.clone(), self.registry.ownership());
-        let (events, Place { id, backend, .. }) = (self.events.clone(), place);
+        let (events, ReadSource { id, backend, .. }) = (self.events.clone(), place);
         async move {
             let cid = block.cid;
             match replace(&bridge, (&id, &backend), fence, &block).await {
-                Ok(Mended::Replaced) => {
+                Ok(RepairOutcome::Replaced) => {
                     telemetry::metrics().replication_repairs.inc();
                     tracing::warn!(backend = %id, %cid, "a wrong block was replaced");
-                    events.emit_many(EventKind::BlockRepaired, &id, [&cid], READER);
+                    events.emit_many(EventKind::BlockRepaired, &id, [&cid], FOUND_BY_READER);
                 }
-                Ok(Mended::WasGood) => {
+                Ok(RepairOutcome::WasGood) => {
                     tracing::info!(backend = %id, %cid, "a block was wrong on its way only");
                 }
-                Ok(Mended::NotOurs) => {
+                Ok(RepairOutcome::NotOurs) => {
                     tracing::warn!(backend = %id, %cid, "a wrong block stays: this life of the volume has no claim there (yet), and deletes nothing");
                 }
                 Err(error) => {
@@ -362,7 +369,7 @@ impl Fetcher {
 }
 
 /// What became of a wrong block.
-enum Mended {
+enum RepairOutcome {
     Replaced,
     /// It was read once more, and is right.
     WasGood,
@@ -386,8 +393,8 @@ fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>, Rep
     }
 }
 
-async fn fly(mut pilot: Pilot, urgent: watch::Receiver<bool>) {
-    pilot.answer = pilot.fetcher.elsewhere(&pilot.wanted, urgent).await;
+async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
+    guard.answer = guard.fetcher.fetch_remote(&guard.wanted, urgent).await;
 }
 
 /// Puts good bytes in place of wrong ones. The wrong ones are read once more, so
@@ -397,22 +404,22 @@ async fn replace(
     (id, backend): (&BackendId, &Arc<dyn Backend>),
     fence: Option<Arc<Ownership>>,
     block: &Block,
-) -> Result<Mended, ReplicationError> {
+) -> Result<RepairOutcome, ReplicationError> {
     let again = backend.get(&block.cid, None).await;
     match again {
-        Ok(data) if data == block.data => return Ok(Mended::WasGood),
+        Ok(data) if data == block.data => return Ok(RepairOutcome::WasGood),
         Ok(_) => {}
         Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
         Err(error) => return Err(error.into()),
     }
-    let Some(fence) = fence else { return Ok(Mended::NotOurs) };
+    let Some(fence) = fence else { return Ok(RepairOutcome::NotOurs) };
     let (with, id, at) = (bridge.clone(), id.clone(), Arc::clone(backend));
     let claim =
         bridge.spawn_blocking(move || fence.holds(&id, &Source { backend: &at, bridge: &with }));
     if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
-        return Ok(Mended::NotOurs);
+        return Ok(RepairOutcome::NotOurs);
     }
     backend.delete(&block.cid).await?;
     backend.put(block).await?;
-    Ok(Mended::Replaced)
+    Ok(RepairOutcome::Replaced)
 }

@@ -4,32 +4,33 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A hedge is paid by this many requests: a network that is slow as a whole must not be
 /// asked for everything twice.
-const REQUESTS: u32 = 10;
+const REQUESTS_PER_HEDGE: u32 = 10;
 /// Hedges that can be saved up.
-const SAVED: u32 = 8;
+const MAX_SAVED_HEDGES: u32 = 8;
 
 /// What may be spent on hedges, in tenths of one.
 #[derive(Debug)]
-pub(crate) struct Hedges(AtomicU32);
+pub(crate) struct HedgeBudget(AtomicU32);
 
-impl Default for Hedges {
+impl Default for HedgeBudget {
     /// Half of what can be saved: the first reads may meet a place that hangs.
     fn default() -> Self {
-        Self(AtomicU32::new(REQUESTS * SAVED / 2))
+        Self(AtomicU32::new(REQUESTS_PER_HEDGE * MAX_SAVED_HEDGES / 2))
     }
 }
 
-impl Hedges {
+impl HedgeBudget {
     /// A request was made.
     pub fn earn(&self) {
-        let more = |saved: u32| (saved < REQUESTS * SAVED).then_some(saved + 1);
+        let more =
+            |saved: u32| (saved < REQUESTS_PER_HEDGE * MAX_SAVED_HEDGES).then_some(saved + 1);
         // At the most that can be saved it stays there.
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).unwrap_or_default();
     }
 
     /// Whether one more may be asked now; then it is paid.
     pub fn spend(&self) -> bool {
-        let less = |saved: u32| saved.checked_sub(REQUESTS);
+        let less = |saved: u32| saved.checked_sub(REQUESTS_PER_HEDGE);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 }
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn hedges_are_a_tenth_of_the_requests_and_a_few_more_at_first() {
-        let hedges = Hedges::default();
+        let hedges = HedgeBudget::default();
         let spent = (0..1000)
             .filter(|_| {
                 hedges.earn();

@@ -18,140 +18,143 @@ use tokio::time::{Instant, sleep_until};
 
 use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
-use crate::replication::backend::registry::Place;
+use crate::replication::backend::registry::ReadSource;
 use crate::replication::machine::Misled;
 use crate::telemetry;
 
 /// Who won, or what each said; and who gave wrong bytes.
-pub(crate) struct Raced {
+pub(crate) struct ReadOutcome {
     pub answer: Result<Bytes, String>,
-    pub wrong: Vec<Place>,
+    pub wrong: Vec<ReadSource>,
 }
 
 /// A place that was asked.
-struct Asked {
-    place: Place,
+struct PendingRead {
+    source: ReadSource,
     since: Instant,
 }
 
-pub(crate) struct Race<'r> {
+pub(crate) struct HedgedRead<'r> {
     fetcher: &'r Fetcher,
     wanted: &'r Wanted,
     /// Set once somebody waits for the block.
     urgent: watch::Receiver<bool>,
     /// Asked and not answered yet.
-    pending: Vec<Asked>,
+    pending: Vec<PendingRead>,
     /// What each answered.
     tried: String,
-    wrong: Vec<Place>,
+    wrong: Vec<ReadSource>,
 }
 
-async fn ask(place: Place, wanted: &Wanted) -> (Place, Result<Bytes, BackendError>, Duration) {
-    let (start, busy) = (Instant::now(), place.enter());
-    let answer = place.backend.get(&wanted.cid, None).await;
+async fn request(
+    source: ReadSource,
+    wanted: &Wanted,
+) -> (ReadSource, Result<Bytes, BackendError>, Duration) {
+    let (start, busy) = (Instant::now(), source.enter());
+    let answer = source.backend.get(&wanted.cid, None).await;
     let took = start.elapsed();
     drop(busy);
-    (place, answer, took)
+    (source, answer, took)
 }
 
 /// Returns when somebody waits; never, when nobody can any more.
-async fn told(urgent: &mut watch::Receiver<bool>) {
+async fn wait_until_urgent(urgent: &mut watch::Receiver<bool>) {
     if urgent.wait_for(|urgent| *urgent).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-impl<'r> Race<'r> {
+impl<'r> HedgedRead<'r> {
     pub fn new(fetcher: &'r Fetcher, wanted: &'r Wanted, urgent: watch::Receiver<bool>) -> Self {
         let (pending, tried, wrong) = (Vec::new(), String::new(), Vec::new());
         Self { fetcher, wanted, urgent, pending, tried, wrong }
     }
 
-    /// Asks `places` in their order. Each call has a deadline of its own.
-    pub async fn run(mut self, places: Vec<Place>) -> Raced {
+    /// Tries `sources` in their order. Each call has a deadline of its own.
+    pub async fn run(mut self, sources: Vec<ReadSource>) -> ReadOutcome {
         let metrics = telemetry::metrics();
-        let mut waiting = places.into_iter();
+        let mut waiting = sources.into_iter();
         let mut asked = FuturesUnordered::new();
-        let (mut may_hedge, mut hedges, mut turn) = (true, 0u32, None);
+        let (mut may_hedge, mut hedges, mut permit) = (true, 0u32, None);
         let mut urgent = self.urgent.clone();
         self.fetcher.hedges.earn();
         loop {
             if asked.is_empty() {
-                let Some(place) = waiting.next() else { break };
+                let Some(source) = waiting.next() else { break };
                 if self.tried.is_empty() {
-                    turn = self.turn(&place).await;
+                    permit = self.permit(&source).await;
                 } else {
                     metrics.replication_read_failovers.inc();
                 }
-                asked.push(ask(self.asks(place), self.wanted));
+                asked.push(request(self.note_request(source), self.wanted));
             }
             let Some(last) = self.pending.last() else { break };
             let (late_at, hangs_at) =
-                (last.since + last.place.hedge_after, last.since + last.place.patience);
+                (last.since + last.source.hedge_after, last.since + last.source.patience);
             let (more, is_urgent) = (waiting.len() > 0, *urgent.borrow());
             let answered = tokio::select! {
                 biased;
                 Some(answered) = asked.next() => answered,
-                () = told(&mut urgent), if !is_urgent => {
+                () = wait_until_urgent(&mut urgent), if !is_urgent => {
                     // The place's calls for read-ahead are for others again.
-                    drop(turn.take());
+                    drop(permit.take());
                     continue;
                 }
                 () = sleep_until(late_at), if more && is_urgent && may_hedge => {
                     may_hedge = self.fetcher.hedges.spend();
-                    if may_hedge && let Some(place) = waiting.next() {
+                    if may_hedge && let Some(source) = waiting.next() {
                         metrics.replication_hedges_sent.inc();
                         hedges += 1;
-                        asked.push(ask(self.asks(place), self.wanted));
+                        asked.push(request(self.note_request(source), self.wanted));
                     }
                     continue;
                 }
                 () = sleep_until(hangs_at), if more => {
-                    if let Some(place) = waiting.next() {
+                    if let Some(source) = waiting.next() {
                         metrics.replication_read_failovers.inc();
-                        asked.push(ask(self.asks(place), self.wanted));
+                        asked.push(request(self.note_request(source), self.wanted));
                     }
                     continue;
                 }
             };
-            let (place, answer, took) = answered;
-            let earlier = self.answered(&place);
-            if let Some(data) = self.judge(place, answer, took).await {
+            let (source, answer, took) = answered;
+            let earlier = self.answered(&source);
+            if let Some(data) = self.check_response(source, answer, took).await {
                 if hedges > 0 && earlier {
                     metrics.replication_hedges_won.inc();
                 }
                 for asked in &self.pending {
                     let waited = asked.since.elapsed();
-                    self.fetcher.registry.late(&asked.place.id, self.wanted.bytes, waited);
+                    self.fetcher.registry.late(&asked.source.id, self.wanted.bytes, waited);
                 }
-                return Raced { answer: Ok(data), wrong: self.wrong };
+                return ReadOutcome { answer: Ok(data), wrong: self.wrong };
             }
         }
         if self.tried.is_empty() {
             self.tried.push_str("no other backend is in reach");
         }
         let tried = self.tried.trim_end_matches("; ").to_owned();
-        Raced { answer: Err(tried), wrong: self.wrong }
+        ReadOutcome { answer: Err(tried), wrong: self.wrong }
     }
 
     /// A turn of what nobody waits for; none is needed once somebody does.
-    async fn turn(&self, place: &Place) -> Option<OwnedSemaphorePermit> {
+    async fn permit(&self, source: &ReadSource) -> Option<OwnedSemaphorePermit> {
         let mut urgent = self.urgent.clone();
         tokio::select! {
             biased;
-            () = told(&mut urgent) => None,
-            turn = place.ahead.clone().acquire_owned() => turn.ok(),
+            () = wait_until_urgent(&mut urgent) => None,
+            permit = source.prefetch_permits.clone().acquire_owned() => permit.ok(),
         }
     }
 
-    fn asks(&mut self, place: Place) -> Place {
-        self.pending.push(Asked { place: place.clone(), since: Instant::now() });
-        place
+    fn note_request(&mut self, source: ReadSource) -> ReadSource {
+        self.pending.push(PendingRead { source: source.clone(), since: Instant::now() });
+        source
     }
 
     /// A place answered. True when others that were asked before it have not.
-    fn answered(&mut self, place: &Place) -> bool {
-        let Some(at) = self.pending.iter().position(|asked| asked.place.id == place.id) else {
+    fn answered(&mut self, source: &ReadSource) -> bool {
+        let Some(at) = self.pending.iter().position(|asked| asked.source.id == source.id) else {
             return false;
         };
         self.pending.remove(at);
@@ -159,43 +162,43 @@ impl<'r> Race<'r> {
     }
 
     /// The bytes, when they are good: then they are kept here.
-    async fn judge(
+    async fn check_response(
         &mut self,
-        place: Place,
+        source: ReadSource,
         answer: Result<Bytes, BackendError>,
         took: Duration,
     ) -> Option<Bytes> {
         let (registry, id) = (&self.fetcher.registry, &self.wanted.cid);
-        let doubted = self.wanted.whereabouts.root_at(&place.id);
+        let suspect = self.wanted.whereabouts.root_at(&source.id);
         let (reason, wrong) = match answer {
-            Ok(data) if self.fetcher.keep.check(id, &data).await => {
-                registry.answered(&place.id, data.len() as u64, took);
-                telemetry::metrics().backend_read(place.id.as_str(), data.len() as u64);
+            Ok(data) if self.fetcher.local_writer.check(id, &data).await => {
+                registry.answered(&source.id, data.len() as u64, took);
+                telemetry::metrics().backend_read(source.id.as_str(), data.len() as u64);
                 return Some(data);
             }
             Ok(_) => ("wrong bytes".to_owned(), true),
             Err(error) => {
-                registry.failed(&place.id, &error);
-                if error.kind == ErrorKind::NotFound && place.should_have {
-                    registry.misled(&place.id, Misled::Missing);
-                    if let Some(root) = doubted {
-                        self.fetcher.doubts.add(root, &place.id);
+                registry.failed(&source.id, &error);
+                if error.kind == ErrorKind::NotFound && source.should_have {
+                    registry.misled(&source.id, Misled::Missing);
+                    if let Some(root) = suspect {
+                        self.fetcher.suspects.add(root, &source.id);
                     }
                 }
                 (error.message, error.kind == ErrorKind::Corrupt)
             }
         };
         // Writing to a String cannot fail.
-        write!(self.tried, "{}: {reason}; ", place.id).unwrap_or_default();
+        write!(self.tried, "{}: {reason}; ", source.id).unwrap_or_default();
         if wrong {
             telemetry::metrics().replication_copies_corrupt.inc();
-            tracing::error!(backend = %place.id, cid = %id, "a copy has wrong bytes");
-            registry.misled(&place.id, Misled::WrongBytes);
+            tracing::error!(backend = %source.id, cid = %id, "a copy has wrong bytes");
+            registry.misled(&source.id, Misled::WrongBytes);
             // Of a content the whole copy is read back, recorded as bad and mended by the
             // queue; a block that no row knows is mended at once.
-            match doubted {
-                Some(root) => self.fetcher.doubts.add(root, &place.id),
-                None => self.wrong.push(place),
+            match suspect {
+                Some(root) => self.fetcher.suspects.add(root, &source.id),
+                None => self.wrong.push(source),
             }
         }
         None

@@ -14,7 +14,7 @@ use crate::types::{Block, Cid, cid};
 /// Checks blocks that come from elsewhere, and keeps the good ones in the local store.
 /// They are made durable behind the reader, many with one flush: a crash before that
 /// loses nothing that is not elsewhere. Lock: `state`, alone.
-pub(crate) struct Keep {
+pub(crate) struct LocalWriter {
     store: Arc<LocalStore>,
     bridge: Bridge,
     state: Mutex<State>,
@@ -28,23 +28,23 @@ struct State {
     syncing: bool,
 }
 
-impl Keep {
+impl LocalWriter {
     pub fn new(store: Arc<LocalStore>, bridge: Bridge) -> Arc<Self> {
         Arc::new(Self { store, bridge, state: Mutex::default() })
     }
 
     /// Whether the bytes are the block's; then they are kept, if they can be.
     pub async fn check(self: &Arc<Self>, id: &Cid, data: &Bytes) -> bool {
-        let (keep, block) = (Arc::clone(self), Block { cid: *id, data: data.clone() });
+        let (writer, block) = (Arc::clone(self), Block { cid: *id, data: data.clone() });
         // Hashing a mebibyte takes a millisecond: not on a thread that others wait for.
         let checked = self.bridge.spawn_blocking(move || {
             if cid::verify(&block.cid, &block.data) != cid::Verdict::Match {
                 return false;
             }
-            match keep.store.keep(&block) {
+            match writer.store.keep(&block) {
                 Ok(Kept::Repaired(ticket)) => {
                     telemetry::metrics().replication_repairs.inc();
-                    keep.sync_later(ticket);
+                    writer.sync_later(ticket);
                 }
                 Ok(Kept::Cached | Kept::PassedBy) => {}
                 // The reader is served all the same; the next read tries again.
@@ -64,8 +64,8 @@ impl Keep {
         let mut state = self.state.lock();
         state.newest = state.newest.max(ticket);
         if !std::mem::replace(&mut state.syncing, true) {
-            let keep = Arc::clone(self);
-            self.bridge.spawn_blocking(move || keep.sync());
+            let writer = Arc::clone(self);
+            self.bridge.spawn_blocking(move || writer.sync());
         }
     }
 

@@ -12,11 +12,11 @@ use crate::replication::error::ReplicationError;
 use crate::types::Cid;
 
 /// Blocks of one walk that are on their way at a time.
-const AT_ONCE: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 
 /// Brings what a walk of a content will load next while it works on what it has. The
 /// blocks' memory is the fetcher's to bound.
-pub(crate) struct Upcoming<'f> {
+pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
     whereabouts: Whereabouts,
     /// Children of the nodes that were loaded, the last node on top.
@@ -25,7 +25,7 @@ pub(crate) struct Upcoming<'f> {
     sent: HashSet<Cid>,
 }
 
-impl<'f> Upcoming<'f> {
+impl<'f> DagPrefetcher<'f> {
     pub fn new(fetcher: &'f Arc<Fetcher>, whereabouts: Whereabouts) -> Self {
         Self { fetcher, whereabouts, nodes: Vec::new(), sent: HashSet::new() }
     }
@@ -42,11 +42,11 @@ impl<'f> Upcoming<'f> {
         if !below.is_empty() {
             self.nodes.push(below.into_iter());
         }
-        self.go_on()
+        self.refill()
     }
 
-    fn go_on(&mut self) -> Result<(), ReplicationError> {
-        while self.sent.len() < AT_ONCE {
+    fn refill(&mut self) -> Result<(), ReplicationError> {
+        while self.sent.len() < MAX_IN_FLIGHT {
             let Some(children) = self.nodes.last_mut() else { return Ok(()) };
             let Some((id, len)) = children.as_slice().first().copied() else {
                 self.nodes.pop();

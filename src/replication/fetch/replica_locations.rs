@@ -9,10 +9,10 @@ use crate::types::{BackendId, Cid};
 /// What is known of where a content lies, for who reads its blocks. By default nothing:
 /// then any place may have them.
 #[derive(Debug, Clone, Default)]
-pub struct Whereabouts(Option<Arc<Known>>);
+pub struct Whereabouts(Option<Arc<Replicas>>);
 
 #[derive(Debug)]
-struct Known {
+struct Replicas {
     root: Cid,
     copies: Vec<(BackendId, Holds)>,
     strategy: Strategy,
@@ -25,7 +25,7 @@ impl Whereabouts {
         if copies.is_empty() {
             return Self::default();
         }
-        Self(Some(Arc::new(Known { root, copies, strategy })))
+        Self(Some(Arc::new(Replicas { root, copies, strategy })))
     }
 
     /// What is known of a place; `None`: nothing of any.

@@ -25,7 +25,7 @@ use crate::replication::machine::Content;
 use crate::replication::ownership::claim_prefix;
 use crate::replication::replicator::Replicator;
 use crate::replication::send::executor;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
@@ -33,19 +33,19 @@ use crate::types::{BackendId, Cid, VolumeId, cid};
 const PAGE: usize = 1000;
 
 /// Contents with a copy to collect that one pass takes up; the others stay marked.
-const RELEASED_MOST: usize = 4096;
+const MAX_RELEASED: usize = 4096;
 
 /// Contents that other places are asked for at a time.
-const ASKED: usize = 256;
+const CONFIRM_BATCH: usize = 256;
 
 /// How long files of the metadata on their way are waited for.
-const QUIET: Duration = Duration::from_secs(30);
+const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long the checkpoint is waited for.
-const CHECKPOINT: Duration = Duration::from_mins(2);
+const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a pass over one backend found and did.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ pub enum CollectMode {
 
 /// Collects garbage on backends.
 pub struct BackendCollector {
-    pub(super) core: Arc<Core>,
+    pub(super) shared: Arc<Shared>,
     pub(super) checkpointer: Arc<Checkpointer>,
     /// Has the lists of what is condemned.
     pub(super) dir: PathBuf,
@@ -98,7 +98,7 @@ pub struct BackendCollector {
 
 /// What a pass works with.
 pub(super) struct Pass<'p> {
-    pub(super) core: &'p Core,
+    pub(super) shared: &'p Shared,
     pub(super) id: &'p BackendId,
     pub(super) backend: Arc<dyn Backend>,
     pub(super) tracker: &'p Tracker,
@@ -115,7 +115,7 @@ impl BackendCollector {
         dir: PathBuf,
         volume: VolumeId,
     ) -> Self {
-        Self { core: Arc::clone(&replicator.core), checkpointer, dir, volume }
+        Self { shared: Arc::clone(&replicator.shared), checkpointer, dir, volume }
     }
 
     /// One pass over a backend.
@@ -128,15 +128,15 @@ impl BackendCollector {
         id: &BackendId,
         mode: CollectMode,
     ) -> Result<Collected, ReplicationError> {
-        let core = &*self.core;
+        let shared = &*self.shared;
         let no = |reason: &str| ReplicationError::NotCollected {
             id: id.clone(),
             reason: reason.to_owned(),
         };
-        let backend = core.registry.get(id).ok_or_else(|| no("it is not in reach"))?;
-        let tracker = core.registry.tracker(id).ok_or_else(|| no("it is not in reach"))?;
+        let backend = shared.registry.get(id).ok_or_else(|| no("it is not in reach"))?;
+        let tracker = shared.registry.tracker(id).ok_or_else(|| no("it is not in reach"))?;
         let pass = Pass {
-            core,
+            shared,
             id,
             backend,
             tracker: &tracker,
@@ -148,8 +148,8 @@ impl BackendCollector {
         pass.refuse(mode)?;
         let _watch = tracker.watch().ok_or_else(|| no("another collection runs there"))?;
         // Who sends from now on asks for all that it relies on.
-        core.whole.forget(id);
-        pass.until_quiet()?;
+        shared.complete_nodes.forget(id);
+        pass.wait_for_uploads()?;
         failpoint::reach("collect.begun");
         let (mut mark, spared, released) = pass.mark()?;
         failpoint::reach("collect.marked");
@@ -157,12 +157,12 @@ impl BackendCollector {
         let grace = match mode {
             CollectMode::Delete(grace) => grace,
             CollectMode::Look(grace) => {
-                pass.look_at_released(&mut mark, &released, &mut report)?;
+                pass.mark_retained_releases(&mut mark, &released, &mut report)?;
                 pass.survey(&mut mark, &self.known(id), grace, &mut report)?;
                 return Ok(report);
             }
         };
-        pass.hold()?;
+        pass.check_ownership()?;
         pass.write_checkpoint()?;
         failpoint::reach("collect.checkpointed");
         let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
@@ -171,7 +171,7 @@ impl BackendCollector {
         let (due, mut keep) = pass.survey(&mut mark, &known, grace, &mut report)?;
         pass.keep_unlisted(&mut mark, &due)?;
         failpoint::reach("collect.listed");
-        let now_s = core.clock.now().seconds;
+        let now_s = shared.clock.now().seconds;
         // Before anything goes: a crash amid it begins no grace period anew.
         let mut all = due.clone();
         all.append(&mut keep.clone());
@@ -211,22 +211,22 @@ impl BackendCollector {
 
 impl Pass<'_> {
     fn source(&self) -> Source<'_> {
-        Source { backend: &self.backend, bridge: &self.core.calls.bridge }
+        Source { backend: &self.backend, bridge: &self.shared.calls.bridge }
     }
 
-    fn no(&self, reason: impl Into<String>) -> ReplicationError {
+    fn refusal(&self, reason: impl Into<String>) -> ReplicationError {
         ReplicationError::NotCollected { id: self.id.clone(), reason: reason.into() }
     }
 
     pub(super) fn check_running(&self) -> Result<(), ReplicationError> {
-        if self.core.is_stopped() { Err(ReplicationError::ShuttingDown) } else { Ok(()) }
+        if self.shared.is_stopped() { Err(ReplicationError::ShuttingDown) } else { Ok(()) }
     }
 
     /// What was deleted gives its room back, where that is work of its own.
     fn compact(&self) -> Result<(), ReplicationError> {
         loop {
-            self.hold()?;
-            if !self.core.calls.wait(self.backend.compact())? {
+            self.check_ownership()?;
+            if !self.shared.calls.wait(self.backend.compact())? {
                 return Ok(());
             }
         }
@@ -236,25 +236,25 @@ impl Pass<'_> {
     fn refuse(&self, mode: CollectMode) -> Result<(), ReplicationError> {
         let can = self.backend.capabilities();
         let others_write = {
-            let fleet = self.core.registry.fleet().read();
+            let fleet = self.shared.registry.fleet().read();
             fleet.get(self.id).is_some_and(|member| !member.settings.collect)
         };
         if others_write {
-            return Err(self.no("`collect=0` in its URL says so"));
+            return Err(self.refusal("`collect=0` in its URL says so"));
         }
         if !can.list || !can.delete {
-            return Err(self.no("it cannot list or delete blocks"));
+            return Err(self.refusal("it cannot list or delete blocks"));
         }
         let set_so = {
-            let fleet = self.core.registry.fleet().read();
+            let fleet = self.shared.registry.fleet().read();
             fleet.get(self.id).is_some_and(|member| member.record.read_only)
         };
         if matches!(mode, CollectMode::Delete(_)) && (can.read_only || set_so) {
-            return Err(self.no("it is read-only"));
+            return Err(self.refusal("it is read-only"));
         }
         if matches!(mode, CollectMode::Delete(_)) {
-            self.checkpointer.await_reconciled(QUIET);
-            return self.hold();
+            self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
+            return self.check_ownership();
         }
         self.refuse_others()
     }
@@ -266,7 +266,7 @@ impl Pass<'_> {
             names.iter().filter_map(|(name, _)| volume_of(name)).find(|id| *id != self.volume);
         match other {
             None => Ok(()),
-            Some(other) => Err(self.no(format!(
+            Some(other) => Err(self.refusal(format!(
                 "volume {other} has its data there, too, and what that one needs is not known \
                  here: give each volume a folder or bucket of its own to get space back"
             ))),
@@ -274,27 +274,29 @@ impl Pass<'_> {
     }
 
     /// Fails unless this session still owns the backend, and knows every history that uses it.
-    pub(super) fn hold(&self) -> Result<(), ReplicationError> {
+    pub(super) fn check_ownership(&self) -> Result<(), ReplicationError> {
         self.check_running()?;
         if self.checkpointer.collection_blocker().is_some() {
             // A backend that just came back is reconciled within moments.
-            self.checkpointer.await_reconciled(QUIET);
+            self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
         }
         if let Some(reason) = self.checkpointer.collection_blocker() {
-            return Err(self.no(reason));
+            return Err(self.refusal(reason));
         }
         self.checkpointer.verify_claim(self.id, &self.source())?;
         self.refuse_others()
     }
 
-    fn until_quiet(&self) -> Result<(), ReplicationError> {
+    fn wait_for_uploads(&self) -> Result<(), ReplicationError> {
         let start = Instant::now();
         while !self.tracker.is_quiet() {
             self.check_running()?;
-            if start.elapsed() >= QUIET {
-                return Err(self.no("the metadata is on its way there all the time; try again"));
+            if start.elapsed() >= UPLOAD_DEADLINE {
+                return Err(
+                    self.refusal("the metadata is on its way there all the time; try again")
+                );
             }
-            self.core.calls.pause(LOOK);
+            self.shared.calls.pause(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -305,13 +307,13 @@ impl Pass<'_> {
         let start = Instant::now();
         while self.checkpointer.held_by(self.id) < sequence {
             self.check_running()?;
-            if let Some(why) = self.core.registry.write_refusal() {
-                return Err(self.no(why));
+            if let Some(why) = self.shared.registry.write_refusal() {
+                return Err(self.refusal(why));
             }
-            if start.elapsed() >= CHECKPOINT {
-                return Err(self.no("its newest checkpoint still leads to what would go"));
+            if start.elapsed() >= CHECKPOINT_DEADLINE {
+                return Err(self.refusal("its newest checkpoint still leads to what would go"));
             }
-            self.core.calls.pause(LOOK);
+            self.shared.calls.pause(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -320,7 +322,7 @@ impl Pass<'_> {
     /// copy there by their rows; and the contents whose copy there was given up and can go
     /// now.
     pub(super) fn mark(&self) -> Result<(Mark, Mark, Vec<(Cid, ContentRecord)>), ReplicationError> {
-        let namespace = &self.core.namespace;
+        let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let blocks = stats.blocks_estimate();
         let mut mark = Mark::new(blocks);
@@ -328,7 +330,7 @@ impl Pass<'_> {
         let mut spared = Mark::new(blocks / 8);
         self.mark_names(&mut mark)?;
         let in_hand: HashSet<Cid> =
-            self.core.machine.lanes().lock().all_in_hand().into_iter().collect();
+            self.shared.machine.lanes().lock().all_in_hand().into_iter().collect();
         for root in &in_hand {
             self.mark_content(&mut mark, root)?;
         }
@@ -341,15 +343,15 @@ impl Pass<'_> {
         namespace.each_content(&mut |root, record| {
             let given_up = record.is_given_up_at(self.id) && !in_hand.contains(root);
             if record.refs == 0 {
-                if self.counts_there(record) {
+                if self.has_replica_record(record) {
                     outcome = self.keep_part(&mut spared, root);
                 }
-            } else if given_up && released.len() < RELEASED_MOST {
+            } else if given_up && released.len() < MAX_RELEASED {
                 released.push((*root, record.clone()));
             } else {
                 outcome = self.mark_content(&mut mark, root);
             }
-            if outcome.is_ok() && self.core.is_stopped() {
+            if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -359,7 +361,7 @@ impl Pass<'_> {
     }
 
     pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<(), ReplicationError> {
-        mark.content(root, false, &mut |id| self.core.fetcher.block(id).map(Some))
+        mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
     /// Whether a block that is there stays; then all below it is marked. A node that
@@ -385,7 +387,7 @@ impl Pass<'_> {
     /// What a node links to; nothing when the place has no good bytes of it: nobody
     /// comes to anything through it.
     pub(super) fn links(&self, id: &Cid) -> Result<Vec<Cid>, ReplicationError> {
-        let data = match self.core.fetcher.here(id)? {
+        let data = match self.shared.fetcher.here(id)? {
             Some(data) => data,
             None => match self.source().block(id) {
                 Ok(data) => data,
@@ -404,21 +406,21 @@ impl Pass<'_> {
     /// All below a node that stays there is needed, too.
     pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
         let source = self.source();
-        mark.content(id, false, &mut |id| match self.core.fetcher.here(id)? {
+        mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
             None => source.block(id).map(Some),
         })
     }
 
     /// By its row a content has a copy there: who writes it again counts on that.
-    fn counts_there(&self, record: &ContentRecord) -> bool {
+    fn has_replica_record(&self, record: &ContentRecord) -> bool {
         record.good_copies().any(|copy| copy.backend == *self.id)
     }
 
     /// As [`Pass::keep`], of as much as is there.
     fn keep_part(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
         let source = self.source();
-        mark.content(id, true, &mut |id| match self.core.fetcher.here(id)? {
+        mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
             Some(data) => Ok(Some(data)),
             None => match source.block(id) {
                 Err(ReplicationError::Backend(error))
@@ -437,9 +439,9 @@ impl Pass<'_> {
         let due: HashSet<[u8; 32]> =
             due.iter().map(|block| super::condemned::key(&block.cid)).collect();
         let mut outcome = Ok(());
-        self.core.namespace.each_content(&mut |root, record| {
+        self.shared.namespace.each_content(&mut |root, record| {
             if record.refs == 0
-                && self.counts_there(record)
+                && self.has_replica_record(record)
                 && !due.contains(&super::condemned::key(root))
             {
                 outcome = self.keep_part(mark, root);
@@ -453,7 +455,7 @@ impl Pass<'_> {
     fn mark_names(&self, mark: &mut Mark) -> Result<(), ReplicationError> {
         let source = self.source();
         let lost = |what: &str, error: &dyn std::fmt::Display| {
-            self.no(format!("{what} there does not lead to what it should: {error}"))
+            self.refusal(format!("{what} there does not lead to what it should: {error}"))
         };
         let mut files: HashMap<Cid, String> = HashMap::new();
         let (claims, names) =
@@ -490,7 +492,7 @@ impl Pass<'_> {
     }
 
     /// Copies that were given up and cannot go yet are needed.
-    fn look_at_released(
+    fn mark_retained_releases(
         &self,
         mark: &mut Mark,
         released: &[(Cid, ContentRecord)],
@@ -517,13 +519,13 @@ impl Pass<'_> {
         grace: Duration,
         report: &mut Collected,
     ) -> Result<(Vec<Condemned>, Vec<Condemned>), ReplicationError> {
-        let now_s = self.core.clock.now().seconds;
+        let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
         let (mut due, mut keep) = (Vec::new(), Vec::new());
         let mut from: Option<String> = None;
         loop {
             self.check_running()?;
-            let page = self.core.calls.wait(self.backend.list(from.as_deref(), PAGE))?;
+            let page = self.shared.calls.wait(self.backend.list(from.as_deref(), PAGE))?;
             for (cid, bytes) in page.blocks {
                 report.listed_blocks += 1;
                 report.listed_bytes += bytes;
@@ -540,7 +542,7 @@ impl Pass<'_> {
                     report.due_blocks += 1;
                     report.due_bytes += bytes;
                     due.push(block);
-                } else if due.len() + keep.len() < super::condemned::MOST {
+                } else if due.len() + keep.len() < super::condemned::MAX_CONDEMNED {
                     let at = block.since_s.saturating_add(grace_s);
                     report.next_due_s = Some(report.next_due_s.map_or(at, |next| next.min(at)));
                     keep.push(block);
@@ -552,7 +554,7 @@ impl Pass<'_> {
             match page.next {
                 None => return Ok((due, keep)),
                 Some(next) if from.as_ref() == Some(&next) => {
-                    return Err(self.no("its listing does not go on"));
+                    return Err(self.refusal("its listing does not go on"));
                 }
                 Some(next) => from = Some(next),
             }
@@ -562,13 +564,13 @@ impl Pass<'_> {
     /// Those of these contents whose copy there was given up and may be deleted now.
     pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>, ReplicationError> {
         let mut all = HashSet::new();
-        for roots in roots.chunks(ASKED) {
-            let confirmed = executor::confirm(self.core, self.id, roots)?;
-            let places = self.core.registry.places();
-            let moment = self.core.machine.moment(&places);
+        for roots in roots.chunks(CONFIRM_BATCH) {
+            let confirmed = executor::confirm(self.shared, self.id, roots)?;
+            let places = self.shared.registry.places();
+            let moment = self.shared.machine.moment(&places);
             for root in roots {
-                let Some(record) = self.core.namespace.content(root)? else { continue };
-                let policy = self.core.machine.policy_of(&record);
+                let Some(record) = self.shared.namespace.content(root)? else { continue };
+                let policy = self.shared.machine.policy_of(&record);
                 let content = Content { root, record: &record, policy: &policy };
                 let given_up = record.is_given_up_at(self.id);
                 let confirmed = confirmed.get(root).map_or(&[][..], Vec::as_slice);

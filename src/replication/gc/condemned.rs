@@ -25,7 +25,7 @@ use crate::types::{BackendId, Cid};
 const FORMAT: u32 = 1;
 /// Blocks of one backend at most (80 bytes of memory each); more wait for the next
 /// collection.
-pub(super) const MOST: usize = 400_000;
+pub(super) const MAX_CONDEMNED: usize = 400_000;
 
 /// A block that nothing needed, when it was looked at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
             let whole = all.len() as u64 == head.blocks;
             return if whole { Ok(all) } else { Err(invalid("blocks are missing")) };
         }
-        if all.len() >= MOST {
+        if all.len() >= MAX_CONDEMNED {
             return Err(invalid("it has too many blocks"));
         }
         all.push(parse(&line).ok_or_else(|| invalid(format!("`{}`", line.escape_debug())))?);

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::collector::{Collected, Pass};
-use super::condemned::{Condemned, MOST};
+use super::condemned::{Condemned, MAX_CONDEMNED};
 use super::mark::Mark;
 use crate::backends::Layout;
 use crate::content::{inline_block, parse_node};
@@ -45,7 +45,7 @@ impl Sweep<'_> {
         let due = pass.collectable(&roots)?;
         for (root, record) in contents.iter().filter(|(root, _)| !due.contains(root)) {
             pass.mark_content(self.mark, root)?;
-            pass.core.machine.prove_others(root, record);
+            pass.shared.machine.verify_others(root, record);
             report.waiting_copies += 1;
         }
         // Small ones go together: a request is the same for one block and for many.
@@ -82,7 +82,7 @@ impl Sweep<'_> {
             left.iter().filter_map(|block| owners.get(&block.cid)).flatten().collect();
         let stays = |root: &&Cid| left.contains(root) || pass.tracker.is_touched(root);
         let gone: Vec<Cid> = group.iter().filter(|root| !stays(root)).copied().collect();
-        pass.core.machine.deleted(&gone, pass.id)?;
+        pass.shared.machine.deleted(&gone, pass.id)?;
         report.released_copies += gone.len() as u64;
         report.waiting_copies += (group.len() - gone.len()) as u64;
         Ok(())
@@ -96,7 +96,10 @@ impl Sweep<'_> {
         let mut stack = vec![*root];
         while let Some(id) = stack.pop() {
             let leaf = id.codec() != cid::DAG_PB;
-            if inline_block(&id).is_some() || (leaf && leaves.len() >= MOST) || !met.insert(id) {
+            if inline_block(&id).is_some()
+                || (leaf && leaves.len() >= MAX_CONDEMNED)
+                || !met.insert(id)
+            {
                 continue;
             }
             let block = Condemned { cid: id, bytes: 0, since_s: 0 };
@@ -105,7 +108,7 @@ impl Sweep<'_> {
                 continue;
             }
             nodes.push(block);
-            let data = self.pass.core.fetcher.block(&id)?;
+            let data = self.pass.shared.fetcher.block(&id)?;
             stack.extend(parse_node(&id, &data)?.children());
         }
         nodes.extend(leaves);
@@ -186,7 +189,7 @@ impl Sweep<'_> {
         report: &mut Collected,
     ) -> Result<Vec<Condemned>, ReplicationError> {
         let pass = self.pass;
-        pass.hold()?;
+        pass.check_ownership()?;
         // What others need stays; so does all when the proof does not hold any more.
         let of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
         let asked: HashSet<Cid> = batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
@@ -196,21 +199,21 @@ impl Sweep<'_> {
             let of = of(&block.cid);
             if !self.is_needed(&block.cid, !of.is_empty())
                 && of.iter().all(|root| proven.contains(root))
-                && self.may_go(&block.cid, of, &mut changed)?
+                && self.may_delete(&block.cid, of, &mut changed)?
             {
                 due.push(block.cid);
             }
         }
         if changed {
             // A row that names a copy must not come back after its blocks went.
-            pass.core.namespace.engine().persist()?;
+            pass.shared.namespace.engine().persist()?;
         }
         failpoint::reach("collect.rows");
         let gone: HashSet<Cid> = if due.is_empty() {
             HashSet::new()
         } else {
             let deleted = self.pass.tracker.delete(pass.backend.as_ref(), &due);
-            pass.core.calls.wait(deleted)?.into_iter().collect()
+            pass.shared.calls.wait(deleted)?.into_iter().collect()
         };
         failpoint::reach("collect.deleted");
         let (mut left, mut of_others) = (Vec::new(), 0);
@@ -242,13 +245,13 @@ impl Sweep<'_> {
 
     /// Whether no content is the reason to keep a block. A content that nobody has
     /// loses its copy there first, in a transaction.
-    fn may_go(
+    fn may_delete(
         &self,
         id: &Cid,
         released: &[Cid],
         changed: &mut bool,
     ) -> Result<bool, ReplicationError> {
-        let found = self.pass.core.machine.let_go(id, self.pass.id)?;
+        let found = self.pass.shared.machine.let_go(id, self.pass.id)?;
         *changed |= found == LetGo::Changed;
         Ok(found != LetGo::Wanted || released.contains(id))
     }

@@ -23,9 +23,9 @@ use crate::types::Cid;
 /// For some 800,000 blocks during one collection; beyond that garbage stays.
 const TOUCHED_BYTES: u64 = 1 << 20;
 /// How long after a deletion without an answer it may still be carried out.
-const LIMBO: Duration = Duration::from_mins(15);
+const UNCONFIRMED_DELETE_WINDOW: Duration = Duration::from_mins(15);
 /// Deletions without an answer that are remembered; a collection ends at the first.
-const LIMBO_MAX: usize = 4096;
+const MAX_UNCONFIRMED_DELETES: usize = 4096;
 
 /// Of one backend, over its reopenings.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ pub struct Tracker {
 struct State {
     /// While a collection runs.
     touched: Option<MarkSet>,
-    limbo: HashMap<Cid, Instant>,
+    unconfirmed_deletes: HashMap<Cid, Instant>,
 }
 
 /// Around a backend's calls.
@@ -119,22 +119,22 @@ impl Tracker {
             return Ok(due);
         }
         // Also when this future is dropped: the call may be on its way.
-        let until = Instant::now() + LIMBO;
-        self.in_limbo(&due, until);
+        let until = Instant::now() + UNCONFIRMED_DELETE_WINDOW;
+        self.has_unconfirmed_delete(&due, until);
         backend.delete_many(&due).await?;
         let mut state = self.state.lock();
         for cid in &due {
-            state.limbo.remove(cid);
+            state.unconfirmed_deletes.remove(cid);
         }
         Ok(due)
     }
 
-    fn in_limbo(&self, cids: &[Cid], until: Instant) {
+    fn has_unconfirmed_delete(&self, cids: &[Cid], until: Instant) {
         let mut state = self.state.lock();
         let now = Instant::now();
-        state.limbo.retain(|_, until| *until > now);
-        for cid in cids.iter().take(LIMBO_MAX) {
-            state.limbo.insert(*cid, until);
+        state.unconfirmed_deletes.retain(|_, until| *until > now);
+        for cid in cids.iter().take(MAX_UNCONFIRMED_DELETES) {
+            state.unconfirmed_deletes.insert(*cid, until);
         }
     }
 
@@ -145,7 +145,8 @@ impl Tracker {
             cids.iter().for_each(|cid| touched.insert(cid));
         }
         let now = Instant::now();
-        let gone = |cid: &&Cid| state.limbo.get(cid).is_some_and(|until| *until > now);
+        let gone =
+            |cid: &&Cid| state.unconfirmed_deletes.get(cid).is_some_and(|until| *until > now);
         match cids.iter().find(gone) {
             None => Ok(()),
             Some(cid) => {

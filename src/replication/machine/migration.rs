@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::migration_job::{Active, Level, MoveReport};
+use super::migration_job::{FillLevel, MigrationJob, MoveReport};
 use super::planning::locations::{Places, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
 use super::planning::migration_stage::Stage;
@@ -20,15 +20,15 @@ const PAGE: usize = 1024;
 /// Pages of one step.
 const PAGES: usize = 32;
 /// When all that is left waits for a place, it is looked at again after this long.
-const REST: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Wishes that ended and are remembered.
-const ENDED: usize = 16;
+const MAX_FINISHED: usize = 16;
 /// A place is fuller than others when this part of its room more is taken, in percent.
-const UNEVEN: u64 = 5;
+const IMBALANCE_PERCENT: u64 = 5;
 
 /// Places that are fuller or emptier than others of their tier, by the part of their
 /// room that is taken.
-fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<Level> {
+fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
     let mut tiers: BTreeMap<Option<&str>, Vec<(&BackendId, u128, u128)>> = BTreeMap::new();
     for place in &places.all {
         if place.id.is_local() || !place.available || place.draining || !place.durable {
@@ -45,14 +45,14 @@ fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<Level>
         let ours: u128 = of_tier.iter().map(|(_, ours, _)| ours).sum();
         let room: u128 = of_tier.iter().map(|(.., room)| room).sum();
         let share = |of: u128| of.saturating_mul(ours) / room.max(1);
-        let margin = |of: u128| of.saturating_mul(UNEVEN.into()) / 100;
+        let margin = |of: u128| of.saturating_mul(IMBALANCE_PERCENT.into()) / 100;
         let uneven = of_tier.iter().any(|(_, ours, room)| *ours > share(*room) + margin(*room));
         if !uneven {
             continue;
         }
         for (id, ours, room) in of_tier {
             let bytes = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
-            levels.push(Level {
+            levels.push(FillLevel {
                 id: id.clone(),
                 excess: bytes(ours.saturating_sub(share(room))),
                 deficit: bytes(share(room).saturating_sub(ours)),
@@ -69,14 +69,15 @@ impl Machine {
     /// Of the metadata.
     pub fn load_moves(&self) -> Result<(), MetadataError> {
         let rows = self.namespace.move_records()?;
-        let mut moving = self.moving.lock();
-        *moving = rows.into_iter().map(|(number, row)| (number, Active::new(row))).collect();
-        self.set_pairs(&moving);
+        let mut migrations = self.migrations.lock();
+        *migrations =
+            rows.into_iter().map(|(number, row)| (number, MigrationJob::new(row))).collect();
+        self.set_pairs(&migrations);
         Ok(())
     }
 
-    fn set_pairs(&self, moving: &BTreeMap<u32, Active>) {
-        let whole = moving.values().filter(|one| one.record.below.is_none());
+    fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
+        let whole = migrations.values().filter(|one| one.record.below.is_none());
         let pairs = whole.filter_map(|one| one.record.from.clone().zip(one.record.to.clone()));
         self.fleet.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
     }
@@ -84,8 +85,8 @@ impl Machine {
     /// The wishes, and what the last look at each found.
     #[must_use]
     pub fn moves(&self) -> Vec<(u32, MoveRecord, MoveReport)> {
-        let moving = self.moving.lock();
-        moving.iter().map(|(n, one)| (*n, one.record.clone(), one.last.clone())).collect()
+        let migrations = self.migrations.lock();
+        migrations.iter().map(|(n, one)| (*n, one.record.clone(), one.last.clone())).collect()
     }
 
     /// What became of a wish that ended a while ago.
@@ -100,14 +101,14 @@ impl Machine {
     /// Of the metadata.
     pub fn begin_move(&self, record: &MoveRecord) -> Result<u32, MetadataError> {
         let _step = self.stepping.lock();
-        let mut moving = self.moving.lock();
+        let mut migrations = self.migrations.lock();
         // Who waits for one that ended must not meet another.
-        let last = moving.last_key_value().map(|(last, _)| *last);
+        let last = migrations.last_key_value().map(|(last, _)| *last);
         let ended = self.ended.lock().last_key_value().map(|(last, _)| *last);
         let number = last.max(ended).map_or(1, |last| last.saturating_add(1));
         self.namespace.set_move(number, Some(record))?;
-        moving.insert(number, Active::new(record.clone()));
-        self.set_pairs(&moving);
+        migrations.insert(number, MigrationJob::new(record.clone()));
+        self.set_pairs(&migrations);
         Ok(number)
     }
 
@@ -117,14 +118,14 @@ impl Machine {
     /// Of the metadata.
     pub fn end_move(&self, number: u32) -> Result<(), MetadataError> {
         let _step = self.stepping.lock();
-        let mut moving = self.moving.lock();
+        let mut migrations = self.migrations.lock();
         self.namespace.set_move(number, None)?;
-        let Some(ended) = moving.remove(&number) else { return Ok(()) };
-        self.set_pairs(&moving);
+        let Some(ended) = migrations.remove(&number) else { return Ok(()) };
+        self.set_pairs(&migrations);
         {
             let mut kept = self.ended.lock();
             kept.insert(number, (ended.record.clone(), ended.last.clone()));
-            while kept.len() > ENDED {
+            while kept.len() > MAX_FINISHED {
                 kept.pop_first();
             }
         }
@@ -133,7 +134,7 @@ impl Machine {
         }
         let dropped: Vec<Cid> = self.fleet.read().moves().contents().copied().collect();
         self.fleet.write().change_moves(|moves| dropped.iter().for_each(|root| moves.drop(root)));
-        drop(moving);
+        drop(migrations);
         self.settle_all(&dropped)
     }
 
@@ -143,9 +144,9 @@ impl Machine {
     /// Of the metadata.
     pub fn survey_move(&self, record: &MoveRecord) -> Result<MoveReport, MetadataError> {
         let places = self.places();
-        let (mut one, moment) = (Active::new(record.clone()), self.moment(&places));
+        let (mut one, moment) = (MigrationJob::new(record.clone()), self.moment(&places));
         one.levels = levels(&places, &self.namespace.stats().backends);
-        self.each_of(record, &mut None, usize::MAX, &mut |root, content| {
+        self.visit_contents(record, &mut None, usize::MAX, &mut |root, content| {
             self.consider(&mut one, root, content, &moment);
             true
         })?;
@@ -158,18 +159,18 @@ impl Machine {
     /// Of the metadata; the step is repeated then.
     pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>, MetadataError> {
         let _step = self.stepping.lock();
-        let numbers: Vec<u32> = self.moving.lock().keys().copied().collect();
+        let numbers: Vec<u32> = self.migrations.lock().keys().copied().collect();
         let mut reports = Vec::new();
         for number in numbers {
-            let Some(mut one) = self.moving.lock().get(&number).cloned() else { continue };
+            let Some(mut one) = self.migrations.lock().get(&number).cloned() else { continue };
             let before = one.record.clone();
             match one.record.kind {
                 MoveKind::Replace => self.replace_some(&mut one)?,
                 MoveKind::Migrate | MoveKind::Rebalance => self.fill(&mut one)?,
             }
             reports.push((number, one.record.clone(), one.last.clone()));
-            let mut moving = self.moving.lock();
-            let Some(known) = moving.get_mut(&number) else { continue };
+            let mut migrations = self.migrations.lock();
+            let Some(known) = migrations.get_mut(&number) else { continue };
             if before != one.record {
                 self.namespace.set_move(number, Some(&one.record))?;
             }
@@ -180,7 +181,7 @@ impl Machine {
 
     /// Visits contents from `after` on, in the scope of a wish; false stops. `after` is
     /// `None` when all were visited.
-    fn each_of(
+    fn visit_contents(
         &self,
         record: &MoveRecord,
         after: &mut Option<Cid>,
@@ -228,7 +229,7 @@ impl Machine {
     /// From where to where a content is to move, if it is to be moved now.
     fn consider(
         &self,
-        one: &mut Active,
+        one: &mut MigrationJob,
         root: &Cid,
         record: &ContentRecord,
         moment: &Moment<'_>,
@@ -256,13 +257,13 @@ impl Machine {
         Some(way)
     }
 
-    fn fill(&self, one: &mut Active) -> Result<(), MetadataError> {
+    fn fill(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
         let places = self.places();
         let moment = self.moment(&places);
         let mut moves = Moves::clone(&places.moves);
         let mut changed = self.prune(one, &mut moves, &moment)?;
         let now = self.clock.now();
-        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < REST);
+        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
         if !one.running && moves.is_empty() && !rests {
             one.running = true;
             (one.after, one.added, one.now) = (None, 0, MoveReport::default());
@@ -271,7 +272,7 @@ impl Machine {
         if one.running && moves.len() < WINDOW / 2 {
             let (mut after, mut added) = (one.after, Vec::new());
             let record = one.record.clone();
-            let whole = self.each_of(&record, &mut after, PAGES, &mut |root, content| {
+            let whole = self.visit_contents(&record, &mut after, PAGES, &mut |root, content| {
                 if moves.of(root).is_some() {
                     return true;
                 }
@@ -307,7 +308,7 @@ impl Machine {
     /// What is done, or is to stay, leaves the window.
     fn prune(
         &self,
-        one: &mut Active,
+        one: &mut MigrationJob,
         moves: &mut Moves,
         moment: &Moment<'_>,
     ) -> Result<Vec<Cid>, MetadataError> {
@@ -336,7 +337,7 @@ impl Machine {
 
     /// Whether the place that is replaced can go: nothing is there, or it is away for
     /// good and others have all that it held.
-    fn replace_some(&self, one: &mut Active) -> Result<(), MetadataError> {
+    fn replace_some(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
         let Some(from) = one.record.from.clone() else { return Ok(()) };
         let places = self.places();
         let (copies, bytes) =
@@ -345,13 +346,13 @@ impl Machine {
         report.finished = copies == 0;
         let away = places.get(&from).is_none_or(|place| place.given_up);
         let now = self.clock.now();
-        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < REST);
+        let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
         if copies > 0 && away && rests {
             return Ok(());
         }
         if copies > 0 && away {
             one.rested = Some(now);
-            (report.contents, report.bytes) = self.held_only_with(&from, &places)?;
+            (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
             report.finished = report.contents == 0;
             if !report.finished {
                 report.waits.insert("others do not have enough proven copies yet", report.contents);
@@ -362,7 +363,7 @@ impl Machine {
     }
 
     /// Contents with a copy there that would be short of proven copies without it.
-    fn held_only_with(
+    fn count_dependent_on(
         &self,
         gone: &BackendId,
         places: &Places,
@@ -402,7 +403,7 @@ impl Machine {
 
 /// The way of a content from a fuller place to an emptier one.
 fn balance(
-    levels: &mut [Level],
+    levels: &mut [FillLevel],
     content: &Content<'_>,
     moment: &Moment<'_>,
 ) -> Option<((BackendId, BackendId), Stage)> {
@@ -437,7 +438,7 @@ impl Machine {
     /// Whether a wish moves copies from or to a place.
     #[must_use]
     pub fn is_moving(&self, id: &BackendId) -> bool {
-        self.moving.lock().values().any(|one| {
+        self.migrations.lock().values().any(|one| {
             one.record.kind == MoveKind::Rebalance
                 || one.record.from.as_ref() == Some(id)
                 || one.record.to.as_ref() == Some(id)

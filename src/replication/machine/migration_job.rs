@@ -22,7 +22,7 @@ pub struct MoveReport {
 
 /// A wish that is being carried out.
 #[derive(Debug, Clone)]
-pub(super) struct Active {
+pub(super) struct MigrationJob {
     pub(super) record: MoveRecord,
     /// The look at all contents under way.
     pub(super) after: Option<Cid>,
@@ -31,10 +31,10 @@ pub(super) struct Active {
     pub(super) now: MoveReport,
     pub(super) last: MoveReport,
     pub(super) rested: Option<Timestamp>,
-    pub(super) levels: Vec<Level>,
+    pub(super) levels: Vec<FillLevel>,
 }
 
-impl Active {
+impl MigrationJob {
     pub(super) fn new(record: MoveRecord) -> Self {
         Self {
             record,
@@ -51,13 +51,13 @@ impl Active {
 
 /// How full a place is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Level {
+pub(super) struct FillLevel {
     pub(super) id: BackendId,
     /// Bytes that should leave, or come.
     pub(super) excess: u64,
     pub(super) deficit: u64,
 }
 
-pub(super) type Moving = BTreeMap<u32, Active>;
+pub(super) type ActiveMigrations = BTreeMap<u32, MigrationJob>;
 
-pub(super) type Ended = BTreeMap<u32, (MoveRecord, MoveReport)>;
+pub(super) type FinishedMigrations = BTreeMap<u32, (MoveRecord, MoveReport)>;

@@ -8,7 +8,7 @@
 //! from a seed.
 //!
 //! Locks, each taken alone but for the first four, under which the others may be:
-//! `stepping`, `moving`, `recording`, `saving`, `ended`, `fleet`, `lanes`, `sweep`, `proofs`,
+//! `stepping`, `migrations`, `recording`, `saving`, `ended`, `fleet`, `lanes`, `sweep`, `verifications`,
 //! `random`, `asked`, `samples`, `watched`, `options`.
 
 pub(super) mod backend;
@@ -34,15 +34,14 @@ pub use self::backend::table::{Facts, Fleet, Member};
 pub use self::deletion::LetGo;
 pub use self::migration_job::MoveReport;
 pub use self::planning::forecast::{Forecast, Step, forecast};
+pub use self::planning::job::{Job, Plan};
 pub use self::planning::level::LevelProgress;
 pub use self::planning::locations::{Candidate, CopyCounts, DomainSet, Places, Standing};
 pub use self::planning::migration_set::{Moves, WINDOW};
 pub use self::planning::migration_stage::Stage;
 pub use self::planning::outcome::{Outcome, apply};
 pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
-pub use self::planning::planner::{
-    Content, Dirty, Job, Moment, Plan, Verdict, is_aged, passed_over, plan,
-};
+pub use self::planning::planner::{Content, Dirty, Moment, Verdict, is_aged, passed_over, plan};
 pub use self::queue::backend_queues::{Lanes, Pace, Taken, Work};
 pub use self::queue::rate_limit::Bucket;
 pub use self::queue::task::Task;

@@ -1,9 +1,9 @@
 //! What the user asks of the queue: hold, go on, try again, leave.
 
+use super::planning::job::{Job, Plan};
 use super::planning::outcome::Outcome;
-use super::planning::planner::{Job, Plan};
 use super::queue::task::Task;
-use super::scheduling::{CANCELLED_FOR, is_cancelled};
+use super::scheduling::{CANCEL_DURATION, is_cancelled};
 use super::state::Machine;
 use super::time::plus;
 use crate::metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
@@ -82,7 +82,7 @@ impl Machine {
     /// # Errors
     /// Of the metadata.
     pub fn cancel(&self, root: &Cid) -> Result<bool, MetadataError> {
-        let until = plus(self.clock.now(), CANCELLED_FOR);
+        let until = plus(self.clock.now(), CANCEL_DURATION);
         let mut cancelled = false;
         {
             let _one = self.recording.lock();
@@ -141,7 +141,7 @@ impl Machine {
     }
 
     /// Of several results at one place the first bad one counts.
-    pub(super) fn tell_watchers(&self, id: &BackendId, outcomes: &[(Cid, Outcome)]) {
+    pub(super) fn notify_watchers(&self, id: &BackendId, outcomes: &[(Cid, Outcome)]) {
         let mut watched = self.watched.lock();
         if watched.is_empty() {
             return;

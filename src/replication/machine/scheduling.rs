@@ -4,9 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::backend::table::BackendAccess;
+use super::planning::job::{Job, Plan};
 use super::planning::locations::{Candidate, Places, Standing};
 use super::planning::outcome::{Outcome, apply};
-use super::planning::planner::{Content, Job, Moment, Plan, Verdict, plan};
+use super::planning::planner::{Content, Moment, Verdict, plan};
 use super::queue::scans::{Scan, Scanned};
 use super::queue::task::Task;
 use super::state::Machine;
@@ -18,14 +19,14 @@ use crate::metadata::{
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Roots that are planned between two looks at the rest.
-const PLANNED_AT_ONCE: usize = 512;
+const PLAN_BATCH: usize = 512;
 /// For so long a content that was cancelled is left alone.
-pub(super) const CANCELLED_FOR: Duration = Duration::from_hours(24);
+pub(super) const CANCEL_DURATION: Duration = Duration::from_hours(24);
 /// Rows of one page of a look at all contents.
 const PAGE: usize = 1024;
 
 /// What became of the work at one place, as the row of the queue keeps it.
-pub(crate) struct Tried<'t> {
+pub(crate) struct Attempt<'t> {
     id: &'t BackendId,
     error: Option<String>,
     /// Nothing is tried there again for a while.
@@ -36,7 +37,7 @@ pub(crate) struct Tried<'t> {
 
 /// The user wants no round for it now. A clock that went back ends it, too.
 pub(super) fn is_cancelled(row: &QueueRecord, now: Timestamp) -> bool {
-    row.cancelled && row.not_before > now && since(now, row.not_before) <= CANCELLED_FOR
+    row.cancelled && row.not_before > now && since(now, row.not_before) <= CANCEL_DURATION
 }
 
 impl Machine {
@@ -60,7 +61,7 @@ impl Machine {
     }
 
     pub(super) fn plan_due(&self) -> Result<(), MetadataError> {
-        let roots = self.lanes.lock().take_incoming(PLANNED_AT_ONCE);
+        let roots = self.lanes.lock().take_incoming(PLAN_BATCH);
         self.plan_all(&roots)?;
         let start = self.clock.now();
         let Some(scan) = self.lanes.lock().scans().begin(start) else { return Ok(()) };
@@ -110,11 +111,11 @@ impl Machine {
         }
         let moment = self.moment(places);
         let plan = self.plan(root, &record, &moment).plan;
-        Ok(self.take_up(root, (&record, row.as_ref()), plan, (places, &moment), hurry))
+        Ok(self.enqueue_planned(root, (&record, row.as_ref()), plan, (places, &moment), hurry))
     }
 
     /// The same for a content that was planned by these rows.
-    fn take_up(
+    fn enqueue_planned(
         &self,
         root: &Cid,
         (record, row): (&ContentRecord, Option<&QueueRecord>),
@@ -186,7 +187,7 @@ impl Machine {
 
     /// Has copies of a content read back whose proofs are too old to stand for one
     /// that is to be collected.
-    pub(crate) fn prove_others(&self, root: &Cid, record: &ContentRecord) {
+    pub(crate) fn verify_others(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
         let unproven = content.unproven(&self.moment(&places));
@@ -219,7 +220,7 @@ impl Machine {
     }
 
     /// Has as many copies of a content read back as a cache needs to let go of it.
-    pub(crate) fn prove_to_evict(&self, root: &Cid, record: &ContentRecord) {
+    pub(crate) fn verify_for_eviction(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
@@ -287,7 +288,7 @@ impl Machine {
                     Plan::Stuck(_) => {}
                     Plan::Act(_) => {
                         let rows = (&record, Some(&row));
-                        self.take_up(root, rows, verdict.plan, (&places, &moment), hurry);
+                        self.enqueue_planned(root, rows, verdict.plan, (&places, &moment), hurry);
                         // What found its lanes full leaves its room to others.
                         scanned.taken += usize::from(self.lanes.lock().is_busy(root));
                     }
@@ -305,7 +306,7 @@ impl Machine {
 
     /// A page of the look at all contents, when one is due: rows and pins are
     /// brought in line with the places as they are now. True when there is more.
-    pub(super) fn sweep_some(&self) -> Result<bool, MetadataError> {
+    pub(super) fn sweep_page(&self) -> Result<bool, MetadataError> {
         let now = self.clock.now();
         let after = {
             let mut sweep = self.sweep.lock();
@@ -335,7 +336,7 @@ impl Machine {
             if record.refs == 0 {
                 continue;
             }
-            self.note_proofs(root, record, &places);
+            self.queue_verifications(root, record, &places);
             if self.lanes.lock().is_busy(root) {
                 continue;
             }
@@ -440,7 +441,7 @@ impl Machine {
                     && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
                 let pause = refused || still_bad || matches!(outcome, Outcome::Failed(_));
                 let proven = matches!(outcome, Outcome::Verified(_));
-                self.settle(root, record, row, &moment, Some(Tried { id, error, pause, proven }));
+                self.settle(root, record, row, &moment, Some(Attempt { id, error, pause, proven }));
                 seen(root, before, record);
                 let waits = row.as_ref().map(|row| row.not_before).filter(|at| *at > moment.now);
                 if let Some(until) = waits {
@@ -454,7 +455,7 @@ impl Machine {
                 lanes.follows(root, due.get(root).copied().unwrap_or(false));
             }
         }
-        self.tell_watchers(id, outcomes);
+        self.notify_watchers(id, outcomes);
         {
             let mut fleet = self.fleet.write();
             fleet.proven(id, moment.now);
@@ -466,15 +467,15 @@ impl Machine {
             }
         }
         let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
-        let mut proofs = self.proofs.lock();
+        let mut verifications = self.verifications.lock();
         for (root, outcome) in outcomes {
             if matches!(outcome, Outcome::Stored(CopyState::Claimed, _))
                 || (*outcome == Outcome::Audited && !audits && !outproved.contains(root))
             {
-                proofs.add(id, root);
+                verifications.add(id, root);
             }
         }
-        drop(proofs);
+        drop(verifications);
         let mut lanes = self.lanes.lock();
         if let Some(due) = first_due {
             lanes.due_at(due);
@@ -491,7 +492,7 @@ impl Machine {
         record: &mut ContentRecord,
         row: &mut Option<QueueRecord>,
         moment: &Moment<'_>,
-        tried: Option<Tried<'_>>,
+        tried: Option<Attempt<'_>>,
     ) {
         let verdict = self.plan(root, record, moment);
         self.settle_by(verdict, root, (record, row), moment, tried);
@@ -503,7 +504,7 @@ impl Machine {
         root: &Cid,
         (record, row): (&mut ContentRecord, &mut Option<QueueRecord>),
         moment: &Moment<'_>,
-        tried: Option<Tried<'_>>,
+        tried: Option<Attempt<'_>>,
     ) {
         let policy = self.policy_of(record);
         (record.min, record.target, record.max) = (policy.min, policy.target, policy.max);
@@ -542,11 +543,11 @@ impl Machine {
     fn note(
         &self,
         row: &mut QueueRecord,
-        tried: Tried<'_>,
+        tried: Attempt<'_>,
         jobs: &[(BackendId, Job)],
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let Tried { id, error, pause, proven } = tried;
+        let Attempt { id, error, pause, proven } = tried;
         // A proof that counts for nothing: the clock was set back.
         let again = proven && jobs.iter().any(|(at, job)| at == id && *job == Job::Verify);
         let known = row.tries.iter().position(|one| one.backend == *id);
@@ -578,7 +579,7 @@ impl Machine {
         });
         let one = row.tries.get_mut(known)?;
         one.attempts = one.attempts.saturating_add(1);
-        one.not_before = plus(now, self.pause(one.attempts));
+        one.not_before = plus(now, self.backoff(one.attempts));
         one.error = error.unwrap_or_default();
         Some(one.not_before)
     }

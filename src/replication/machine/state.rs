@@ -9,12 +9,12 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use super::backend::table::Fleet;
-use super::migration_job::{Ended, Moving};
+use super::migration_job::{ActiveMigrations, FinishedMigrations};
 use super::planning::locations::Places;
 use super::planning::outcome::Outcome;
 use super::planning::planner::Moment;
 use super::queue::backend_queues::{Lanes, Taken};
-use super::queue::verifications::{Proofs, Samples};
+use super::queue::verifications::{SampleSchedule, VerificationQueue};
 use super::sweep::Sweep;
 use crate::backends::Micros;
 use crate::metadata::{ContentRecord, MetadataError, Namespace};
@@ -24,7 +24,7 @@ use crate::runtime::Clock;
 use crate::types::{BackendId, Cid};
 
 /// Contents that are remembered as asked for; who waits for one asks again.
-const ASKED: usize = 16_384;
+const MAX_REQUESTED: usize = 16_384;
 
 /// Times of the core, and of who works for it.
 #[derive(Debug, Clone)]
@@ -92,15 +92,15 @@ pub struct Machine {
     pub(super) policies: Arc<PolicyBook>,
     pub(super) lanes: Mutex<Lanes>,
     pub(super) sweep: Mutex<Sweep>,
-    pub(super) proofs: Mutex<Proofs>,
-    pub(super) moving: Mutex<Moving>,
-    pub(super) ended: Mutex<Ended>,
+    pub(super) verifications: Mutex<VerificationQueue>,
+    pub(super) migrations: Mutex<ActiveMigrations>,
+    pub(super) ended: Mutex<FinishedMigrations>,
     /// A wish neither begins nor ends while a step is made.
     pub(super) stepping: Mutex<()>,
     pub(super) random: Mutex<fastrand::Rng>,
     /// Contents that files were written with since they were last planned.
     pub(super) asked: Mutex<HashSet<Cid>>,
-    pub(super) samples: Mutex<Samples>,
+    pub(super) samples: Mutex<SampleSchedule>,
     /// The fleet's epoch and losses that were acted on.
     pub(super) seen: Mutex<(u64, u64)>,
     /// Contents whose next results at a place somebody waits for.
@@ -141,8 +141,8 @@ impl Machine {
             policies,
             lanes: Mutex::new(lanes),
             sweep: Mutex::default(),
-            proofs: Mutex::default(),
-            moving: Mutex::default(),
+            verifications: Mutex::default(),
+            migrations: Mutex::default(),
             ended: Mutex::default(),
             stepping: Mutex::default(),
             random: Mutex::new(fastrand::Rng::with_seed(seed)),
@@ -228,7 +228,7 @@ impl Machine {
     pub fn ask_for(&self, roots: &[Cid]) {
         {
             let mut asked = self.asked.lock();
-            let room = ASKED.saturating_sub(asked.len());
+            let room = MAX_REQUESTED.saturating_sub(asked.len());
             asked.extend(roots.iter().take(room));
         }
         self.submit(roots);
@@ -270,7 +270,8 @@ impl Machine {
         self.lanes.lock().planned();
         done?;
         self.sample(now)?;
-        turn.more = self.sweep_some()? || self.search_proofs()? || self.lanes.lock().has_incoming();
+        turn.more =
+            self.sweep_page()? || self.search_verifications()? || self.lanes.lock().has_incoming();
         Ok(turn)
     }
 
@@ -298,7 +299,7 @@ impl Machine {
     }
 
     /// Doubles with each attempt, to a limit, with jitter.
-    pub(super) fn pause(&self, attempts: u32) -> Duration {
+    pub(super) fn backoff(&self, attempts: u32) -> Duration {
         let (first, longest) = self.options().backoff;
         let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);
         bound.mul_f64(0.5 + self.random.lock().f64() / 2.0)

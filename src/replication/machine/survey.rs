@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use super::planning::job::Plan;
 use super::planning::locations::Standing;
-use super::planning::planner::{Moment, Plan, Verdict};
+use super::planning::planner::{Moment, Verdict};
 use super::state::Machine;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState};
 use crate::types::{BackendId, Cid};
@@ -11,9 +12,9 @@ use crate::types::{BackendId, Cid};
 /// Contents of a page.
 const PAGE: usize = 1024;
 /// Reasons that are told apart; the rest is one more.
-const REASONS: usize = 16;
+const MAX_REASONS: usize = 16;
 /// CIDs that are named for each.
-const NAMED: usize = 8;
+const MAX_LISTED_CIDS: usize = 8;
 /// Stands for reasons beyond those that are told apart.
 const OTHER: &str = "other reasons";
 
@@ -84,11 +85,11 @@ impl Ailing {
             }
             Plan::Satisfied => return,
         };
-        let known = self.stuck.contains_key(reason) || self.stuck.len() < REASONS;
+        let known = self.stuck.contains_key(reason) || self.stuck.len() < MAX_REASONS;
         let stuck = self.stuck.entry(if known { reason } else { OTHER }.to_owned()).or_default();
         stuck.contents += 1;
         stuck.below_min += u64::from(verdict.pin == PinState::BelowMin);
-        if stuck.first.len() < NAMED {
+        if stuck.first.len() < MAX_LISTED_CIDS {
             stuck.first.push(*root);
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::planning::locations::{Places, Standing};
 use super::planning::planner::Moment;
-use super::queue::verifications::REMEMBERED;
+use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
 use super::time::{apart, plus, since};
 use crate::backends::Scrub;
@@ -17,9 +17,9 @@ use crate::types::{BackendId, Cid, Timestamp, cid};
 const SEARCH_PAGE: usize = 256;
 
 /// Every so long a sample of each place is proven.
-const SAMPLE_EVERY: Duration = Duration::from_hours(24);
+const SAMPLE_INTERVAL: Duration = Duration::from_hours(24);
 /// The first one, after the start.
-const FIRST_SAMPLE: Duration = Duration::from_hours(1);
+const FIRST_SAMPLE_DELAY: Duration = Duration::from_hours(1);
 /// Contents of one page of a search for a sample, and pages of one search.
 const SAMPLE_PAGE: usize = 256;
 const SAMPLE_PAGES: usize = 16;
@@ -56,63 +56,63 @@ impl Machine {
     /// Copies to be read back, at most so many.
     #[must_use]
     pub fn take_proofs(&self, most: usize) -> Vec<(BackendId, Cid)> {
-        self.proofs.lock().take(most)
+        self.verifications.lock().take(most)
     }
 
     /// A page of the search for copies that found no room, when there is some again; true when
     /// it goes on. It keeps its place: a look at all contents for each refill would be quadratic.
-    pub(super) fn search_proofs(&self) -> Result<bool, MetadataError> {
+    pub(super) fn search_verifications(&self) -> Result<bool, MetadataError> {
         let after = {
-            let proofs = &mut *self.proofs.lock();
-            if !proofs.searching && proofs.due.is_empty() {
-                proofs.searching = std::mem::take(&mut proofs.overflowed);
+            let verifications = &mut *self.verifications.lock();
+            if !verifications.searching && verifications.due.is_empty() {
+                verifications.searching = std::mem::take(&mut verifications.overflowed);
             }
-            if !proofs.searching || proofs.due.len() >= REMEMBERED / 2 {
+            if !verifications.searching || verifications.due.len() >= MAX_QUEUED / 2 {
                 return Ok(false);
             }
-            proofs.after
+            verifications.after
         };
         let (page, places) =
             (self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?, self.places());
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            self.note_proofs(root, record, &places);
+            self.queue_verifications(root, record, &places);
         }
-        let mut proofs = self.proofs.lock();
-        proofs.after = page.last().map(|(root, _)| *root);
-        proofs.searching = proofs.after.is_some();
-        Ok(proofs.searching)
+        let mut verifications = self.verifications.lock();
+        verifications.after = page.last().map(|(root, _)| *root);
+        verifications.searching = verifications.after.is_some();
+        Ok(verifications.searching)
     }
 
     /// What was taken and there was no time for.
     pub fn put_back_proofs(&self, copies: Vec<(BackendId, Cid)>) {
-        let mut proofs = self.proofs.lock();
-        copies.into_iter().rev().for_each(|copy| proofs.put_back(copy));
+        let mut verifications = self.verifications.lock();
+        copies.into_iter().rev().for_each(|copy| verifications.put_back(copy));
     }
 
     /// These copies could not be read back now: they come after all others.
     pub fn look_again<'r>(&self, id: &BackendId, roots: impl IntoIterator<Item = &'r Cid>) {
-        let mut proofs = self.proofs.lock();
-        roots.into_iter().for_each(|root| proofs.add(id, root));
+        let mut verifications = self.verifications.lock();
+        roots.into_iter().for_each(|root| verifications.add(id, root));
     }
 
     /// Copies that wait to be read back; more may be found.
     #[must_use]
     pub fn proofs_waiting(&self) -> usize {
-        self.proofs.lock().due.len()
+        self.verifications.lock().due.len()
     }
 
-    pub(super) fn note_proofs(&self, root: &Cid, record: &ContentRecord, places: &Places) {
+    pub(super) fn queue_verifications(&self, root: &Cid, record: &ContentRecord, places: &Places) {
         let moment = self.moment(places);
-        let mut proofs = self.proofs.lock();
+        let mut verifications = self.verifications.lock();
         for id in due(record, &moment, self.options().scrub_period) {
-            proofs.add(id, root);
+            verifications.add(id, root);
         }
     }
 
     /// Takes the day's samples that are due: of each place half from the contents of one
     /// block and half from the others, from a random CID on (hashes are in no order).
     pub(super) fn sample(&self, now: Timestamp) -> Result<(), MetadataError> {
-        if self.options().sample_contents == 0 || !self.samples.lock().is_time(now) {
+        if self.options().sample_contents == 0 || !self.samples.lock().is_check_due(now) {
             return Ok(());
         }
         let places = self.places();
@@ -122,12 +122,13 @@ impl Machine {
             let readable = places.all.iter().filter(|place| place.readable);
             readable
                 .filter(|place| {
-                    let next =
-                        *samples.entry(place.id.clone()).or_insert_with(|| plus(now, FIRST_SAMPLE));
+                    let next = *samples
+                        .entry(place.id.clone())
+                        .or_insert_with(|| plus(now, FIRST_SAMPLE_DELAY));
                     // A clock that was set back must not put them off.
-                    let over = next <= now || since(now, next) > SAMPLE_EVERY;
+                    let over = next <= now || since(now, next) > SAMPLE_INTERVAL;
                     if over {
-                        samples.insert(place.id.clone(), plus(now, SAMPLE_EVERY));
+                        samples.insert(place.id.clone(), plus(now, SAMPLE_INTERVAL));
                     }
                     over
                 })
@@ -155,17 +156,17 @@ impl Machine {
         let (mut after, mut found) = (Some(*from), 0);
         for _ in 0..SAMPLE_PAGES {
             let page = self.namespace.contents_page(after.as_ref(), SAMPLE_PAGE)?;
-            let mut proofs = self.proofs.lock();
+            let mut verifications = self.verifications.lock();
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
                 let good =
                     copies.any(|copy| matches!(places.standing(copy), Some((_, Standing::Good))));
                 if good && found < most && root.codec() == from.codec() {
-                    proofs.add(id, root);
+                    verifications.add(id, root);
                     found += 1;
                 }
             }
-            drop(proofs);
+            drop(verifications);
             after = page.last().map(|(root, _)| *root);
             if found >= most || after.is_none_or(|last| last.codec() != from.codec()) {
                 break;

@@ -22,7 +22,7 @@ pub struct Assignment {
 impl Replicator {
     /// The volume's policies by name and number.
     pub fn policies(&self) -> &Arc<PolicyBook> {
-        &self.core.policies
+        &self.shared.policies
     }
 
     /// The number of an expression, kept before it is used.
@@ -30,8 +30,8 @@ impl Replicator {
     /// # Errors
     /// `TooManyPolicies`; of the metadata.
     pub fn policy_number(&self, expression: &str) -> Result<u32, ReplicationError> {
-        self.core.policies.number_of(expression, |number, text| {
-            Ok(self.core.namespace.keep_policy(number, text)?)
+        self.shared.policies.number_of(expression, |number, text| {
+            Ok(self.shared.namespace.keep_policy(number, text)?)
         })
     }
 
@@ -41,25 +41,25 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn assign(&self, batch: &HashMap<Cid, Assignment>) -> Result<Vec<Cid>, ReplicationError> {
-        let (core, roots) = (&self.core, batch.keys().copied().collect::<Vec<Cid>>());
-        let places = core.registry.places();
-        let moment = core.machine.moment(&places);
-        let mut shared = Vec::new();
-        core.namespace.update_contents(&roots, &mut |root, record, row| {
+        let (shared, roots) = (&self.shared, batch.keys().copied().collect::<Vec<Cid>>());
+        let places = shared.registry.places();
+        let moment = shared.machine.moment(&places);
+        let mut shared_roots = Vec::new();
+        shared.namespace.update_contents(&roots, &mut |root, record, row| {
             let Some(Assignment { numbers, whole }) = batch.get(root) else { return };
             if record.refs > 1 {
-                shared.push(*root);
+                shared_roots.push(*root);
             }
             if *whole || record.refs <= 1 {
                 record.policies.clone_from(numbers);
             } else {
                 merge_policies(&mut record.policies, numbers);
             }
-            core.policies.keep_strictest(&mut record.policies);
-            core.machine.settle(root, record, row, &moment, None);
+            shared.policies.keep_strictest(&mut record.policies);
+            shared.machine.settle(root, record, row, &moment, None);
         })?;
-        core.submit(&roots);
-        core.waiters.notify(&roots);
-        Ok(shared)
+        shared.submit(&roots);
+        shared.waiters.notify(&roots);
+        Ok(shared_roots)
     }
 }

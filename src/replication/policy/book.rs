@@ -12,26 +12,26 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
 
-use super::text::LONGEST_TEXT;
+use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
 use crate::types::printable;
 
 /// Expressions at most: each is in memory.
-const MOST_EXPRESSIONS: usize = 16_384;
+const MAX_EXPRESSIONS: usize = 16_384;
 /// Bytes of all expressions.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_TOTAL_BYTES: usize = 8 << 20;
 /// Bytes of one expression; a longer one loses the rules that a name resets.
-const LONGEST_EXPRESSION: usize = 8 << 10;
+const MAX_EXPRESSION_BYTES: usize = 8 << 10;
 /// Merged policies that are kept.
-const MOST_MERGED: usize = 4096;
+const MAX_MERGED: usize = 4096;
 /// Numbers of one content; then the strictest are kept.
-pub(crate) const MOST_NUMBERS: usize = 16;
+pub(crate) const MAX_NUMBERS: usize = 16;
 /// Names that were logged as not defined: each once.
-const MOST_TOLD: usize = 256;
+const MAX_LOGGED_NAMES: usize = 256;
 /// Definitions of a volume.
-const MOST_DEFINITIONS: usize = 1024;
+const MAX_DEFINITIONS: usize = 1024;
 /// Bytes of a name.
-const LONGEST_NAME: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 /// A named policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Definition {
 /// There are too many different policies for one more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the volume has too many different policies ({MOST_EXPRESSIONS}); define one by name (`cairn policy define`) and use it in several places"
+    "the volume has too many different policies ({MAX_EXPRESSIONS}); define one by name (`cairn policy define`) and use it in several places"
 )]
 pub struct TooManyPolicies;
 
@@ -86,7 +86,7 @@ pub struct PolicyBook {
     inner: RwLock<Inner>,
     /// Numbers are given one at a time.
     adding: Mutex<()>,
-    told: Mutex<BTreeSet<String>>,
+    logged: Mutex<BTreeSet<String>>,
 }
 
 /// The name that a rule begins with, and its parts.
@@ -105,13 +105,13 @@ pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     let allowed =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.');
     let starts = name.bytes().next().is_some_and(|b| b.is_ascii_lowercase());
-    if starts && name.len() <= LONGEST_NAME && name.bytes().all(allowed) {
+    if starts && name.len() <= MAX_NAME_BYTES && name.bytes().all(allowed) {
         return Ok(());
     }
     Err(InvalidPolicy {
         text: printable(name),
         reason: format!(
-            "a name has 1 to {LONGEST_NAME} of a-z, 0-9, `-`, `_` and `.`, and begins with a letter"
+            "a name has 1 to {MAX_NAME_BYTES} of a-z, 0-9, `-`, `_` and `.`, and begins with a letter"
         ),
     })
 }
@@ -131,7 +131,7 @@ pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy,
 }
 
 /// Blanks away, and parts that are empty.
-fn tidied(rule: &str) -> String {
+fn normalize_rule(rule: &str) -> String {
     let parts = rule.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts.collect::<Vec<_>>().join(",")
 }
@@ -139,40 +139,47 @@ fn tidied(rule: &str) -> String {
 /// The rules from the root down as one text.
 #[must_use]
 pub fn expression(mount: &str, rules: &[String]) -> String {
-    let mount = Some(tidied(mount)).filter(|rule| !rule.is_empty()).map(|rule| format!("@{rule}"));
+    let mount =
+        Some(normalize_rule(mount)).filter(|rule| !rule.is_empty()).map(|rule| format!("@{rule}"));
     // No rule that was ever accepted has the separator in it.
-    let rules = rules.iter().filter(|rule| !rule.contains([';', '@'])).map(|rule| tidied(rule));
+    let rules =
+        rules.iter().filter(|rule| !rule.contains([';', '@'])).map(|rule| normalize_rule(rule));
     let mut all: Vec<String> =
         mount.into_iter().chain(rules.filter(|rule| !rule.is_empty())).collect();
     all.dedup();
     let length = |all: &[String]| all.iter().map(|rule| rule.len() + 1).sum::<usize>();
-    if length(&all) > LONGEST_EXPRESSION
+    if length(&all) > MAX_EXPRESSION_BYTES
         && let Some(reset) = all.iter().rposition(|rule| split_rule(rule).0.is_some())
     {
         let first = usize::from(all[0].starts_with('@')).min(reset);
         all.drain(first..reset);
     }
-    while length(&all) > LONGEST_EXPRESSION && all.len() > 1 {
+    while length(&all) > MAX_EXPRESSION_BYTES && all.len() > 1 {
         // The parts of two rules in one: those that both name are the later one's.
         let last = all.pop().unwrap_or_default();
         if let Some(rule) = all.last_mut() {
-            *rule = together(rule, &last);
+            *rule = join_rules(rule, &last);
         }
     }
     all.join(";")
 }
 
-fn together(first: &str, second: &str) -> String {
+fn join_rules(first: &str, second: &str) -> String {
     let key = |part: &str| part.split_once('=').map(|(key, _)| key.to_owned());
     let later: BTreeSet<String> = second.split(',').filter_map(key).collect();
     let earlier = first.split(',').filter(|part| key(part).is_none_or(|key| !later.contains(&key)));
-    tidied(&earlier.chain([second]).collect::<Vec<_>>().join(","))
+    normalize_rule(&earlier.chain([second]).collect::<Vec<_>>().join(","))
 }
 
 impl Inner {
     /// What is inherited with a rule over it. With a problem, as much of the rule as
     /// holds.
-    fn ruled(&self, base: &Policy, inherited: &Policy, rule: &str) -> (Policy, Option<String>) {
+    fn apply_rule(
+        &self,
+        base: &Policy,
+        inherited: &Policy,
+        rule: &str,
+    ) -> (Policy, Option<String>) {
         let (name, parts) = split_rule(rule);
         let (start, problem) = match name.map(|name| (name, self.definitions.get(name))) {
             None => (inherited.clone(), None),
@@ -201,7 +208,7 @@ impl Inner {
             base = base.overridden_by(mount).unwrap_or(base);
             rules.next();
         }
-        rules.fold(base.clone(), |policy, rule| self.ruled(&base, &policy, rule).0)
+        rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).0)
     }
 
     fn of_one(&self, number: u32) -> Option<Arc<Policy>> {
@@ -262,8 +269,8 @@ impl PolicyBook {
         base: &Policy,
         definitions: &BTreeMap<String, String>,
     ) -> Result<(), InvalidPolicy> {
-        if definitions.len() > MOST_DEFINITIONS {
-            let reason = format!("{} definitions; at most {MOST_DEFINITIONS}", definitions.len());
+        if definitions.len() > MAX_DEFINITIONS {
+            let reason = format!("{} definitions; at most {MAX_DEFINITIONS}", definitions.len());
             return Err(InvalidPolicy { text: "[policies]".into(), reason });
         }
         let mut checked = BTreeMap::new();
@@ -289,7 +296,7 @@ impl PolicyBook {
             }
         }
         drop(inner);
-        self.told.lock().clear();
+        self.logged.lock().clear();
         Ok(())
     }
 
@@ -364,7 +371,7 @@ impl PolicyBook {
         drop(inner);
         let mut inner = self.inner.write();
         let merged = inner.merge(numbers);
-        if inner.merged.len() >= MOST_MERGED {
+        if inner.merged.len() >= MAX_MERGED {
             inner.merged.clear();
         }
         inner.merged.insert(numbers.to_vec(), Arc::clone(&merged));
@@ -404,8 +411,8 @@ impl PolicyBook {
         }
         let number = {
             let inner = self.inner.read();
-            let full = inner.entries.len() >= MOST_EXPRESSIONS
-                || inner.bytes + expression.len() > MOST_BYTES;
+            let full = inner.entries.len() >= MAX_EXPRESSIONS
+                || inner.bytes + expression.len() > MAX_TOTAL_BYTES;
             if full {
                 let policy = inner.resolve(expression);
                 let same = inner.entries.iter().find(|(_, entry)| *entry.policy == policy);
@@ -425,13 +432,13 @@ impl PolicyBook {
 
     /// Keeps the strictest numbers of too many; true when some went.
     pub fn keep_strictest(&self, numbers: &mut Vec<u32>) -> bool {
-        if numbers.len() <= MOST_NUMBERS {
+        if numbers.len() <= MAX_NUMBERS {
             return false;
         }
         let all = self.inner.read().by_strictness(numbers);
-        *numbers = all.into_iter().take(MOST_NUMBERS).map(|(number, _)| number).collect();
+        *numbers = all.into_iter().take(MAX_NUMBERS).map(|(number, _)| number).collect();
         numbers.sort_unstable();
-        self.tell("", "a content has too many policies: the strictest are kept");
+        self.log_once("", "a content has too many policies: the strictest are kept");
         true
     }
 
@@ -442,9 +449,9 @@ impl PolicyBook {
         let inner = self.inner.read();
         let (mut policy, mut steps) = (base.clone(), Vec::with_capacity(rules.len()));
         for rule in rules {
-            let (next, problem) = inner.ruled(base, &policy, rule);
+            let (next, problem) = inner.apply_rule(base, &policy, rule);
             if let Some(problem) = &problem {
-                self.tell(rule, problem);
+                self.log_once(rule, problem);
             }
             policy = next.clone();
             steps.push((next, problem));
@@ -452,9 +459,9 @@ impl PolicyBook {
         Resolved { policy, steps }
     }
 
-    fn tell(&self, rule: &str, problem: &str) {
-        let mut told = self.told.lock();
-        if told.len() < MOST_TOLD && told.insert(rule.to_owned()) {
+    fn log_once(&self, rule: &str, problem: &str) {
+        let mut logged = self.logged.lock();
+        if logged.len() < MAX_LOGGED_NAMES && logged.insert(rule.to_owned()) {
             tracing::warn!(rule, problem, "not all policies hold as they are written");
         }
     }
@@ -470,8 +477,8 @@ impl PolicyBook {
         rule: &str,
     ) -> Result<Policy, InvalidPolicy> {
         let text = || printable(rule);
-        if rule.len() > LONGEST_TEXT {
-            let reason = format!("{} bytes; at most {LONGEST_TEXT}", rule.len());
+        if rule.len() > MAX_TEXT_BYTES {
+            let reason = format!("{} bytes; at most {MAX_TEXT_BYTES}", rule.len());
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
         let inner = self.inner.read();

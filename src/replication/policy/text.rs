@@ -11,17 +11,17 @@ use super::{
 use crate::types::{BackendId, printable};
 
 /// The most copies that a policy may name.
-const MOST_COPIES: u8 = 100;
+const MAX_COPIES: u8 = 100;
 /// Backends in one of a policy's lists.
-const MOST_BACKENDS: usize = 64;
+const MAX_BACKENDS: usize = 64;
 /// Tiers of a policy: its consistency is looked at by every pair of their times.
-const MOST_TIERS: usize = 8;
+const MAX_TIERS: usize = 8;
 /// Bytes of one text: longer ones are no policies that somebody wrote.
-pub(crate) const LONGEST_TEXT: usize = 2048;
+pub(crate) const MAX_TEXT_BYTES: usize = 2048;
 /// Bytes of a tier's name.
-const LONGEST_TIER: usize = 32;
+const MAX_TIER_NAME_BYTES: usize = 32;
 /// The highest weight.
-const HEAVIEST: u32 = 1_000_000;
+const MAX_WEIGHT: u32 = 1_000_000;
 
 const LEVELS: &[(&str, Level)] = &[
     ("LOCAL_DURABILITY", Level::LocalDurability),
@@ -69,8 +69,8 @@ fn word_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'stat
 
 fn count(key: &str, value: &str) -> Result<u8, String> {
     match value.parse::<u8>() {
-        Ok(n) if (1..=MOST_COPIES).contains(&n) => Ok(n),
-        _ => Err(format!("{key}={value}: write a number from 1 to {MOST_COPIES}")),
+        Ok(n) if (1..=MAX_COPIES).contains(&n) => Ok(n),
+        _ => Err(format!("{key}={value}: write a number from 1 to {MAX_COPIES}")),
     }
 }
 
@@ -84,7 +84,7 @@ fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>, String> {
         value.split('/').filter(|id| !id.is_empty()).map(|id| backend(key, id)).collect();
     let ids = ids?;
     match ids.len() {
-        n if n > MOST_BACKENDS => Err(format!("{key}: {n} backends; at most {MOST_BACKENDS}")),
+        n if n > MAX_BACKENDS => Err(format!("{key}: {n} backends; at most {MAX_BACKENDS}")),
         _ => Ok(ids),
     }
 }
@@ -93,16 +93,17 @@ fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>, String> {
 fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
     let mut weights = BTreeMap::new();
     for part in value.split('/').filter(|part| !part.is_empty()) {
-        let bad =
-            || format!("weights: `{part}` is not BACKEND:NUMBER (0 to {HEAVIEST}), as in a:3/b:1");
+        let bad = || {
+            format!("weights: `{part}` is not BACKEND:NUMBER (0 to {MAX_WEIGHT}), as in a:3/b:1")
+        };
         let (id, weight) = part.split_once(':').ok_or_else(bad)?;
-        let weight = weight.parse().ok().filter(|n| *n <= HEAVIEST).ok_or_else(bad)?;
+        let weight = weight.parse().ok().filter(|n| *n <= MAX_WEIGHT).ok_or_else(bad)?;
         if weights.insert(backend("weights", id)?, weight).is_some() {
             return Err(format!("weights: `{id}` has two"));
         }
     }
     match weights.len() {
-        n if n > MOST_BACKENDS => Err(format!("weights: {n} backends; at most {MOST_BACKENDS}")),
+        n if n > MAX_BACKENDS => Err(format!("weights: {n} backends; at most {MAX_BACKENDS}")),
         _ => Ok(weights),
     }
 }
@@ -133,7 +134,7 @@ fn tier(text: &str) -> Result<TierRule, String> {
     let mut parts = text.split(':');
     let (name, copies) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    if name.is_empty() || name.len() > LONGEST_TIER || !name.bytes().all(allowed) {
+    if name.is_empty() || name.len() > MAX_TIER_NAME_BYTES || !name.bytes().all(allowed) {
         return Err(format!(
             "tiers: `{text}` does not begin with the name of a tier, as in ssd:1:until=30d/disk:2"
         ));
@@ -166,7 +167,7 @@ fn tiers(value: &str) -> Result<Vec<TierRule>, String> {
     let rules: Vec<TierRule> =
         value.split('/').filter(|part| !part.is_empty()).map(tier).collect::<Result<_, _>>()?;
     match rules.len() {
-        n if n > MOST_TIERS => Err(format!("tiers: {n} of them; at most {MOST_TIERS}")),
+        n if n > MAX_TIERS => Err(format!("tiers: {n} of them; at most {MAX_TIERS}")),
         _ => Ok(rules),
     }
 }
@@ -209,8 +210,8 @@ impl Policy {
     /// [`InvalidPolicy`] for unknown words, and when the whole is not consistent.
     pub fn overridden_by(&self, text: &str) -> Result<Self, InvalidPolicy> {
         let invalid = |reason: String| InvalidPolicy { text: printable(text), reason };
-        if text.len() > LONGEST_TEXT {
-            let reason = format!("{} bytes; at most {LONGEST_TEXT}", text.len());
+        if text.len() > MAX_TEXT_BYTES {
+            let reason = format!("{} bytes; at most {MAX_TEXT_BYTES}", text.len());
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
         let mut policy = self.clone();

@@ -16,7 +16,7 @@ use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
 /// Contents per request.
 const PAGE: usize = 1000;
 /// Unreadable files that are named.
-const NAMED: usize = 100;
+const MAX_LISTED_PATHS: usize = 100;
 
 /// A file that no reachable backend has.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -140,7 +140,7 @@ pub(crate) fn unreadable(
         for id in &backends {
             *report.by_backend.entry(id.clone()).or_default() += 1;
         }
-        if report.first.len() < NAMED {
+        if report.first.len() < MAX_LISTED_PATHS {
             let parent = namespace.path_of(parent)?.unwrap_or_default();
             let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
             let path = printable_path(&[parent, b"/", name.as_bytes()].concat());

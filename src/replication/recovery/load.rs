@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::availability::check_copies;
-use super::rollback::{Unsent, bring_back};
+use super::rollback::{Unsent, roll_back};
 use super::survey::{Survey, Surveyed, ranked};
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::checkpoint::{Manifest, Table, load_tables};
@@ -131,7 +131,7 @@ impl Loaded {
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
         let unsent = check_copies(namespace, survey, SystemClock.now())?;
-        self.recovered.unsent = bring_back(namespace, &unsent)?;
+        self.recovered.unsent = roll_back(namespace, &unsent)?;
         Ok(self.recovered)
     }
 }

@@ -13,7 +13,7 @@ use crate::replication::error::ReplicationError;
 use crate::types::{Cid, Ino, Name, cid};
 
 /// Paths that are kept of many.
-const NAMED: usize = 100;
+const MAX_LISTED_PATHS: usize = 100;
 
 /// Some files, for people.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Unsent {
 }
 
 /// Gives files back what they had before, where their content is one of `lost`.
-pub(crate) fn bring_back(
+pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
 ) -> Result<Unsent, ReplicationError> {
@@ -99,7 +99,7 @@ impl NamedFiles {
         name: &Name,
     ) -> Result<(), MetadataError> {
         self.count += 1;
-        if self.paths.len() < NAMED {
+        if self.paths.len() < MAX_LISTED_PATHS {
             let mut path = namespace.path_of(parent)?.unwrap_or_default();
             if path.last() != Some(&b'/') {
                 path.push(b'/');

@@ -9,8 +9,7 @@ use crate::backends::Micros;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
 use crate::replication::backend::status::BackendState;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::forecast;
-use crate::replication::machine::{Content, Forecast, Job, LevelProgress, Places};
+use crate::replication::machine::{Content, Forecast, Job, LevelProgress, Places, forecast};
 use crate::replication::policy::Policy;
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
@@ -105,11 +104,11 @@ impl Replicator {
         content: Option<(&Cid, &ContentRecord)>,
         policy: &Policy,
     ) -> Result<Explanation, ReplicationError> {
-        let core = &self.core;
-        let places = core.registry.places();
+        let shared = &self.shared;
+        let places = shared.registry.places();
         let record = content.map(|(_, record)| record);
         let row = match content {
-            Some((root, _)) => core.namespace.queue_row(root)?,
+            Some((root, _)) => shared.namespace.queue_row(root)?,
             None => None,
         };
         let copies = record.map_or(&[][..], |record| &record.copies);
@@ -117,9 +116,9 @@ impl Replicator {
         let distinct = record.map(|_| places.held(copies, policy.distinct).len());
         let root = content.map(|(root, _)| *root).unwrap_or_default();
         let target = usize::from(policy.target);
-        let moment = core.machine.moment(&places);
+        let moment = shared.machine.moment(&places);
         // What other files ask for of the same content is done, too.
-        let holds = record.map(|record| core.machine.policy_of(record));
+        let holds = record.map(|record| shared.machine.policy_of(record));
         let holds = holds.as_deref().unwrap_or(policy);
         let begun = record.cloned().unwrap_or_else(|| written(policy, &places, moment.now));
         let begun = Content { root: &root, record: &begun, policy: holds };
@@ -159,8 +158,8 @@ impl Replicator {
         let cost = self.cost_of(&coming, &places);
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
         let unknown: BTreeSet<BackendId> =
-            named.filter(|id| !id.is_local() && !core.registry.contains(id)).cloned().collect();
-        let in_lane = core.machine.lanes().lock().is_busy(&root);
+            named.filter(|id| !id.is_local() && !shared.registry.contains(id)).cloned().collect();
+        let in_lane = shared.machine.lanes().lock().is_busy(&root);
         Ok(Explanation {
             places: explained,
             unknown: unknown.into_iter().collect(),
@@ -189,7 +188,7 @@ impl Replicator {
             let blocks = if sent { coming.record.blocks } else { 0 };
             once = once.saturating_add(price.of_use(0, blocks).0);
         }
-        let registry = &self.core.registry;
+        let registry = &self.shared.registry;
         let ceiling = registry.fleet().read().costs().1;
         ExplainedCost {
             per_month: Micros(per_month).to_string(),

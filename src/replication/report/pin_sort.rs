@@ -10,7 +10,7 @@ use crate::replication::machine::Moment;
 use crate::replication::replicator::Replicator;
 
 /// Pins that are sorted here at most, where another index finds them all.
-const FEW: usize = 4096;
+const MAX_SORTED_IN_MEMORY: usize = 4096;
 
 /// What a list of pins is sorted by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl PinSort {
 impl Replicator {
     /// The page of a sorted list whose pins are few by another index: all are looked at, so that
     /// the page is full where most of the volume is not asked for. `None` where they are many.
-    pub(crate) fn sort_few(
+    pub(crate) fn sort_in_memory(
         &self,
         query: &PinQuery,
         (by, limit): (&PinOrder, usize),
@@ -60,8 +60,13 @@ impl Replicator {
         }
         let mut first: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
         let mut wanted = |_: &_, record: &ContentRecord| query.may_match(record, moment);
-        let namespace = &self.core.namespace;
-        let page = namespace.pins_page(&found, None, (FEW, FEW), &mut wanted)?;
+        let namespace = &self.shared.namespace;
+        let page = namespace.pins_page(
+            &found,
+            None,
+            (MAX_SORTED_IN_MEMORY, MAX_SORTED_IN_MEMORY),
+            &mut wanted,
+        )?;
         if page.next.is_some() {
             return Ok(None);
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::explain::missing;
 use super::pin_sort::PinSort;
-use super::queue_estimate::Seen;
+use super::queue_estimate::EstimateInput;
 use super::status::ReplicationStatus;
 use crate::metadata::{
     ContentRecord, CopyRecord, CopyState, PinOrder, PinRow, PinState, QueueRecord, VerifyMethod,
@@ -21,11 +21,11 @@ use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Rows that one page looks at.
-const EXAMINED: usize = 8192;
+const MAX_EXAMINED_ROWS: usize = 8192;
 /// Of these, pins that are planned to know what is under way.
-const PLANNED: usize = 1024;
+const MAX_PLANNED_PINS: usize = 1024;
 /// Pins of a page at most.
-const LIMIT: usize = 1000;
+const MAX_PAGE_LEN: usize = 1000;
 
 /// The state of a copy, there or to come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -234,9 +234,9 @@ pub(crate) fn copy_statuses(
         let (state, reason) = match standing {
             None | Some((_, Standing::Released)) => match job {
                 None | Some(Job::Release) => continue,
-                Some(_) => to_come(at_work, place, row, moment.now),
+                Some(_) => planned_status(at_work, place, row, moment.now),
             },
-            Some((copy, standing)) => there(copy, standing, job, place.draining, stuck),
+            Some((copy, standing)) => recorded_status(copy, standing, job, place.draining, stuck),
         };
         let known = standing.filter(|(_, standing)| *standing != Standing::Released);
         shown.push(ShownCopy {
@@ -267,7 +267,7 @@ pub(crate) fn copy_statuses(
 }
 
 /// Of a copy that is to be made.
-fn to_come(
+fn planned_status(
     at_work: Option<&Work>,
     place: &Candidate,
     row: Option<&QueueRecord>,
@@ -295,7 +295,7 @@ fn to_come(
 }
 
 /// Of a copy that is or was there.
-fn there(
+fn recorded_status(
     copy: &CopyRecord,
     standing: Standing,
     job: Option<Job>,
@@ -434,18 +434,18 @@ impl Replicator {
         &self,
         pins: &[(Cid, ContentRecord)],
     ) -> Result<Vec<ShownPin>, ReplicationError> {
-        let core = &self.core;
-        let places = core.registry.places();
-        let moment = core.machine.moment(&places);
+        let shared = &self.shared;
+        let places = shared.registry.places();
+        let moment = shared.machine.moment(&places);
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
         let (work, paces) = {
-            let lanes = core.machine.lanes().lock();
+            let lanes = shared.machine.lanes().lock();
             (lanes.work(&roots), lanes.paces())
         };
         let mut shown = Vec::with_capacity(pins.len());
         for (root, record) in pins {
-            let row = core.namespace.queue_row(root)?;
-            let policy = core.machine.policy_of(record);
+            let row = shared.namespace.queue_row(root)?;
+            let policy = shared.machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
             let verdict = plan(&content, &moment);
             let work = work.get(root).map_or(&[][..], Vec::as_slice);
@@ -462,8 +462,8 @@ impl Replicator {
                 copies: copy_statuses(&content, &verdict, row.as_ref(), work, &moment),
                 missing: missing(verdict.copies, target, row.as_ref()),
                 queue: row.map(|row| {
-                    let cancelled = core.machine.is_cancelled(&row);
-                    let seen = Seen {
+                    let cancelled = shared.machine.is_cancelled(&row);
+                    let seen = EstimateInput {
                         content: &content,
                         verdict: &verdict,
                         row: &row,
@@ -472,7 +472,7 @@ impl Replicator {
                         moment: &moment,
                         cancelled,
                     };
-                    let outlook = seen.outlook();
+                    let outlook = seen.estimate();
                     ShownRow {
                         since: row.since,
                         attempts: row.attempts,
@@ -495,27 +495,27 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn list_pins(&self, query: &PinQuery) -> Result<ShownPins, ReplicationError> {
-        let core = &self.core;
+        let shared = &self.shared;
         let mut list = ShownPins::default();
         if self.has_none(query) {
             return Ok(list);
         }
-        let places = core.registry.places();
-        let moment = core.machine.moment(&places);
+        let places = shared.registry.places();
+        let moment = shared.machine.moment(&places);
         let (order, mut after) = (query.order(), query.after.clone());
-        let (limit, mut planned) = (query.limit.clamp(1, LIMIT), 0);
+        let (limit, mut planned) = (query.limit.clamp(1, MAX_PAGE_LEN), 0);
         if query.sort.is_some()
-            && let Some(few) = self.sort_few(query, (&order, limit), &moment)?
+            && let Some(few) = self.sort_in_memory(query, (&order, limit), &moment)?
         {
             return Ok(few);
         }
         loop {
-            let room = (limit - list.pins.len()).min(PLANNED - planned);
-            let bounds = (room, EXAMINED - list.examined);
+            let room = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
+            let bounds = (room, MAX_EXAMINED_ROWS - list.examined);
             let mut wanted = |root: &Cid, record: &ContentRecord| {
                 query.names(root) && query.may_match(record, &moment)
             };
-            let page = core.namespace.pins_page(&order, after.as_deref(), bounds, &mut wanted)?;
+            let page = shared.namespace.pins_page(&order, after.as_deref(), bounds, &mut wanted)?;
             list.examined += page.examined;
             planned += page.pins.len();
             let pins: Vec<(Cid, ContentRecord)> = page
@@ -528,8 +528,8 @@ impl Replicator {
             list.next = page.next;
             if list.next.is_none()
                 || list.pins.len() >= limit
-                || list.examined >= EXAMINED
-                || planned >= PLANNED
+                || list.examined >= MAX_EXAMINED_ROWS
+                || planned >= MAX_PLANNED_PINS
             {
                 return Ok(list);
             }
@@ -540,7 +540,7 @@ impl Replicator {
     /// The counters say so already: an index that was emptied just now is slow to read
     /// until its storage is compacted.
     fn has_none(&self, query: &PinQuery) -> bool {
-        let stats = self.core.namespace.stats();
+        let stats = self.shared.namespace.stats();
         let to_come = matches!(
             query.state,
             Some(PinFilter::Copy(
@@ -553,7 +553,7 @@ impl Replicator {
         if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {
             return true;
         }
-        let counts = || self.core.registry.places().count(&stats);
+        let counts = || self.shared.registry.places().count(&stats);
         match query.state {
             Some(PinFilter::Pin(state)) => stats.pins_by_state[state as usize] == 0,
             Some(PinFilter::Copy(CopyStatus::Corrupt)) => stats.corrupt == 0,

@@ -10,9 +10,9 @@ use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid};
 
 /// Rows that one page looks at.
-const EXAMINED: usize = 4096;
+const MAX_EXAMINED_ROWS: usize = 4096;
 /// Items of a page at most.
-const LIMIT: usize = 1000;
+const MAX_PAGE_LEN: usize = 1000;
 
 /// One piece of work of an item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -59,26 +59,26 @@ impl Replicator {
     /// # Errors
     /// Of the metadata.
     pub fn retry(&self, roots: &[Cid]) -> Result<(), ReplicationError> {
-        self.core.machine.retry(roots)?;
+        self.shared.machine.retry(roots)?;
         self.wake();
         Ok(())
     }
 
     /// All pauses between rounds end.
     pub fn hurry(&self) {
-        self.core.request_scan(true);
+        self.shared.request_scan(true);
     }
 
     /// The fleet has what is held now.
     pub fn pauses_changed(&self) {
-        self.core.machine.pauses_changed();
+        self.shared.machine.pauses_changed();
         self.wake();
     }
 
     /// The scheduler looks, and so does who waits for a level.
     pub fn wake(&self) {
-        self.core.scheduler.ring();
-        self.core.waiters.notify_all();
+        self.shared.scheduler.notify();
+        self.shared.waiters.notify_all();
     }
 
     /// A page of the queue in the order of risk; looks at a bounded number of rows.
@@ -90,17 +90,17 @@ impl Replicator {
         limit: usize,
         after: Option<&[u8]>,
     ) -> Result<ShownQueue, ReplicationError> {
-        let core = &self.core;
-        let (limit, mut list) = (limit.clamp(1, LIMIT), ShownQueue::default());
-        if core.namespace.stats().queued == 0 {
+        let shared = &self.shared;
+        let (limit, mut list) = (limit.clamp(1, MAX_PAGE_LEN), ShownQueue::default());
+        if shared.namespace.stats().queued == 0 {
             return Ok(list);
         }
-        let (order, bounds) = (PinOrder::Waiting, (limit, EXAMINED));
-        let page = core.namespace.pins_page(&order, after, bounds, &mut |_, _| true)?;
+        let (order, bounds) = (PinOrder::Waiting, (limit, MAX_EXAMINED_ROWS));
+        let page = shared.namespace.pins_page(&order, after, bounds, &mut |_, _| true)?;
         let pins: Vec<(Cid, ContentRecord)> =
             page.pins.into_iter().map(|pin| (pin.root, pin.record)).collect();
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
-        let work = core.machine.lanes().lock().work(&roots);
+        let work = shared.machine.lanes().lock().work(&roots);
         for pin in self.show_pins(&pins)? {
             let mut of_item: Vec<ShownWork> =
                 work.get(&pin.cid).into_iter().flatten().map(shown).collect();

@@ -12,7 +12,7 @@ use crate::types::{BackendId, Timestamp};
 
 /// What is said of a row of the queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Outlook {
+pub(crate) struct QueueEstimate {
     /// Until its last piece of work should be done; `None` when nobody can say.
     pub eta: Option<Duration>,
     /// Places that must come back, be let go on or be given room first.
@@ -22,7 +22,7 @@ pub(crate) struct Outlook {
 }
 
 /// All that an outlook is made of.
-pub(crate) struct Seen<'s> {
+pub(crate) struct EstimateInput<'s> {
     pub content: &'s Content<'s>,
     pub verdict: &'s Verdict,
     pub row: &'s QueueRecord,
@@ -45,12 +45,12 @@ fn noun(job: Job) -> &'static str {
 }
 
 /// How long until then; nothing when it has passed.
-fn later(now: Timestamp, then: Timestamp) -> Duration {
+fn time_until(now: Timestamp, then: Timestamp) -> Duration {
     if then > now { since(now, then) } else { Duration::ZERO }
 }
 
 /// Why a place that could have a copy takes none now; `None` for one that never will.
-fn away(place: &Candidate, bytes: u64) -> Option<&'static str> {
+fn unavailable_reason(place: &Candidate, bytes: u64) -> Option<&'static str> {
     if place.draining || !place.durable || place.state == BackendState::ReadOnly {
         return None;
     }
@@ -66,9 +66,9 @@ fn away(place: &Candidate, bytes: u64) -> Option<&'static str> {
 }
 
 /// A piece of work: how long it takes yet, and what it does or waits for.
-type Piece = (Option<Duration>, String);
+type JobEstimate = (Option<Duration>, String);
 
-impl Seen<'_> {
+impl EstimateInput<'_> {
     fn bytes(&self) -> u64 {
         self.content.record.stored_bytes()
     }
@@ -79,7 +79,7 @@ impl Seen<'_> {
     }
 
     /// In a lane.
-    fn of_work(work: &Work) -> Piece {
+    fn of_work(work: &Work) -> JobEstimate {
         let (what, place) = (noun(work.job), &work.place);
         let text = match (work.in_hand, work.eta) {
             (true, _) => format!("{what} at {place} is under way"),
@@ -89,8 +89,8 @@ impl Seen<'_> {
         (work.eta, text)
     }
 
-    fn of_failed(&self, job: Job, one: &TryRecord) -> Piece {
-        let pause = later(self.moment.now, one.not_before);
+    fn of_failed(&self, job: Job, one: &TryRecord) -> JobEstimate {
+        let pause = time_until(self.moment.now, one.not_before);
         let eta = self.behind(&one.backend).map(|behind| behind + pause);
         let (what, at, seconds) = (noun(job), &one.backend, pause.as_secs() + 1);
         let times = if one.attempts == 1 { "once" } else { "repeatedly" };
@@ -98,7 +98,7 @@ impl Seen<'_> {
     }
 
     /// Of work that is planned and in no lane.
-    fn of_job(&self, id: &BackendId, job: Job) -> Piece {
+    fn of_job(&self, id: &BackendId, job: Job) -> JobEstimate {
         let now = self.moment.now;
         if self.moment.places.get(id).is_some_and(|place| place.paused) {
             return (None, format!("{} waits for backend {id}: paused", noun(job)));
@@ -106,7 +106,7 @@ impl Seen<'_> {
         if let Some(one) = self.row.tried(id).filter(|one| one.not_before > now) {
             return self.of_failed(job, one);
         }
-        let pause = later(now, self.row.not_before);
+        let pause = time_until(now, self.row.not_before);
         let eta = self.behind(id).map(|behind| behind + pause);
         let measured = if eta.is_none() { ", nothing was measured there yet" } else { "" };
         (eta, format!("{} at {id} waits for its turn{measured}", noun(job)))
@@ -130,7 +130,7 @@ impl Seen<'_> {
                 && !place.id.is_local()
                 && !policy.exclude.contains(&place.id)
                 && jobs.iter().all(|(id, _)| *id != place.id);
-            if let Some(why) = away(place, self.bytes()).filter(|_| free) {
+            if let Some(why) = unavailable_reason(place, self.bytes()).filter(|_| free) {
                 awaited.push((place.id.clone(), why));
             }
         }
@@ -138,16 +138,16 @@ impl Seen<'_> {
     }
 
     /// When it should be done, and what it waits for.
-    pub fn outlook(&self) -> Outlook {
+    pub fn estimate(&self) -> QueueEstimate {
         if self.cancelled {
             let waits = format!("{CANCELLED} (`cairn queue retry`)");
-            return Outlook { waits, ..Outlook::default() };
+            return QueueEstimate { waits, ..QueueEstimate::default() };
         }
         let jobs = match &self.verdict.plan {
             Plan::Act(jobs) => jobs.as_slice(),
             Plan::Satisfied | Plan::Stuck(_) => &[],
         };
-        let mut pieces: Vec<Piece> = self.work.iter().map(Self::of_work).collect();
+        let mut pieces: Vec<JobEstimate> = self.work.iter().map(Self::of_work).collect();
         for (id, job) in jobs {
             if self.work.iter().all(|work| work.place != *id) {
                 pieces.push(self.of_job(id, *job));
@@ -164,14 +164,14 @@ impl Seen<'_> {
         }
         if pieces.is_empty() {
             // The next look at the row removes it.
-            let eta = Some(later(self.moment.now, self.row.not_before));
+            let eta = Some(time_until(self.moment.now, self.row.not_before));
             let waits = "nothing is missing any more".to_owned();
-            return Outlook { eta, waits, ..Outlook::default() };
+            return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
         let known = pieces.iter().all(|(eta, _)| eta.is_some());
         let eta = pieces.iter().filter_map(|(eta, _)| *eta).max().filter(|_| known);
         let texts: Vec<String> = pieces.into_iter().map(|(_, text)| text).collect();
-        Outlook {
+        QueueEstimate {
             eta,
             waits_for: awaited.into_iter().map(|(id, _)| id).collect(),
             waits: texts.join("; "),

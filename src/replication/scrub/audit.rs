@@ -6,14 +6,14 @@ use std::sync::Arc;
 use super::read_back::Found;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::content::{ContentError, parse_node, walk_post_order};
-use crate::replication::backend::calls::Calls;
-use crate::replication::dag_walk::{Met, children, stopped};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::dag_walk::{VisitedBlocks, children, stopped};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, cid};
 
 /// Leaves of a content that one audit reads. Of a content of which one leaf in ten is
 /// bad, 16 find that in 81 of 100 audits.
-const LEAVES: usize = 16;
+const SAMPLE_LEAVES: usize = 16;
 
 /// A few of many, each with the same chance (reservoir sampling, Vitter's algorithm R).
 struct Sample {
@@ -24,7 +24,7 @@ struct Sample {
 impl Sample {
     fn add(&mut self, leaf: Cid, random: &mut fastrand::Rng) {
         self.met += 1;
-        if self.leaves.len() < LEAVES {
+        if self.leaves.len() < SAMPLE_LEAVES {
             self.leaves.push(leaf);
         } else if let Some(slot) = self.leaves.get_mut(random.usize(..self.met)) {
             *slot = leaf;
@@ -37,7 +37,7 @@ impl Sample {
 /// not. The second part of the answer is the number of bytes read.
 pub(crate) fn audit(
     backend: &Arc<dyn Backend>,
-    calls: &Calls,
+    calls: &BackendCalls,
     root: &Cid,
     random: &mut fastrand::Rng,
 ) -> Result<(Found, u64), ReplicationError> {
@@ -61,7 +61,7 @@ pub(crate) fn audit(
         }
         Err(error) => Err(fail(error)),
     };
-    let (mut met, mut sample) = (Met::default(), Sample { leaves: Vec::new(), met: 0 });
+    let (mut met, mut sample) = (VisitedBlocks::default(), Sample { leaves: Vec::new(), met: 0 });
     let mut walk = || -> Result<(), ContentError> {
         walk_post_order(
             root,
@@ -95,7 +95,7 @@ pub(crate) fn audit(
         sample.leaves.iter().try_for_each(|leaf| read(leaf).map(drop))
     };
     let looked = walk();
-    let all = sample.met <= LEAVES;
+    let all = sample.met <= SAMPLE_LEAVES;
     let bytes = bytes.into_inner();
     match (failure.into_inner(), looked) {
         (Some(error), _) => Err(error),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::backends::{Backend, ErrorKind};
 use crate::content::{ContentError, walk_post_order};
-use crate::replication::backend::calls::Calls;
-use crate::replication::dag_walk::{Met, stopped};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::dag_walk::{VisitedBlocks, stopped};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, cid};
 
@@ -27,11 +27,11 @@ pub(crate) enum Found {
 /// of the answer is the number of bytes read.
 pub(crate) fn read_back(
     backend: &Arc<dyn Backend>,
-    calls: &Calls,
+    calls: &BackendCalls,
     root: &Cid,
 ) -> Result<(Found, u64), ReplicationError> {
     let failure = RefCell::new(None);
-    let (mut bytes, mut met) = (0, Met::default());
+    let (mut bytes, mut met) = (0, VisitedBlocks::default());
     let walked = walk_post_order(
         root,
         &mut |id| Ok(met.first(id)),

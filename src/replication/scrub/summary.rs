@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::replication::machine::Outcome;
 use crate::types::{BackendId, ByteSize, Cid};
 
-const EACH: Duration = Duration::from_hours(1);
+const REPORT_INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]
 struct Tally {
@@ -18,14 +18,14 @@ struct Tally {
 
 /// Copies that were read back since it was told last.
 #[derive(Debug)]
-pub(crate) struct Scrubbed {
-    told: Instant,
+pub(crate) struct ScrubSummary {
+    reported_at: Instant,
     tallies: BTreeMap<BackendId, Tally>,
 }
 
-impl Scrubbed {
+impl ScrubSummary {
     pub fn new(now: Instant) -> Self {
-        Self { told: now, tallies: BTreeMap::new() }
+        Self { reported_at: now, tallies: BTreeMap::new() }
     }
 
     pub fn add(&mut self, id: &BackendId, outcomes: &[(Cid, Outcome)], bytes: u64) {
@@ -41,10 +41,10 @@ impl Scrubbed {
 
     /// What is to be told now: of each place with anything new.
     pub fn due(&mut self, now: Instant) -> Vec<(BackendId, String)> {
-        if now.duration_since(self.told) < EACH {
+        if now.duration_since(self.reported_at) < REPORT_INTERVAL {
             return Vec::new();
         }
-        self.told = now;
+        self.reported_at = now;
         let tallies = std::mem::take(&mut self.tallies).into_iter();
         let some = tallies.filter(|(_, tally)| tally.good + tally.bad > 0);
         some.map(|(id, Tally { good, bad, bytes })| {
@@ -63,17 +63,20 @@ mod tests {
     #[test]
     fn it_is_told_once_an_hour() {
         let start = Instant::now();
-        let (mut scrubbed, id) = (Scrubbed::new(start), BackendId::local());
+        let (mut scrubbed, id) = (ScrubSummary::new(start), BackendId::local());
         let root = cid::of_raw(b"x");
         let good = (root, Outcome::Verified(VerifyMethod::ReadBack));
         scrubbed.add(&id, &[good.clone(), good.clone()], 1 << 20);
         scrubbed.add(&id, &[(root, Outcome::Bad(CopyState::Lost))], 1 << 20);
-        assert!(scrubbed.due(start + EACH / 2).is_empty());
-        let told = scrubbed.due(start + EACH);
-        assert_eq!(told, [(id.clone(), "2 copies are good, 1 bad; 2.0 MiB read".to_owned())]);
-        assert!(scrubbed.due(start + EACH * 2).is_empty(), "nothing new");
+        assert!(scrubbed.due(start + REPORT_INTERVAL / 2).is_empty());
+        let reported_at = scrubbed.due(start + REPORT_INTERVAL);
+        assert_eq!(
+            reported_at,
+            [(id.clone(), "2 copies are good, 1 bad; 2.0 MiB read".to_owned())]
+        );
+        assert!(scrubbed.due(start + REPORT_INTERVAL * 2).is_empty(), "nothing new");
         scrubbed.add(&id, &[good], 0);
-        assert!(scrubbed.due(start + EACH * 2).is_empty());
-        assert_eq!(scrubbed.due(start + EACH * 3).len(), 1);
+        assert!(scrubbed.due(start + REPORT_INTERVAL * 2).is_empty());
+        assert_eq!(scrubbed.due(start + REPORT_INTERVAL * 3).len(), 1);
     }
 }

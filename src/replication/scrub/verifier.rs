@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 
 use super::audit::audit;
 use super::read_back::{Found, read_back};
-use super::summary::Scrubbed;
+use super::summary::ScrubSummary;
 use crate::backends::{Backend, Scrub};
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::Outcome;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
@@ -27,61 +27,62 @@ const BATCH: usize = 512;
 /// They are read for so long at a time: until the end of the one that is read then.
 const SLICE: Duration = Duration::from_millis(50);
 /// After a slice there is a rest of so many times as long, while the lanes work of more.
-const REST: u32 = 1;
-const BUSY_REST: u32 = 19;
+const REST_FACTOR: u32 = 1;
+const BUSY_REST_FACTOR: u32 = 19;
 /// A content of more bytes is a large one, and is taken to be read at so many a second.
 const LARGE_BYTES: u64 = 16 << 20;
-const LARGE_PACE: u64 = 256 << 20;
+const LARGE_BYTES_PER_SECOND: u64 = 256 << 20;
 /// When there is nothing to read, or nothing can be read.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 
 /// Starts the thread.
-pub(crate) fn start(core: &Arc<Core>) -> Result<(), ReplicationError> {
-    let core = Arc::clone(core);
-    Worker::new("cairn-verify").run(move || run(&core))?;
+pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
+    let shared = Arc::clone(shared);
+    Worker::new("cairn-verify").run(move || run(&shared))?;
     Ok(())
 }
 
 /// What the turns of large contents go by.
-struct Rested {
+struct LargeReadPacing {
     /// Since when none was read.
     since: Instant,
     /// One was put off in this slice.
-    puts_off: bool,
+    deferred: bool,
 }
 
-impl Rested {
+impl LargeReadPacing {
     /// Whether one of so many bytes may be read while the lanes work.
     fn is_enough(&self, bytes: u64, now: Instant) -> bool {
-        let rest = bytes.saturating_mul(1000 * u64::from(BUSY_REST)) / LARGE_PACE;
+        let rest =
+            bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / LARGE_BYTES_PER_SECOND;
         bytes <= LARGE_BYTES || now.duration_since(self.since) >= Duration::from_millis(rest)
     }
 }
 
-fn run(core: &Core) {
-    let mut scrubbed = Scrubbed::new(Instant::now());
-    let mut rested = Rested { since: Instant::now(), puts_off: false };
+fn run(shared: &Shared) {
+    let mut summary = ScrubSummary::new(Instant::now());
+    let mut pacing = LargeReadPacing { since: Instant::now(), deferred: false };
     let (mut rest, mut read) = (PAUSE, 0);
-    while pause(core, rest, read) {
+    while pause(shared, rest, read) {
         read = 0;
         let start = Instant::now();
-        let looked = verify_some(core, &mut scrubbed, &mut rested);
-        for (id, text) in scrubbed.due(Instant::now()) {
-            core.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
+        let looked = verify_slice(shared, &mut summary, &mut pacing);
+        for (id, text) in summary.due(Instant::now()) {
+            shared.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
         }
         rest = match looked {
-            Ok((0, _)) if rested.puts_off => LONG_PAUSE,
-            Ok((0, _)) if core.registry.activity().sleep() => Duration::ZERO,
+            Ok((0, _)) if pacing.deferred => LONG_PAUSE,
+            Ok((0, _)) if shared.registry.activity().sleep() => Duration::ZERO,
             Ok((0, _)) => PAUSE,
             Ok((_, bytes)) => {
                 read = bytes;
-                start.elapsed() * if core.is_idle() { REST } else { BUSY_REST }
+                start.elapsed() * if shared.is_idle() { REST_FACTOR } else { BUSY_REST_FACTOR }
             }
             Err(ReplicationError::ShuttingDown) => return,
             Err(error) => {
                 tracing::error!(%error, "copies cannot be verified; it is tried again");
-                core.machine.request_sweep();
+                shared.machine.request_sweep();
                 LONG_PAUSE
             }
         };
@@ -90,35 +91,35 @@ fn run(core: &Core) {
 
 /// Rests for so long at least, and until what was read is no more than the rate lets through,
 /// which may change meanwhile. False at the end.
-fn pause(core: &Core, least: Duration, bytes: u64) -> bool {
+fn pause(shared: &Shared, least: Duration, bytes: u64) -> bool {
     let start = Instant::now();
     loop {
-        let rate = core.machine.options().scrub_bytes_per_second.max(1);
+        let rate = shared.machine.options().scrub_bytes_per_second.max(1);
         let due = Duration::from_millis(bytes.saturating_mul(1000) / rate).max(least);
         let left = due.saturating_sub(start.elapsed());
         if left.is_zero() {
-            return !core.is_stopped();
+            return !shared.is_stopped();
         }
-        if !core.calls.pause(left.min(LONG_PAUSE)) {
+        if !shared.calls.pause(left.min(LONG_PAUSE)) {
             return false;
         }
     }
 }
 
 /// Reads copies back for a slice of time; how many, and their bytes.
-fn verify_some(
-    core: &Core,
-    scrubbed: &mut Scrubbed,
-    rested: &mut Rested,
+fn verify_slice(
+    shared: &Shared,
+    summary: &mut ScrubSummary,
+    pacing: &mut LargeReadPacing,
 ) -> Result<(usize, u64), ReplicationError> {
     let start = Instant::now();
-    rested.puts_off = false;
-    let mut batch = core.machine.take_proofs(BATCH);
+    pacing.deferred = false;
+    let mut batch = shared.machine.take_proofs(BATCH);
     batch.sort_by(|a, b| a.0.cmp(&b.0));
     let (mut count, mut all, mut left) = (0, 0, Vec::new());
     for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
         let Some(id) = of_one.first().map(|(id, _)| id.clone()) else { continue };
-        if core.machine.places().get(&id).is_some_and(|place| place.paused) {
+        if shared.machine.places().get(&id).is_some_and(|place| place.paused) {
             // The next look at all contents finds them.
             continue;
         }
@@ -128,69 +129,70 @@ fn verify_some(
                 left.extend_from_slice(&of_one[n..]);
                 break;
             }
-            if !core.is_idle() {
-                let size = core.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
-                if !rested.is_enough(size, Instant::now()) {
-                    core.machine.look_again(&id, [root]);
-                    rested.puts_off = true;
+            if !shared.is_idle() {
+                let size =
+                    shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
+                if !pacing.is_enough(size, Instant::now()) {
+                    shared.machine.look_again(&id, [root]);
+                    pacing.deferred = true;
                     continue;
                 }
             }
             let looked = if id.is_local() {
-                here(core, &[*root])?
+                verify_local_copy(shared, &[*root])?
             } else {
                 // It is away: it is looked at when it is back.
-                let Some(backend) = core.registry.get(&id) else { break };
-                let Some(looked) = there(core, (&id, &backend), root)? else {
+                let Some(backend) = shared.registry.get(&id) else { break };
+                let Some(looked) = verify_remote(shared, (&id, &backend), root)? else {
                     // Not by a look at all contents: a place may fail every second.
-                    core.machine.look_again(&id, of_one[n..].iter().map(|(_, root)| root));
+                    shared.machine.look_again(&id, of_one[n..].iter().map(|(_, root)| root));
                     break;
                 };
                 looked
             };
             if looked.1 > LARGE_BYTES {
-                rested.since = Instant::now();
+                pacing.since = Instant::now();
             }
             count += 1;
             outcomes.extend(looked.0);
             bytes += looked.1;
         }
         all += bytes;
-        core.record(&id, &outcomes)?;
-        scrubbed.add(&id, &outcomes, bytes);
+        shared.record(&id, &outcomes)?;
+        summary.add(&id, &outcomes, bytes);
         let bad = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Bad(_)));
         let bad: Vec<&Cid> = bad.map(|(root, _)| root).collect();
-        core.options.events.emit_many(EventKind::ScrubMismatch, &id, bad, "");
+        shared.options.events.emit_many(EventKind::ScrubMismatch, &id, bad, "");
     }
-    core.machine.put_back_proofs(left);
+    shared.machine.put_back_proofs(left);
     Ok((count, all))
 }
 
 /// What was found, and the bytes that were read.
-type Looked = (Vec<(Cid, Outcome)>, u64);
+type Verification = (Vec<(Cid, Outcome)>, u64);
 
 /// A copy at a backend; `None` when that does not answer.
-fn there(
-    core: &Core,
+fn verify_remote(
+    shared: &Shared,
     (id, backend): (&BackendId, &Arc<dyn Backend>),
     root: &Cid,
-) -> Result<Option<Looked>, ReplicationError> {
-    let places = core.registry.places();
+) -> Result<Option<Verification>, ReplicationError> {
+    let places = shared.registry.places();
     let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
-    let Some(before) = copy_now(core, id, root)? else { return Ok(Some((Vec::new(), 0))) };
+    let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
     let looked = if audits {
-        audit(backend, &core.calls, root, &mut fastrand::Rng::new())
+        audit(backend, &shared.calls, root, &mut fastrand::Rng::new())
     } else {
-        read_back(backend, &core.calls, root)
+        read_back(backend, &shared.calls, root)
     };
     match looked {
         Ok((found, bytes)) => {
-            let same = copy_now(core, id, root)?.as_ref() == Some(&before);
-            let outcome = same.then(|| (*root, judged(id, root, found)));
+            let same = current_copy(shared, id, root)?.as_ref() == Some(&before);
+            let outcome = same.then(|| (*root, outcome_of(id, root, found)));
             Ok(Some((outcome.into_iter().collect(), bytes)))
         }
         Err(ReplicationError::Backend(error)) => {
-            core.registry.unread(id, &error);
+            shared.registry.unread(id, &error);
             Ok(None)
         }
         Err(ReplicationError::ShuttingDown) => Err(ReplicationError::ShuttingDown),
@@ -203,13 +205,13 @@ fn there(
 
 /// The local store's copy: every block is read from the disk and hashed. A wrong
 /// one is read from elsewhere and put in its place.
-pub(crate) fn here(
-    core: &Core,
+pub(crate) fn verify_local_copy(
+    shared: &Shared,
     roots: &[Cid],
 ) -> Result<(Vec<(Cid, Outcome)>, u64), ReplicationError> {
     let (mut outcomes, mut all) = (Vec::new(), 0);
     for root in roots {
-        match core.fetcher.prove_here(root) {
+        match shared.fetcher.verify_local(root) {
             Ok((true, bytes)) => {
                 all += bytes;
                 outcomes.push((*root, Outcome::Verified(VerifyMethod::ReadBack)));
@@ -217,10 +219,10 @@ pub(crate) fn here(
             Ok((false, bytes)) => {
                 all += bytes;
                 // Else it was removed meanwhile, or is being written.
-                let copy = copy_now(core, &BackendId::local(), root)?;
+                let copy = current_copy(shared, &BackendId::local(), root)?;
                 let counts =
                     |c: CopyRecord| matches!(c.state, CopyState::Claimed | CopyState::Verified);
-                if copy.is_some_and(counts) && !core.fetcher.is_here(root)? {
+                if copy.is_some_and(counts) && !shared.fetcher.is_here(root)? {
                     tracing::error!(cid = %root, "the local copy is gone; it is brought again");
                     outcomes.push((*root, Outcome::Bad(CopyState::Lost)));
                 }
@@ -241,17 +243,17 @@ pub(crate) fn here(
 /// The copy that a verdict is of, as its row has it: none of a content that nobody
 /// has, whose blocks may be collected while they are read, nor of one given up. When
 /// it is another one after the reading, nothing is known.
-pub(crate) fn copy_now(
-    core: &Core,
+pub(crate) fn current_copy(
+    shared: &Shared,
     id: &BackendId,
     root: &Cid,
 ) -> Result<Option<CopyRecord>, ReplicationError> {
-    let record = core.namespace.content(root)?.filter(|record| record.refs > 0);
+    let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
     let mut copies = record.into_iter().flat_map(|record| record.copies);
     Ok(copies.find(|copy| copy.backend == *id && copy.state != CopyState::Released))
 }
 
-pub(crate) fn judged(id: &BackendId, root: &Cid, found: Found) -> Outcome {
+pub(crate) fn outcome_of(id: &BackendId, root: &Cid, found: Found) -> Outcome {
     match found {
         Found::Good => Outcome::Verified(VerifyMethod::ReadBack),
         Found::Sound => Outcome::Audited,
@@ -274,12 +276,12 @@ mod tests {
     #[test]
     fn a_large_content_waits_for_as_long_as_its_share_of_the_time_is() {
         let start = Instant::now();
-        let rested = Rested { since: start, puts_off: false };
+        let pacing = LargeReadPacing { since: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);
-        assert!(rested.is_enough(LARGE_BYTES, start), "a small one waits for nothing");
+        assert!(pacing.is_enough(LARGE_BYTES, start), "a small one waits for nothing");
         let gibibyte = 1 << 30;
-        assert!(!rested.is_enough(gibibyte, after(75)));
-        assert!(rested.is_enough(gibibyte, after(76)));
-        assert!(!rested.is_enough(u64::MAX, after(3600)));
+        assert!(!pacing.is_enough(gibibyte, after(75)));
+        assert!(pacing.is_enough(gibibyte, after(76)));
+        assert!(!pacing.is_enough(u64::MAX, after(3600)));
     }
 }

@@ -6,36 +6,36 @@ use std::time::{Duration, Instant};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{LevelProgress, Places, is_aged};
 use crate::replication::policy::{OnDegraded, Policy, WriteResult};
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
 /// How often places are looked at: one that goes down wakes nobody.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// See [`super::Replicator::level`].
+/// See [`crate::replication::Replicator::level`].
 pub(crate) async fn wait(
-    core: Arc<Core>,
+    shared: Arc<Shared>,
     root: Cid,
     policy: Policy,
 ) -> Result<WriteResult, ReplicationError> {
     let start = Instant::now();
     // Taken before the look, so that a change in between is seen.
-    let mut changes = core.waiters.of(&root).watch();
+    let mut changes = shared.waiters.of(&root).watch();
     let mut looks = 1u32;
     loop {
-        core.registry.refuse_if_fenced()?;
-        let record = core.namespace.content(&root)?;
+        shared.registry.refuse_if_fenced()?;
+        let record = shared.namespace.content(&root)?;
         let Some(mut record) = record.filter(|record| record.refs > 0) else {
             // Unlinked or replaced meanwhile: nobody is left to wait for it.
             return Ok(WriteResult::TargetAchieved);
         };
         // What nobody looked at for long stands for nothing before it was audited.
-        let (age, now) = (core.machine.options().dedup_proof, core.clock.now());
+        let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
         let aged = record.copies.len() < all;
         {
-            let places = core.registry.places();
+            let places = shared.registry.places();
             let LevelProgress { have, want, held, reachable, .. } =
                 LevelProgress::of(Some(&record), &policy, &places);
             if have >= want {
@@ -47,29 +47,29 @@ pub(crate) async fn wait(
             }
             let no_place =
                 reachable < want && (have >= reachable || policy.on_degraded == OnDegraded::Fail);
-            let row = core.namespace.queue_row(&root)?;
-            let cancelled = row.is_some_and(|row| core.machine.is_cancelled(&row));
-            let never = cancelled || core.registry.write_refusal().is_some();
-            let late = never || start.elapsed() >= core.options.level_deadline;
-            if no_place || late || core.is_stopped() {
-                core.registry.refuse_if_fenced()?;
-                return degraded(&core, &policy, (have, want), (no_place, &places));
+            let row = shared.namespace.queue_row(&root)?;
+            let cancelled = row.is_some_and(|row| shared.machine.is_cancelled(&row));
+            let never = cancelled || shared.registry.write_refusal().is_some();
+            let late = never || start.elapsed() >= shared.options.level_deadline;
+            if no_place || late || shared.is_stopped() {
+                shared.registry.refuse_if_fenced()?;
+                return degraded(&shared, &policy, (have, want), (no_place, &places));
             }
         }
         if looks.is_power_of_two() && (aged || looks == 1) {
             // Who waits does not wait for the end of a pause, too. An audit that failed
             // is tried again.
-            core.machine.lanes().lock().hurry(&root);
-            core.ask_for(&[root]);
-            core.wake_workers();
+            shared.machine.lanes().lock().hurry(&root);
+            shared.ask_for(&[root]);
+            shared.wake_workers();
         }
         looks += 1;
-        changes.changed(LOOK).await;
+        changes.changed(POLL_INTERVAL).await;
     }
 }
 
 fn degraded(
-    core: &Core,
+    shared: &Shared,
     policy: &Policy,
     (have, want): (usize, usize),
     (no_place, places): (bool, &Places),
@@ -79,10 +79,10 @@ fn degraded(
             Ok(WriteResult::BelowQuorum)
         }
         OnDegraded::Queue => Ok(WriteResult::NoReplication),
-        OnDegraded::Fail if core.is_stopped() => Err(ReplicationError::ShuttingDown),
+        OnDegraded::Fail if shared.is_stopped() => Err(ReplicationError::ShuttingDown),
         OnDegraded::Fail => {
             let reason = if no_place {
-                let why = why(core, places);
+                let why = describe_unavailable(shared, places);
                 format!("too few backends in distinct failure domains are in reach ({why})")
             } else {
                 "the backends are too slow".to_owned()
@@ -93,10 +93,10 @@ fn degraded(
 }
 
 /// Why each backend takes no copy.
-fn why(core: &Core, places: &Places) -> String {
+fn describe_unavailable(shared: &Shared, places: &Places) -> String {
     let domain = places.domain_of(&BackendId::local());
     let mut reasons = vec![format!("local: {}", domain.unwrap_or("a cache, which is no copy"))];
-    for status in core.registry.statuses() {
+    for status in shared.registry.statuses() {
         reasons.push(match status.last_error.as_str() {
             _ if places.get(&status.id).is_some_and(|place| place.paused) => {
                 format!("{}: paused (`cairn queue resume`)", status.id)

@@ -15,20 +15,20 @@ use crate::backends::Backend;
 use crate::types::{BackendId, Cid};
 
 /// Nodes that are remembered of a place; what is forgotten is looked below again.
-const REMEMBERED: usize = 16_384;
+const MAX_NODES: usize = 16_384;
 
 /// What is known of one place. It was opened anew: nothing.
 #[derive(Default)]
-struct Known {
+struct NodeCache {
     handle: Option<Weak<dyn Backend>>,
     nodes: HashMap<Cid, Instant>,
 }
 
 /// Of all places.
 #[derive(Default)]
-pub(crate) struct Whole(Mutex<HashMap<BackendId, Known>>);
+pub(crate) struct CompleteNodes(Mutex<HashMap<BackendId, NodeCache>>);
 
-impl Whole {
+impl CompleteNodes {
     /// Nothing is known of a place any more: who sends there looks below each node.
     pub fn forget(&self, id: &BackendId) {
         self.0.lock().remove(id);
@@ -36,15 +36,15 @@ impl Whole {
 }
 
 /// One place, as a walk asks.
-pub(crate) struct Below<'b> {
+pub(crate) struct BackendNodes<'b> {
     pub id: &'b BackendId,
     pub backend: &'b Arc<dyn Backend>,
-    pub whole: &'b Whole,
+    pub whole: &'b CompleteNodes,
     /// For how long it is relied on.
     pub age: Duration,
 }
 
-impl Below<'_> {
+impl BackendNodes<'_> {
     /// Whether the node was found to be whole, not long ago.
     pub fn is_whole(&self, node: &Cid) -> bool {
         let all = self.whole.0.lock();
@@ -62,17 +62,18 @@ impl Below<'_> {
         let mut all = self.whole.0.lock();
         let known = all.entry(self.id.clone()).or_default();
         if !known.is_of(self.backend) {
-            *known = Known { handle: Some(Arc::downgrade(self.backend)), ..Known::default() };
+            *known =
+                NodeCache { handle: Some(Arc::downgrade(self.backend)), ..NodeCache::default() };
         }
-        if known.nodes.len() + nodes.len() > REMEMBERED {
+        if known.nodes.len() + nodes.len() > MAX_NODES {
             known.nodes.clear();
         }
         let now = Instant::now();
-        known.nodes.extend(nodes.iter().take(REMEMBERED).map(|node| (*node, now)));
+        known.nodes.extend(nodes.iter().take(MAX_NODES).map(|node| (*node, now)));
     }
 }
 
-impl Known {
+impl NodeCache {
     fn is_of(&self, backend: &Arc<dyn Backend>) -> bool {
         let held = self.handle.as_ref();
         held.is_some_and(|held| Weak::ptr_eq(held, &Arc::downgrade(backend)))

@@ -12,41 +12,41 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::complete_nodes::Below;
+use super::complete_nodes::BackendNodes;
 use super::sender::{BATCH_BYTES, Sender};
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use crate::metadata::{CopyState, VerifyMethod};
-use crate::replication::backend::calls::Calls;
+use crate::replication::backend::calls::BackendCalls;
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::contents::fetch_each;
 use crate::replication::machine::{Content, Job, Outcome, Taken, Task, since};
-use crate::replication::notifier::Bell;
+use crate::replication::notifier::Notifier;
 use crate::replication::scrub::audit::audit;
 use crate::replication::scrub::read_back::read_back;
 use crate::replication::scrub::verifier;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::{Cancel, failpoint};
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
 /// How long a worker waits before it looks whether it is still wanted.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The same while the volume is idle. The scheduler wakes a worker that has a task.
-const IDLE_LOOK: Duration = Duration::from_mins(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Worker threads that run, by backend.
-pub(super) type Served = Mutex<HashMap<BackendId, Vec<bool>>>;
+pub(super) type WorkerSlots = Mutex<HashMap<BackendId, Vec<bool>>>;
 
 /// A worker's place among those of its lane; free again when it ends.
 pub(super) struct Slot {
-    pub(crate) id: BackendId,
-    pub(crate) n: usize,
-    pub(super) served: Arc<Served>,
+    pub(super) id: BackendId,
+    pub(super) n: usize,
+    pub(super) slots: Arc<WorkerSlots>,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if let Some(running) = self.served.lock().get_mut(&self.id)
+        if let Some(running) = self.slots.lock().get_mut(&self.id)
             && let Some(slot) = running.get_mut(self.n)
         {
             *slot = false;
@@ -55,93 +55,93 @@ impl Drop for Slot {
 }
 
 /// Gives tasks back to the queue, also when a worker panics.
-struct InHand<'c> {
-    pub(crate) core: &'c Core,
-    pub(crate) id: &'c BackendId,
-    pub(crate) roots: Vec<Cid>,
+struct TaskGuard<'c> {
+    shared: &'c Shared,
+    id: &'c BackendId,
+    roots: Vec<Cid>,
 }
 
-impl Drop for InHand<'_> {
+impl Drop for TaskGuard<'_> {
     fn drop(&mut self) {
-        if self.core.machine.finished(self.id, &self.roots) {
-            self.core.scheduler.ring();
+        if self.shared.machine.finished(self.id, &self.roots) {
+            self.shared.scheduler.notify();
         }
     }
 }
 
 /// The next tasks of a lane; none after a while, or when the end has begun.
-fn next(core: &Core, slot: &Slot, bell: &Bell) -> Vec<Task> {
-    let heard = bell.heard();
-    let most = match core.machine.take(&slot.id, slot.n) {
+fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
+    let generation = notifier.generation();
+    let most = match shared.machine.take(&slot.id, slot.n) {
         Taken::Tasks(tasks) => {
-            if core.machine.lanes().lock().wants_scan() {
-                core.scheduler.ring();
+            if shared.machine.lanes().lock().wants_scan() {
+                shared.scheduler.notify();
             }
             // There may be more for the next one.
-            core.wake_workers();
+            shared.wake_workers();
             return tasks;
         }
-        Taken::Later(until) => since(core.clock.now(), until).min(LOOK),
-        Taken::Empty if core.registry.activity().is_idle() => IDLE_LOOK,
-        Taken::Empty => LOOK,
+        Taken::Later(until) => since(shared.clock.now(), until).min(POLL_INTERVAL),
+        Taken::Empty if shared.registry.activity().is_idle() => IDLE_POLL_INTERVAL,
+        Taken::Empty => POLL_INTERVAL,
     };
-    if !core.is_stopped() {
-        bell.wait(heard, most);
+    if !shared.is_stopped() {
+        notifier.wait(generation, most);
     }
     Vec::new()
 }
 
-pub(crate) fn work(core: &Core, slot: &Slot) {
-    let (id, bell) = (&slot.id, core.workers.of(&slot.id));
-    while !core.is_stopped() && (id.is_local() || core.registry.contains(id)) {
-        let tasks = next(core, slot, &bell);
+pub(super) fn work(shared: &Shared, slot: &Slot) {
+    let (id, notifier) = (&slot.id, shared.workers.of(&slot.id));
+    while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
+        let tasks = next(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
         let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
-        let taken = InHand { core, id, roots: roots.clone() };
+        let taken = TaskGuard { shared, id, roots: roots.clone() };
         let start = Instant::now();
         let outcomes = match first.job {
-            Job::Release => release(core, id, &tasks),
-            Job::Verify | Job::Audit if id.is_local() => prove_here(core, &tasks),
-            Job::Send | Job::Repair if id.is_local() => bring_here(core, &tasks),
-            job => match core.registry.until_down(id) {
+            Job::Release => release(shared, id, &tasks),
+            Job::Verify | Job::Audit if id.is_local() => verify_local(shared, &tasks),
+            Job::Send | Job::Repair if id.is_local() => fetch_local(shared, &tasks),
+            job => match shared.registry.get_with_cancel(id) {
                 Some(place) if matches!(job, Job::Verify | Job::Audit) => {
-                    prove(core, (id, &place.0, place.1), &tasks)
+                    verify(shared, (id, &place.0, place.1), &tasks)
                 }
-                Some(place) => send(core, (id, place.1), &tasks),
+                Some(place) => send(shared, (id, place.1), &tasks),
                 None => Vec::new(),
             },
         };
         if !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = done_bytes(&tasks, &outcomes);
             if bytes > 0 {
-                core.machine.lanes().lock().moved(id, bytes, start.elapsed());
+                shared.machine.lanes().lock().moved(id, bytes, start.elapsed());
             }
         }
         failpoint::reach("replication.send.sent");
-        if let Err(error) = core.record(id, &outcomes) {
+        if let Err(error) = shared.record(id, &outcomes) {
             tracing::error!(%error, backend = %id, "results cannot be recorded; the work is repeated");
-            core.request_scan(false);
+            shared.request_scan(false);
         }
         failpoint::reach("replication.send.recorded");
         drop(taken);
-        resubmit_failed(core, &outcomes);
-        if !id.is_local() && core.registry.get(id).is_none() {
+        resubmit_failed(shared, &outcomes);
+        if !id.is_local() && shared.registry.get(id).is_none() {
             // It is down: other places may take them at once.
-            core.submit(&roots);
+            shared.submit(&roots);
         }
     }
 }
 
 /// Schedules the retries of contents that a worker has just released. Recording the results
 /// scheduled them too, but a scan in between skips busy contents and consumes their wake-up.
-fn resubmit_failed(core: &Core, outcomes: &[(Cid, Outcome)]) {
+fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
     for (root, _) in outcomes {
-        match core.namespace.queue_row(root) {
-            Ok(Some(row)) if !row.tries.is_empty() => core.submit(&[*root]),
+        match shared.namespace.queue_row(root) {
+            Ok(Some(row)) if !row.tries.is_empty() => shared.submit(&[*root]),
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, cid = %root, "cannot read a queue row; rescanning the queue");
-                core.request_scan(false);
+                shared.request_scan(false);
             }
         }
     }
@@ -158,40 +158,43 @@ fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
 /// Reads copies back that something waits for. One that is bad still is mended all the
 /// same: no good copy is known then, but a cache may have its blocks, or several bad
 /// copies all of them together.
-fn prove(
-    core: &Core,
+fn verify(
+    shared: &Shared,
     (id, backend, down): (&BackendId, &Arc<dyn Backend>, Cancel),
     tasks: &[Task],
 ) -> Vec<(Cid, Outcome)> {
-    let calls = core.calls.until(down.clone());
+    let calls = shared.calls.until(down.clone());
     let mut outcomes = Vec::new();
     for task in tasks {
-        let Ok(Some(before)) = verifier::copy_now(core, id, &task.root) else { continue };
+        let Ok(Some(before)) = verifier::current_copy(shared, id, &task.root) else { continue };
         let looked = if task.job == Job::Audit {
             audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
         } else {
             read_back(backend, &calls, &task.root)
         };
         let outcome = match looked {
-            Ok((found, _)) => match verifier::copy_now(core, id, &task.root) {
-                Ok(now) if now.as_ref() == Some(&before) => verifier::judged(id, &task.root, found),
+            Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {
+                Ok(now) if now.as_ref() == Some(&before) => {
+                    verifier::outcome_of(id, &task.root, found)
+                }
                 _ => continue,
             },
             Err(ReplicationError::ShuttingDown) => break,
             Err(error) => {
                 if let ReplicationError::Backend(error) = &error {
-                    core.registry.unread(id, error);
+                    shared.registry.unread(id, error);
                 }
                 Outcome::Failed(format!("the copy could not be read back: {error}"))
             }
         };
-        let takes = || core.registry.places().get(id).is_some_and(|place| place.takes(task.bytes));
+        let takes =
+            || shared.registry.places().get(id).is_some_and(|place| place.takes(task.bytes));
         if matches!(outcome, Outcome::Bad(_))
             && matches!(before.state, CopyState::Corrupt | CopyState::Lost)
             && takes()
         {
             let mend = Task { job: Job::Repair, ..*task };
-            let mended = send(core, (id, down.clone()), &[mend]);
+            let mended = send(shared, (id, down.clone()), &[mend]);
             if let Some((_, stored @ Outcome::Stored(..))) = mended.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
@@ -204,9 +207,9 @@ fn prove(
 
 /// Asks the places whose copies stay whether they have them. Nothing is deleted
 /// here: a copy that was given up is garbage for that place's collection.
-fn release(core: &Core, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn release(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
-    let mut confirmed = match confirm(core, id, &roots) {
+    let mut confirmed = match confirm(shared, id, &roots) {
         Ok(confirmed) => confirmed,
         Err(ReplicationError::ShuttingDown) => return Vec::new(),
         Err(error) => {
@@ -221,17 +224,17 @@ fn release(core: &Core, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 /// Places other than `id` that have these contents at this moment; each is asked once for
 /// all of them.
 pub(crate) fn confirm(
-    core: &Core,
+    shared: &Shared,
     id: &BackendId,
     roots: &[Cid],
 ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
     let mut asked: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
     {
-        let places = core.registry.places();
-        let moment = core.machine.moment(&places);
+        let places = shared.registry.places();
+        let moment = shared.machine.moment(&places);
         for root in roots {
-            let Some(record) = core.namespace.content(root)? else { continue };
-            let policy = core.machine.policy_of(&record);
+            let Some(record) = shared.namespace.content(root)? else { continue };
+            let policy = shared.machine.policy_of(&record);
             let content = Content { root, record: &record, policy: &policy };
             for witness in content.witnesses(&moment) {
                 if witness != *id {
@@ -245,11 +248,11 @@ pub(crate) fn confirm(
         let mut there = Vec::new();
         if witness.is_local() {
             for root in &roots {
-                there.push(core.fetcher.here(root)?.is_some());
+                there.push(shared.fetcher.here(root)?.is_some());
             }
-        } else if let Some((backend, down)) = core.registry.until_down(&witness) {
+        } else if let Some((backend, down)) = shared.registry.get_with_cancel(&witness) {
             // Of one that does not answer nothing is known: it confirms nothing.
-            let answer = core.calls.until(down).wait(backend.presence(&roots));
+            let answer = shared.calls.until(down).wait(backend.presence(&roots));
             there.extend(answer.iter().flatten().map(|p| matches!(p, Presence::Present(_))));
         }
         for (root, _) in roots.iter().zip(there).filter(|(_, there)| *there) {
@@ -260,14 +263,14 @@ pub(crate) fn confirm(
 }
 
 /// Reads the local copy back from the disk; what is not here is brought.
-fn prove_here(core: &Core, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn verify_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let mut outcomes = Vec::new();
     for task in tasks {
-        match verifier::here(core, &[task.root]) {
+        match verifier::verify_local_copy(shared, &[task.root]) {
             Ok((proven, _))
                 if matches!(proven.first(), None | Some((_, Outcome::Bad(CopyState::Lost)))) =>
             {
-                match bring_here(core, std::slice::from_ref(task)).pop() {
+                match fetch_local(shared, std::slice::from_ref(task)).pop() {
                     // It is known to be gone, whatever became of the bringing.
                     Some((_, Outcome::Failed(_))) if !proven.is_empty() => outcomes.extend(proven),
                     brought => outcomes.extend(brought),
@@ -282,10 +285,10 @@ fn prove_here(core: &Core, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 }
 
 /// Heals the local copy (after a recovery, or a lost disk).
-fn bring_here(core: &Core, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn fetch_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut outcomes = Vec::new();
-    for (root, result) in roots.iter().zip(fetch_each(core, &roots)) {
+    for (root, result) in roots.iter().zip(fetch_each(shared, &roots)) {
         let outcome = match result {
             Ok(_) => Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack),
             Err(ReplicationError::ShuttingDown) => continue,
@@ -319,9 +322,9 @@ impl From<ReplicationError> for Failure {
     }
 }
 
-fn send(core: &Core, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(Cid, Outcome)> {
-    let Some(backend) = core.registry.paced(id) else { return Vec::new() };
-    let calls = core.calls.until(down);
+fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+    let Some(backend) = shared.registry.paced(id) else { return Vec::new() };
+    let calls = shared.calls.until(down);
     let verifies = backend.capabilities().verifies;
     let stored = if verifies {
         Outcome::Stored(CopyState::Verified, VerifyMethod::Service)
@@ -329,10 +332,10 @@ fn send(core: &Core, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(C
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     };
     let (mut outcomes, mut sent, mut blamed) = (Vec::new(), Vec::new(), false);
-    for (task, result) in tasks.iter().zip(send_together(core, (id, &backend, &calls), tasks)) {
+    for (task, result) in tasks.iter().zip(send_batch(shared, (id, &backend, &calls), tasks)) {
         let outcome = match result {
             Ok(()) => {
-                core.bytes_sent.fetch_add(task.bytes, Ordering::Relaxed);
+                shared.bytes_sent.fetch_add(task.bytes, Ordering::Relaxed);
                 telemetry::metrics().replication_contents_sent.inc();
                 sent.push(task.root);
                 stored.clone()
@@ -343,7 +346,7 @@ fn send(core: &Core, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(C
                 telemetry::metrics().replication_rounds_failed.inc();
                 if let Some(error) = failure.place {
                     blamed = true;
-                    core.registry.failed(id, &error);
+                    shared.registry.failed(id, &error);
                 }
                 Outcome::Failed(failure.reason)
             }
@@ -351,34 +354,34 @@ fn send(core: &Core, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Vec<(C
         outcomes.push((task.root, outcome));
     }
     if !blamed && !sent.is_empty() {
-        core.registry.succeeded(id, None);
+        shared.registry.succeeded(id, None);
     }
     outcomes
 }
 
 /// Sends all in as few puts as can be. When these fail for a reason that may
 /// lie in one content, each is sent by itself.
-fn send_together(
-    core: &Core,
-    (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &Calls),
+fn send_batch(
+    shared: &Shared,
+    (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
     tasks: &[Task],
 ) -> Vec<Result<(), Failure>> {
-    let workers = (core.registry.specs().len().max(1), core.options.parallel_rounds.max(2));
+    let workers = (shared.registry.specs().len().max(1), shared.options.parallel_rounds.max(2));
     let most = backend.capabilities().parallel_puts.clamp(1, 4);
     // Each worker fills one batch while others are on their way.
     // Leaves that are read while they are sent need none of it.
     let large =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
-    let lent = core.room.share(workers, large);
+    let lent = shared.memory_budget.share(workers, large);
     let share = lent.bytes;
     let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, most);
     // What keeps a record of each batch takes longer ones better, where there is room.
     let batches = backend.capabilities().layout == Layout::Batches;
     let full = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
     let batch_bytes = full.min(share / (in_flight + 1));
-    let age = core.machine.options().dedup_proof;
-    let below = Below { id, backend, whole: &core.whole, age };
-    let sender = || Sender::new(backend, calls, &core.fetcher, &below, (in_flight, batch_bytes));
+    let age = shared.machine.options().dedup_proof;
+    let below = BackendNodes { id, backend, whole: &shared.complete_nodes, age };
+    let sender = || Sender::new(backend, calls, &shared.fetcher, &below, (in_flight, batch_bytes));
     let alone = |task: &Task| -> Result<(), Failure> {
         let mut sender = sender();
         let result = match task.job {
@@ -414,7 +417,7 @@ fn send_together(
     }
     match failed.or_else(|| together.finish().err()) {
         None => results,
-        Some(ReplicationError::Backend(error)) if may_be_of_one(error.kind) => {
+        Some(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
             tasks.iter().map(alone).collect()
         }
         Some(error) => {
@@ -427,7 +430,7 @@ fn send_together(
 }
 
 /// Whether a failure may come from what was sent, and not from the place.
-fn may_be_of_one(kind: ErrorKind) -> bool {
+fn may_be_content_specific(kind: ErrorKind) -> bool {
     match kind {
         ErrorKind::NotFound
         | ErrorKind::Corrupt

@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Loans at a time: half of all the bytes, in two.
-const LOANS: usize = 2;
+const MAX_LOANS: usize = 2;
 
 /// Half of the bytes are every worker's in equal parts, for small contents; the rest is
 /// lent to who sends a large one, which fills a disk or a line only with several puts
 /// under way: in two parts, or as one where there is one place only.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct MemoryBudget {
     bytes: usize,
     /// Parts that nobody has.
     free: AtomicUsize,
@@ -30,20 +30,20 @@ impl Drop for Share<'_> {
     }
 }
 
-impl Room {
+impl MemoryBudget {
     pub fn new(bytes: usize) -> Self {
-        Self { bytes, free: AtomicUsize::new(LOANS) }
+        Self { bytes, free: AtomicUsize::new(MAX_LOANS) }
     }
 
     /// The part of one of so many workers of each of so many places, with a loan for a large
     /// content if one is free.
     pub fn share(&self, (places, workers): (usize, usize), large: bool) -> Share<'_> {
         let own = self.bytes / 2 / (places * workers).max(1);
-        let wanted = if large { LOANS.div_ceil(places.max(1)) } else { 0 };
+        let wanted = if large { MAX_LOANS.div_ceil(places.max(1)) } else { 0 };
         let take = |free: usize| Some(free - free.min(wanted));
         let free = self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
         let lent = free.map_or(0, |free| free.min(wanted));
-        Share { bytes: own + self.bytes / 2 / LOANS * lent, lent, free: &self.free }
+        Share { bytes: own + self.bytes / 2 / MAX_LOANS * lent, lent, free: &self.free }
     }
 }
 
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn all_shares_together_are_no_more_than_there_is_and_loans_come_back() {
-        let room = Room::new(48 << 20);
+        let room = MemoryBudget::new(48 << 20);
         let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share((3, 4), true)).collect();
         let all: usize = shares.iter().map(|share| share.bytes).sum();
         assert_eq!(all, 48 << 20);
@@ -64,7 +64,7 @@ mod tests {
         let again = room.share((3, 4), true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
-        assert_eq!(room.free.load(Ordering::Acquire), LOANS);
+        assert_eq!(room.free.load(Ordering::Acquire), MAX_LOANS);
         let shares = [room.share((1, 4), true), room.share((1, 4), true)];
         assert_eq!(
             shares.map(|share| share.bytes >> 20),

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::executor::{Served, Slot, work};
+use super::executor::{Slot, WorkerSlots, work};
 use crate::backends::PlaceSettings;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::Job;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::BackendId;
 
@@ -16,22 +16,22 @@ use crate::types::BackendId;
 const TICK: Duration = Duration::from_millis(50);
 
 /// Starts the scheduler.
-pub(crate) fn start(core: &Arc<Core>) -> Result<(), ReplicationError> {
-    let core = Arc::clone(core);
-    Worker::new("cairn-plan").run(move || schedule(&core))?;
+pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
+    let shared = Arc::clone(shared);
+    Worker::new("cairn-plan").run(move || schedule(&shared))?;
     Ok(())
 }
 
-fn schedule(core: &Arc<Core>) {
-    let served = Arc::new(Served::default());
-    while !core.is_stopped() {
-        let heard = core.scheduler.heard();
-        serve(core, &served);
-        ask_for_doubted(core);
-        let more = match core.machine.turn() {
+fn schedule(shared: &Arc<Shared>) {
+    let slots = Arc::new(WorkerSlots::default());
+    while !shared.is_stopped() {
+        let generation = shared.scheduler.generation();
+        start_workers(shared, &slots);
+        verify_suspects(shared);
+        let more = match shared.machine.turn() {
             Ok(turn) => {
                 if turn.back || !turn.given_up.is_empty() {
-                    core.waiters.notify_all();
+                    shared.waiters.notify_all();
                 }
                 for id in turn.given_up {
                     tracing::warn!(backend = %id, "away for longer than the grace period: its copies do not count, others are made");
@@ -40,35 +40,35 @@ fn schedule(core: &Arc<Core>) {
             }
             Err(error) => {
                 tracing::error!(%error, "the queue cannot be worked on; it is tried again");
-                core.request_scan(false);
-                core.calls.pause(Duration::from_secs(1));
+                shared.request_scan(false);
+                shared.calls.pause(Duration::from_secs(1));
                 false
             }
         };
-        core.wake_workers();
+        shared.wake_workers();
         if !more {
-            core.scheduler.wait(heard, TICK);
+            shared.scheduler.wait(generation, TICK);
         }
     }
 }
 
 /// Has copies read back that a reader found fault with.
-fn ask_for_doubted(core: &Core) {
+fn verify_suspects(shared: &Shared) {
     let mut places = None;
-    core.fetcher.doubts.settle(|root, id| {
-        let places = places.get_or_insert_with(|| core.registry.places());
+    shared.fetcher.suspects.settle(|root, id| {
+        let places = places.get_or_insert_with(|| shared.registry.places());
         match places.get(id) {
             // Removed, and its copies with it.
             None => return true,
             Some(place) if place.paused || !place.readable => return false,
             Some(_) => {}
         }
-        match core.namespace.content(root) {
+        match shared.namespace.content(root) {
             Ok(Some(record))
                 if record.refs > 0 && record.good_copies().any(|c| c.backend == *id) =>
             {
                 let id = std::slice::from_ref(id);
-                core.machine.ask_for_proofs(id, Job::Verify, (root, &record), false)
+                shared.machine.ask_for_proofs(id, Job::Verify, (root, &record), false)
             }
             Ok(_) => true,
             Err(error) => {
@@ -80,25 +80,25 @@ fn ask_for_doubted(core: &Core) {
 }
 
 /// Starts workers for lanes that lack some.
-fn serve(core: &Arc<Core>, served: &Arc<Served>) {
-    let standard = core.options.parallel_rounds.max(2);
+fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
+    let standard = shared.options.parallel_rounds.max(2);
     let mut lanes = vec![(BackendId::local(), PlaceSettings::default())];
-    lanes.extend(core.registry.settings());
+    lanes.extend(shared.registry.settings());
     for (id, settings) in lanes {
         let workers = settings.parallel.unwrap_or(standard);
-        core.machine.lanes().lock().limit(&id, &settings, core.clock.now());
+        shared.machine.lanes().lock().limit(&id, &settings, shared.clock.now());
         let missing: Vec<usize> = {
-            let mut served = served.lock();
-            let running = served.entry(id.clone()).or_default();
+            let mut slots = slots.lock();
+            let running = slots.entry(id.clone()).or_default();
             running.resize(workers, false);
             let missing = (0..workers).filter(|n| !running[*n]).collect();
             running.fill(true);
             missing
         };
         for n in missing {
-            let slot = Slot { id: id.clone(), n, served: Arc::clone(served) };
-            let core = Arc::clone(core);
-            if let Err(error) = Worker::new("cairn-send").run(move || work(&core, &slot)) {
+            let slot = Slot { id: id.clone(), n, slots: Arc::clone(slots) };
+            let shared = Arc::clone(shared);
+            if let Err(error) = Worker::new("cairn-send").run(move || work(&shared, &slot)) {
                 // The slot went with the closure; the next turn tries again.
                 tracing::error!(%error, backend = %id, "no thread to send contents");
             }

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 
-use super::complete_nodes::Below;
+use super::complete_nodes::BackendNodes;
 use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
 use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
-use crate::replication::backend::calls::Calls;
+use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{children, outcome, stopped};
 use crate::replication::error::ReplicationError;
 use crate::replication::fetch::fetcher::Fetcher;
@@ -28,27 +28,27 @@ use crate::types::{Block, Cid, cid};
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
 /// Blocks that a backend is asked for at a time: the next ones while others are on their way.
-const LOOK: usize = 128;
+const PRESENCE_BATCH: usize = 128;
 /// Blocks that are remembered as sent; what is forgotten is sent again.
 const REMEMBERED: usize = 65_536;
 
 /// Leaves that are read while they are sent go together in so many, or so many bytes.
-const LATE: usize = 128;
-const LATE_BYTES: u64 = 128 << 20;
+const LAZY_LEAVES: usize = 128;
+const LAZY_BYTES: u64 = 128 << 20;
 /// Such calls at a time: each has some blocks in memory.
-const LATE_AT_ONCE: usize = 2;
+const MAX_LAZY_PUTS: usize = 2;
 
 /// One backend's end of the pipe, on a thread of its own.
 pub(crate) struct Sender<'s> {
     pub(crate) backend: &'s Arc<dyn Backend>,
-    pub(crate) calls: &'s Calls,
+    pub(crate) calls: &'s BackendCalls,
     fetcher: &'s Arc<Fetcher>,
-    below: &'s Below<'s>,
+    below: &'s BackendNodes<'s>,
     batch: Vec<Block>,
     /// Leaves that go before `batch`, with their lengths.
-    late: Vec<(Cid, u64)>,
-    source: Arc<Here>,
-    /// What was given to `batch` and `late`.
+    lazy_leaves: Vec<(Cid, u64)>,
+    source: Arc<LocalLeaves>,
+    /// What was given to `batch` and `lazy_leaves`.
     pushed: HashSet<Cid>,
     pub(crate) bytes: usize,
     batch_blocks: usize,
@@ -57,10 +57,10 @@ pub(crate) struct Sender<'s> {
     number: u64,
     in_flight: JoinSet<(u64, Result<(), BackendError>)>,
     /// Their numbers.
-    under_way: BTreeSet<u64>,
-    most_in_flight: usize,
+    in_flight_batches: BTreeSet<u64>,
+    max_in_flight: usize,
     /// Nodes, in order, and their bytes.
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<PendingNode>,
     waiting_bytes: usize,
     /// A node that waited is in `batch`.
     released: bool,
@@ -70,12 +70,12 @@ pub(crate) struct Sender<'s> {
 
 /// Reads leaves when their turn comes. Why one cannot be read is kept: the place did nothing
 /// wrong.
-struct Here {
+struct LocalLeaves {
     fetcher: Arc<Fetcher>,
     pub(crate) failure: Mutex<Option<ReplicationError>>,
 }
 
-impl Source for Here {
+impl Source for LocalLeaves {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         self.fetcher.block(id).map_err(|error| {
             let message = format!("a block cannot be read here: {error}");
@@ -86,7 +86,7 @@ impl Source for Here {
 }
 
 /// A node that goes when what is below it is there.
-struct Waiting {
+struct PendingNode {
     /// That is in this batch, or in earlier ones.
     below: u64,
     pub(crate) cid: Cid,
@@ -97,10 +97,10 @@ struct Waiting {
 impl<'s> Sender<'s> {
     pub fn new(
         backend: &'s Arc<dyn Backend>,
-        calls: &'s Calls,
+        calls: &'s BackendCalls,
         fetcher: &'s Arc<Fetcher>,
-        below: &'s Below<'s>,
-        (most_in_flight, batch_bytes): (usize, usize),
+        below: &'s BackendNodes<'s>,
+        (max_in_flight, batch_bytes): (usize, usize),
     ) -> Self {
         // A place of single objects syncs each: more puts at a time bring more
         // than longer ones. A place of archives writes each put as one, or keeps it as one.
@@ -114,16 +114,19 @@ impl<'s> Sender<'s> {
             fetcher,
             below,
             batch: Vec::new(),
-            late: Vec::new(),
-            source: Arc::new(Here { fetcher: Arc::clone(fetcher), failure: Mutex::default() }),
+            lazy_leaves: Vec::new(),
+            source: Arc::new(LocalLeaves {
+                fetcher: Arc::clone(fetcher),
+                failure: Mutex::default(),
+            }),
             pushed: HashSet::new(),
             bytes: 0,
             batch_blocks,
             batch_bytes,
             number: 1,
             in_flight: JoinSet::new(),
-            under_way: BTreeSet::new(),
-            most_in_flight: most_in_flight.max(1),
+            in_flight_batches: BTreeSet::new(),
+            max_in_flight: max_in_flight.max(1),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             released: false,
@@ -160,7 +163,7 @@ impl<'s> Sender<'s> {
         let there: RefCell<HashMap<Cid, bool>> = RefCell::default();
         let ahead: RefCell<VecDeque<(Cid, Option<u64>)>> = RefCell::default();
         // Those that are read while they are sent.
-        let late: RefCell<HashMap<Cid, u64>> = RefCell::default();
+        let lazy_leaves: RefCell<HashMap<Cid, u64>> = RefCell::default();
         let late_from = backend.leaves_from().unwrap_or(u64::MAX);
         let look = |wanted: &[(Cid, Option<u64>)]| {
             // A sparse file's node links to one leaf of zeros a thousand times.
@@ -187,7 +190,7 @@ impl<'s> Sender<'s> {
                 if let Some(len) = len.filter(|len| *len >= late_from)
                     && presence == Presence::Absent
                 {
-                    late.borrow_mut().insert(*id, len);
+                    lazy_leaves.borrow_mut().insert(*id, len);
                 }
             }
             Ok::<(), ContentError>(())
@@ -198,7 +201,7 @@ impl<'s> Sender<'s> {
             }
             let mut wanted: Vec<_> = {
                 let mut ahead = ahead.borrow_mut();
-                let many = ahead.len().min(LOOK);
+                let many = ahead.len().min(PRESENCE_BATCH);
                 ahead.drain(..many).collect()
             };
             if !wanted.iter().any(|(next, _)| next == id) {
@@ -219,7 +222,7 @@ impl<'s> Sender<'s> {
                 Ok(!held)
             },
             &mut |id| {
-                if late.borrow().contains_key(id) {
+                if lazy_leaves.borrow().contains_key(id) {
                     return Ok(Bytes::new());
                 }
                 let data = fetcher.block(id).map_err(fail)?;
@@ -232,8 +235,8 @@ impl<'s> Sender<'s> {
             },
             &mut |id, data| {
                 let mut sender = sender.borrow_mut();
-                if let Some(len) = late.borrow_mut().remove(id) {
-                    return sender.push_late(*id, len).map_err(fail);
+                if let Some(len) = lazy_leaves.borrow_mut().remove(id) {
+                    return sender.push_lazy(*id, len).map_err(fail);
                 }
                 let held = held_nodes.borrow_mut().remove(id);
                 // Some profiles have leaves that are nodes, too.
@@ -253,7 +256,7 @@ impl<'s> Sender<'s> {
             return Ok(());
         }
         self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
-        self.waiting.push_back(Waiting { below: self.number, cid: *id, data });
+        self.waiting.push_back(PendingNode { below: self.number, cid: *id, data });
         self.release()?;
         while self.waiting_bytes > self.batch_bytes {
             self.flush()?;
@@ -265,10 +268,12 @@ impl<'s> Sender<'s> {
 
     /// Gives nodes to the batch whose children are there, or before them in it.
     fn release(&mut self) -> Result<(), ReplicationError> {
-        let is_due = |next: &Waiting, under_way: &BTreeSet<u64>| {
-            under_way.first().is_none_or(|first| *first > next.below)
+        let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
+            in_flight_batches.first().is_none_or(|first| *first > next.below)
         };
-        while let Some(next) = self.waiting.pop_front_if(|next| is_due(next, &self.under_way)) {
+        while let Some(next) =
+            self.waiting.pop_front_if(|next| is_due(next, &self.in_flight_batches))
+        {
             // Nothing of this batch is below one that finds it empty.
             let last = self.number - u64::from(next.data.is_none() && self.is_empty());
             self.walked.push_back((last, next.cid));
@@ -285,7 +290,7 @@ impl<'s> Sender<'s> {
     /// Tells of nodes that are whole as soon as that is durable: what fails later goes on
     /// from there.
     fn settle(&mut self) {
-        let open = self.under_way.first().copied().unwrap_or(self.number);
+        let open = self.in_flight_batches.first().copied().unwrap_or(self.number);
         let done = self.walked.partition_point(|(last, _)| *last < open);
         let nodes: Vec<Cid> = self.walked.drain(..done).map(|(_, id)| id).collect();
         self.below.note(&nodes);
@@ -303,29 +308,34 @@ impl<'s> Sender<'s> {
         if self.is_new(&block.cid) { self.gather(block) } else { Ok(()) }
     }
 
-    fn push_late(&mut self, id: Cid, len: u64) -> Result<(), ReplicationError> {
+    fn push_lazy(&mut self, id: Cid, len: u64) -> Result<(), ReplicationError> {
         if !self.is_new(&id) {
             return Ok(());
         }
-        self.late.push((id, len));
-        let bytes: u64 = self.late.iter().map(|(_, len)| len).sum();
-        if self.late.len() >= LATE || bytes >= LATE_BYTES { self.flush() } else { Ok(()) }
+        self.lazy_leaves.push((id, len));
+        let bytes: u64 = self.lazy_leaves.iter().map(|(_, len)| len).sum();
+        if self.lazy_leaves.len() >= LAZY_LEAVES || bytes >= LAZY_BYTES {
+            self.flush()
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether nothing is gathered.
     fn is_empty(&self) -> bool {
-        self.batch.is_empty() && self.late.is_empty()
+        self.batch.is_empty() && self.lazy_leaves.is_empty()
     }
 
     /// Puts what is gathered: leaves, then what may link to them.
     fn put(&mut self) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
-        let (batch, late) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.late));
+        let (batch, lazy_leaves) =
+            (std::mem::take(&mut self.batch), std::mem::take(&mut self.lazy_leaves));
         self.bytes = 0;
         let source = Arc::clone(&self.source);
-        let (backend, late) = (Arc::clone(self.backend), Leaves::new(late, source));
+        let (backend, lazy_leaves) = (Arc::clone(self.backend), Leaves::new(lazy_leaves, source));
         async move {
-            if !late.rows().is_empty() {
-                backend.put_leaves(&late).await?;
+            if !lazy_leaves.rows().is_empty() {
+                backend.put_leaves(&lazy_leaves).await?;
             }
             if batch.is_empty() { Ok(()) } else { backend.put_many(&batch).await }
         }
@@ -350,7 +360,7 @@ impl<'s> Sender<'s> {
         if self.is_empty() {
             return Ok(());
         }
-        let most = if self.late.is_empty() { self.most_in_flight } else { LATE_AT_ONCE };
+        let most = if self.lazy_leaves.is_empty() { self.max_in_flight } else { MAX_LAZY_PUTS };
         let put = self.put();
         let number = self.number;
         self.number += 1;
@@ -358,15 +368,15 @@ impl<'s> Sender<'s> {
             // What waits may link to a node in it.
             self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
         }
-        let (in_flight, under_way) = (&mut self.in_flight, &mut self.under_way);
+        let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
         self.calls.wait(async move {
             while in_flight.len() >= most {
-                landed(in_flight.join_next().await, under_way)?;
+                finish_put(in_flight.join_next().await, in_flight_batches)?;
             }
             while let Some(done) = in_flight.try_join_next() {
-                landed(Some(done), under_way)?;
+                finish_put(Some(done), in_flight_batches)?;
             }
-            under_way.insert(number);
+            in_flight_batches.insert(number);
             in_flight.spawn(async move { (number, put.await) });
             Ok(())
         })
@@ -374,10 +384,10 @@ impl<'s> Sender<'s> {
 
     /// Waits for all puts in flight.
     fn drain(&mut self) -> Result<(), ReplicationError> {
-        let (in_flight, under_way) = (&mut self.in_flight, &mut self.under_way);
+        let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
         self.calls.wait(async move {
             while !in_flight.is_empty() {
-                landed(in_flight.join_next().await, under_way)?;
+                finish_put(in_flight.join_next().await, in_flight_batches)?;
             }
             Ok(())
         })
@@ -444,13 +454,13 @@ impl<'s> Sender<'s> {
 
 type Put = Result<(u64, Result<(), BackendError>), JoinError>;
 
-fn landed(put: Option<Put>, under_way: &mut BTreeSet<u64>) -> Result<(), BackendError> {
+fn finish_put(put: Option<Put>, in_flight_batches: &mut BTreeSet<u64>) -> Result<(), BackendError> {
     match put {
         None => Ok(()),
         Some(Ok((number, result))) => {
             // What failed never counts as there.
             result?;
-            under_way.remove(&number);
+            in_flight_batches.remove(&number);
             Ok(())
         }
         Some(Err(cut)) => {

@@ -13,66 +13,70 @@ use crate::backends::{BackendError, Layout, Leaves, Presence};
 use crate::replication::backend::registry::Registry;
 use crate::replication::machine::certain;
 use crate::replication::policy::Policy;
-use crate::replication::shared::Core;
+use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
 /// Runs on their way to one place: one is written while the other is synced.
-const AT_ONCE: usize = 2;
+const MAX_IN_FLIGHT: usize = 2;
 /// Runs that wait for one place.
-const WAITING: usize = 1024;
+const MAX_QUEUED: usize = 1024;
 /// A place has so many times the file's bytes free. The file may become too large for it,
 /// and what was sent would take the room of others until a collection.
 const HEADROOM: u64 = 8;
 
 /// What waits for each place.
 #[derive(Default)]
-pub(crate) struct Early(Mutex<HashMap<BackendId, Lane>>);
+pub(crate) struct StreamingUploads(Mutex<HashMap<BackendId, BackendPermits>>);
 
 #[derive(Clone)]
-struct Lane {
-    room: Arc<Semaphore>,
-    turns: Arc<Semaphore>,
+struct BackendPermits {
+    queued: Arc<Semaphore>,
+    in_flight: Arc<Semaphore>,
 }
 
-impl Default for Lane {
+impl Default for BackendPermits {
     fn default() -> Self {
-        Self { room: Arc::new(Semaphore::new(WAITING)), turns: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self {
+            queued: Arc::new(Semaphore::new(MAX_QUEUED)),
+            in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+        }
     }
 }
 
-/// See [`super::Replicator::send_early`].
-pub(crate) fn send(core: &Core, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-    let places = core.registry.places();
+/// See [`crate::replication::Replicator::send_early`].
+pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
+    let places = shared.registry.places();
     let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &places) else {
         return false;
     };
     // Where nothing is collected, what never becomes a file would stay for ever.
     let collected = chosen.iter().filter(|place| place.settings.collect);
-    let begun = collected.filter(|place| begin(core, &place.id, run).is_some()).count();
+    let begun = collected.filter(|place| begin(shared, &place.id, run).is_some()).count();
     begun + usize::from(places.local_replica().is_some()) >= usize::from(policy.target)
 }
 
-fn begin(core: &Core, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
-    let (backend, (_, down)) = (core.registry.paced(id)?, core.registry.until_down(id)?);
+fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
+    let (backend, (_, down)) = (shared.registry.paced(id)?, shared.registry.get_with_cancel(id)?);
     let from = backend.leaves_from()?;
     // There a put is a pin, and tells the network of what may never be a file.
     let pins = backend.capabilities().layout == Layout::Batches;
     if pins || run.rows().iter().any(|(_, len)| *len < from) {
         return None;
     }
-    let Lane { room, turns } = core.early.0.lock().entry(id.clone()).or_default().clone();
-    let room = room.try_acquire_owned().ok()?;
-    let (run, stop, id) = (Arc::downgrade(run), core.calls.stop.clone(), id.clone());
-    let registry = Arc::clone(&core.registry);
-    core.calls.bridge.spawn(async move {
-        let in_turn = async {
-            let _held = (room, turns.acquire().await);
+    let BackendPermits { queued, in_flight } =
+        shared.streaming_uploads.0.lock().entry(id.clone()).or_default().clone();
+    let queued = queued.try_acquire_owned().ok()?;
+    let (run, stop, id) = (Arc::downgrade(run), shared.calls.stop.clone(), id.clone());
+    let registry = Arc::clone(&shared.registry);
+    shared.calls.bridge.spawn(async move {
+        let upload = async {
+            let _held = (queued, in_flight.acquire().await);
             put(&registry, &id, &run).await
         };
         tokio::select! {
             () = stop.cancelled() => {}
             () = down.cancelled() => {}
-            ended = in_turn => {
+            ended = upload => {
                 if let Err(error) = ended {
                     tracing::debug!(%error, backend = %id, "leaves are left to the commit");
                 }

@@ -14,19 +14,19 @@ use crate::replication::machine::Fleet;
 use crate::types::BackendId;
 
 /// After so many bytes the speed is told, though more are under way.
-const TOLD: u64 = 16 << 20;
+const REPORT_BYTES: u64 = 16 << 20;
 
 /// Bytes that were sent since `since`, by all who send there at once.
 #[derive(Debug)]
 struct Window {
-    under_way: u32,
+    in_flight: u32,
     since: Instant,
     bytes: u64,
 }
 
 /// Around the puts of contents. Checkpoints are sent without it: they are small, and
 /// must not wait behind a day of contents.
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
     rate: Option<Rate>,
@@ -36,9 +36,9 @@ pub(crate) struct Pace {
     window: Mutex<Window>,
 }
 
-impl Pace {
+impl Throttle {
     pub fn new(spec: &BackendSpec, backend: &dyn Backend, fleet: Arc<RwLock<Fleet>>) -> Self {
-        let window = Window { under_way: 0, since: Instant::now(), bytes: 0 };
+        let window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
         // Of twice `parallel_puts`, which `wrap::standard` lets in.
         let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
@@ -51,28 +51,28 @@ impl Pace {
     }
 
     /// A put begins.
-    fn begin(&self) -> UnderWay<'_> {
+    fn begin(&self) -> PutGuard<'_> {
         let mut window = self.window.lock();
-        if window.under_way == 0 {
-            *window = Window { under_way: 0, since: Instant::now(), bytes: 0 };
+        if window.in_flight == 0 {
+            *window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
         }
-        window.under_way += 1;
-        UnderWay { pace: self, stored: 0 }
+        window.in_flight += 1;
+        PutGuard { pace: self, stored: 0 }
     }
 }
 
 /// A put that is under way.
-struct UnderWay<'p> {
-    pace: &'p Pace,
+struct PutGuard<'p> {
+    pace: &'p Throttle,
     stored: u64,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
         let mut window = self.pace.window.lock();
-        window.under_way -= 1;
+        window.in_flight -= 1;
         window.bytes += self.stored;
-        if window.under_way > 0 && window.bytes < TOLD {
+        if window.in_flight > 0 && window.bytes < REPORT_BYTES {
             return;
         }
         let (bytes, took) = (window.bytes, window.since.elapsed());
@@ -87,7 +87,7 @@ impl Drop for UnderWay<'_> {
 }
 
 #[async_trait]
-impl Around for Pace {
+impl Around for Throttle {
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -130,7 +130,7 @@ mod tests {
     use crate::metadata::BackendRecord;
     use crate::types::{Block, Timestamp};
 
-    fn paced(url: &str) -> (Wrapped<Pace>, Arc<RwLock<Fleet>>, BackendId) {
+    fn paced(url: &str) -> (Wrapped<Throttle>, Arc<RwLock<Fleet>>, BackendId) {
         let spec = BackendSpec::parse(url, &[]).unwrap();
         let (id, fleet) = (spec.id.clone(), Fleet::new("here".to_owned(), Duration::from_mins(1)));
         let fleet = Arc::new(RwLock::new(fleet));
@@ -139,7 +139,7 @@ mod tests {
         fleet.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
         let place = Arc::new(MemoryBackend::new("there"));
         place.set_leaves_from(Some(16));
-        let pace = Pace::new(&spec, place.as_ref(), Arc::clone(&fleet));
+        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&fleet));
         (Wrapped::new(place, pace), fleet, id)
     }
 
@@ -180,6 +180,6 @@ mod tests {
         let wrong = Block { data: bytes::Bytes::from(vec![0; 1 << 20]), ..mib(1) };
         let stored = place.put(&wrong).await.is_ok();
         assert_eq!(fleet.read().statuses()[0].send_mebibyte.is_some(), stored);
-        assert_eq!(place.around().window.lock().under_way, 0);
+        assert_eq!(place.around().window.lock().in_flight, 0);
     }
 }

@@ -148,7 +148,7 @@ fn the_end_wakes_who_waits() {
     let replicator = world.replicator().clone();
     let waiter = std::thread::spawn(move || replicator.wait(&root, &policy));
     eventually("the place is asked", || places[0].calls(Operation::PutMany) > 0);
-    world.replicator().core_for_tests().stop();
+    world.replicator().shared_for_tests().stop();
     eventually("the wait ends", || waiter.is_finished());
     assert_eq!(waiter.join().unwrap().unwrap(), WriteResult::NoReplication);
 }

@@ -175,7 +175,7 @@ fn an_audit_finds_what_is_missing_or_short_and_in_time_what_is_wrong() {
     world.until_verified(&root, "a");
     let (all, place) = (blocks(&world, &root), Arc::clone(&places[0]));
     world.stop();
-    let calls = crate::replication::backend::calls::Calls {
+    let calls = crate::replication::backend::calls::BackendCalls {
         bridge: world.bridge.clone(),
         stop: crate::runtime::Cancel::default(),
         deadline: Duration::from_secs(5),

@@ -124,7 +124,7 @@ fn a_round_that_fails_is_repeated_after_its_pause_and_not_before() {
         world.replicator().is_idle()
     };
     eventually("earlier scans are over", scan);
-    world.replicator().core_for_tests().request_scan(false);
+    world.replicator().shared_for_tests().request_scan(false);
     eventually("the scan is over", scan);
     assert!(clock.now() < row.not_before);
     assert_eq!(place.calls(Operation::PutMany), calls);
@@ -155,7 +155,7 @@ fn a_failure_at_one_place_holds_up_no_work_at_another() {
     assert!(tried.not_before > clock.now() && tried.error.starts_with("a: "), "{tried:?}");
     // What is to be mended elsewhere is mended now; the time stands still.
     let (b, bad) = ("b".parse().unwrap(), Outcome::Bad(CopyState::Corrupt));
-    world.replicator().core_for_tests().record(&b, &[(root, bad)]).unwrap();
+    world.replicator().shared_for_tests().record(&b, &[(root, bad)]).unwrap();
     eventually("it is mended", || world.state_at(&root, "b") != Some(CopyState::Corrupt));
     assert_eq!(failed(&world), Some(tried));
     assert_eq!(world.row(&root).unwrap().not_before, row.not_before);

@@ -150,7 +150,7 @@ fn a_content_whose_last_good_copy_is_bad_is_an_alarm_and_each_verdict_an_event()
     world.start();
     let root = world.commit(&bytes(2, 100), &policy("min=1,target=1,max=1"));
     let local = BackendId::local();
-    let core = Arc::clone(world.replicator().core_for_tests());
+    let core = Arc::clone(world.replicator().shared_for_tests());
     // What is recorded here is not so: nobody is to look.
     core.machine.lanes().lock().pause(&local, true);
     let record = |outcome| {

@@ -244,7 +244,7 @@ fn random_copy(random: &mut fastrand::Rng, id: &str, now: Timestamp) -> Option<C
 }
 
 /// By the rule, said once more and plainly.
-fn may_go(
+fn may_delete(
     copies: &[CopyRecord],
     (min, target): (usize, usize),
     silent: &HashSet<BackendId>,
@@ -347,7 +347,7 @@ fn one_round(seed: u64) {
         .map(|(root, limits)| {
             let record = world.record(root);
             let lacking = lacking.get(root).unwrap_or(&none);
-            (*root, may_go(&record.copies, *limits, &silent, lacking, now))
+            (*root, may_delete(&record.copies, *limits, &silent, lacking, now))
         })
         .collect();
     let evictor = evictor(&world);

@@ -53,10 +53,10 @@ fn a_place_that_was_down_is_used_at_once_when_other_settings_open_it() {
     let (registry, id, place) = with_one();
     fail(&registry, &id, ErrorKind::Timeout);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
-    assert!(registry.until_down(&id).is_none());
+    assert!(registry.get_with_cancel(&id).is_none());
     let spec = BackendSpec { id: id.clone(), url: "file:///a?tier=disk".into() };
     registry.change(spec.clone(), Ok(place as Arc<dyn Backend>));
-    let (_, down) = registry.until_down(&id).unwrap();
+    let (_, down) = registry.get_with_cancel(&id).unwrap();
     assert!(!down.is_cancelled());
     assert_eq!(
         (registry.statuses()[0].settings.tier.as_deref(), registry.specs()),

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Checkpointer, LOOK, State};
+use super::{Checkpointer, POLL_INTERVAL, State};
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::DomainSet;
 use crate::replication::policy::{Level, OnDegraded, Policy, WriteResult};
 use crate::types::BackendId;
 
 /// Places that have a checkpoint, and those that should.
-struct Standing {
+struct CopyCount {
     have: usize,
     /// Of the places in reach.
     want: usize,
@@ -64,7 +64,7 @@ impl Checkpointer {
             let start = Instant::now();
             let mut changes = this.events.subscribe();
             loop {
-                let Standing { have, want, least } = this.standing(sequence, &policy);
+                let CopyCount { have, want, least } = this.standing(sequence, &policy);
                 this.registry.refuse_if_fenced()?;
                 if have >= want && have >= least {
                     this.require(sequence);
@@ -86,7 +86,7 @@ impl Checkpointer {
                     };
                 }
                 // An error says that nothing changes any more; it is late then.
-                drop(tokio::time::timeout(LOOK, changes.changed()).await);
+                drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
             }
         }
     }
@@ -98,13 +98,13 @@ impl Checkpointer {
         state.required = state.required.max(sequence.min(changed));
     }
 
-    fn standing(&self, sequence: u64, policy: &Policy) -> Standing {
+    fn standing(&self, sequence: u64, policy: &Policy) -> CopyCount {
         let configured = self.registry.places().configured(&DomainSet::default(), policy);
         let local_counts = !self.registry.is_local_cache();
         let least = policy.copies_to_wait_for(configured, local_counts).min(configured);
         let state = self.state.lock();
         let have = self.copies_of(&state, sequence);
-        Standing { have, want: self.wanted(policy), least }
+        CopyCount { have, want: self.wanted(policy), least }
     }
 
     /// The metadata's quorum is `max(3, N/2 + 1)` of N places in reach, clipped

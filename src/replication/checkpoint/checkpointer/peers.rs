@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::peer_state::Peer;
-use super::{Checkpointer, LOOK};
+use super::{Checkpointer, POLL_INTERVAL};
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
@@ -43,7 +43,7 @@ impl Checkpointer {
 
     pub(super) fn forget_backend(&self, id: &BackendId) {
         let mut state = self.state.lock();
-        state.served.remove(id);
+        state.publishers.remove(id);
         state.complete.remove(id);
         state.peers.remove(id);
     }
@@ -119,7 +119,7 @@ impl Checkpointer {
             if pending.iter().all(|id| self.peer(id).failed) {
                 return;
             }
-            self.wait_for_change(seen, LOOK.min(deadline));
+            self.wait_for_change(seen, POLL_INTERVAL.min(deadline));
         }
     }
 

@@ -56,10 +56,10 @@ impl<'c> Publisher<'c> {
                 return checkpointer.forget_backend(id);
             }
             let seen = *checkpointer.events.borrow();
-            let result = if let Some((backend, down)) = registry.until_down(id) {
+            let result = if let Some((backend, down)) = registry.get_with_cancel(id) {
                 self.step(&backend, Opening::new(&backend, down))
             } else {
-                checkpointer.looks.doubt(id);
+                checkpointer.remote_checks.doubt(id);
                 Ok(false)
             };
             match result {
@@ -157,7 +157,12 @@ impl<'c> Publisher<'c> {
         }
         let ways = (checkpointer.registry.as_ref(), &checkpointer.bridge);
         if manifest.sequence == have
-            && checkpointer.looks.is_lost(id, ways, (&manifest, &cid), checkpointer.clock.now())
+            && checkpointer.remote_checks.is_lost(
+                id,
+                ways,
+                (&manifest, &cid),
+                checkpointer.clock.now(),
+            )
         {
             checkpointer.state.lock().complete.remove(id);
             return Ok(true);

@@ -12,7 +12,7 @@ use crate::types::BackendId;
 /// Nodes lie three deep in the largest files: each round mends a level at least.
 const ROUNDS: usize = 5;
 /// Between two looks whether it is there again.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Checkpointer {
     /// Reads back all blocks of the newest checkpoint that a backend has, and has the bad ones
@@ -23,7 +23,7 @@ impl Checkpointer {
     pub fn prove(&self, id: &BackendId) -> Result<u64, ReplicationError> {
         let mut mended = 0;
         for _ in 0..ROUNDS {
-            self.until_complete(id)?;
+            self.wait_until_complete(id)?;
             let Some((manifest, cid)) = self.newest() else { return Ok(mended) };
             let away = || BackendError::new(ErrorKind::Unavailable, "it is not in reach");
             let backend = self.registry.get(id).ok_or_else(away)?;
@@ -41,7 +41,7 @@ impl Checkpointer {
         Err(BackendError::new(ErrorKind::Corrupt, text).into())
     }
 
-    fn until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
+    fn wait_until_complete(&self, id: &BackendId) -> Result<(), ReplicationError> {
         let start = Instant::now();
         while !self.is_complete_at(id) {
             if let Some(why) = self.registry.write_refusal() {
@@ -51,7 +51,7 @@ impl Checkpointer {
                 let text = "the newest metadata does not get there";
                 return Err(BackendError::new(ErrorKind::Timeout, text).into());
             }
-            if self.shutdown.wait(LOOK) {
+            if self.shutdown.wait(POLL_INTERVAL) {
                 return Err(ReplicationError::ShuttingDown);
             }
         }

@@ -26,7 +26,7 @@ const FAILURES_OF_A_TIMEOUT: u32 = 3;
 /// Going down again within this time asks for more answers before it is back.
 const FLAP_WINDOW: Duration = Duration::from_mins(15);
 /// Proofs that failed this far apart are not one failure.
-const UNPROVEN_GAP: Duration = Duration::from_hours(1);
+const VERIFY_FAILURE_GAP: Duration = Duration::from_hours(1);
 /// Answers at most: one that refuses a call now and then must stay of use.
 pub const MOST_ANSWERS: u32 = 4;
 /// Buckets of the histogram of latencies: up to 1, 2, 4, ... milliseconds, and
@@ -116,7 +116,7 @@ impl Health {
         }
     }
 
-    /// What a place that is planned for has of it: see [`super::Places`].
+    /// What a place that is planned for has of it: see [`crate::replication::machine::Places`].
     pub(crate) fn in_places(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
         (self.state, self.given_up, self.trusted_since, self.pace())
     }
@@ -235,7 +235,7 @@ impl Health {
     /// proofs have failed for the grace period, and none has not, it is away since then.
     pub fn unread(&mut self, grace: Duration, now: Timestamp) {
         let known = self.unproven.filter(|(first, last)| {
-            *first <= now && *last <= now && since(*last, now) < UNPROVEN_GAP
+            *first <= now && *last <= now && since(*last, now) < VERIFY_FAILURE_GAP
         });
         let (first, _) = known.unwrap_or((now, now));
         self.unproven = Some((first, now));

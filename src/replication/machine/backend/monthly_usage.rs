@@ -8,7 +8,7 @@ use crate::types::Timestamp;
 const DAY: i64 = 86_400;
 /// At the very begin of a month little is known: what was used is taken for that of a
 /// day at least.
-const LEAST: i64 = DAY;
+const MIN_ELAPSED: i64 = DAY;
 
 /// Requests and bytes read in one month (UTC).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl Spent {
         }
         let start = first_day(self.month) * DAY;
         let length = (first_day(self.month + 1) * DAY - start).max(1);
-        let over = (now.seconds - start).clamp(LEAST, length);
+        let over = (now.seconds - start).clamp(MIN_ELAPSED, length);
         let whole = u128::from(self.cost(price).0) * u128::from(length.unsigned_abs())
             / u128::from(over.unsigned_abs());
         Micros(u64::try_from(whole).unwrap_or(u64::MAX))

@@ -17,15 +17,15 @@ const MIB: u64 = 1 << 20;
 /// With nothing measured, the next place is asked after this long.
 const HEDGE_UNKNOWN: Duration = Duration::from_millis(300);
 /// The next place is asked no sooner, and no later where that may cost a call more.
-const HEDGE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+const HEDGE_BOUNDS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// After this long it is asked whatever that costs: the first one hangs. A place that
 /// was always that slow has up to the second.
-const PATIENCE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const FAILOVER_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// What was measured counts half after this long: a place that was slow once is tried
 /// again.
-const FORGET: Duration = Duration::from_mins(5);
+const SPEED_HALF_LIFE: Duration = Duration::from_mins(5);
 /// And what it did wrong.
-const FORGIVE: Duration = Duration::from_mins(10);
+const PENALTY_HALF_LIFE: Duration = Duration::from_mins(10);
 
 /// What reads have measured of a place.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Speed {
     /// As [`Speed::expected`], less for what was measured long ago.
     #[must_use]
     pub fn expected_now(&self, bytes: u64, now: Timestamp) -> Option<Duration> {
-        let halves = since(self.at, now).as_secs() / FORGET.as_secs();
+        let halves = since(self.at, now).as_secs() / SPEED_HALF_LIFE.as_secs();
         self.expected(bytes).map(|expected| expected / (1 << halves.min(16)))
     }
 
@@ -115,14 +115,15 @@ impl Speed {
     /// After how long without an answer the next place is asked, too.
     #[must_use]
     pub fn hedge_after(&self, bytes: u64) -> Duration {
-        self.exceptional(bytes).map_or(HEDGE_UNKNOWN, |late| late.clamp(HEDGE.0, HEDGE.1))
+        self.exceptional(bytes)
+            .map_or(HEDGE_UNKNOWN, |late| late.clamp(HEDGE_BOUNDS.0, HEDGE_BOUNDS.1))
     }
 
     /// After how long it is taken to hang: the next one is asked whatever that costs.
     #[must_use]
     pub fn patience(&self, bytes: u64) -> Duration {
         let late = self.exceptional(bytes).unwrap_or_default();
-        late.saturating_mul(2).clamp(PATIENCE.0, PATIENCE.1)
+        late.saturating_mul(2).clamp(FAILOVER_BOUNDS.0, FAILOVER_BOUNDS.1)
     }
 
     /// Answers so far.
@@ -163,10 +164,10 @@ pub enum Trust {
 
 impl Doubt {
     const WRONG: u32 = 8;
-    const MOST: u32 = 64;
+    const MAX_POINTS: u32 = 64;
 
     fn points(&self, now: Timestamp) -> u32 {
-        let halves = since(self.at, now).as_secs() / FORGIVE.as_secs();
+        let halves = since(self.at, now).as_secs() / PENALTY_HALF_LIFE.as_secs();
         self.points >> halves.min(31)
     }
 
@@ -177,7 +178,7 @@ impl Doubt {
             Misled::Missing | Misled::Flapped => 1,
         };
         // Small things never add up to wrong bytes.
-        let most = if more == Self::WRONG { Self::MOST } else { Self::WRONG - 1 };
+        let most = if more == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
         let points = self.points(now);
         self.points = points.max((points + more).min(most));
         self.at = now;
@@ -232,13 +233,13 @@ mod tests {
             uneven.answered(MIB, MS(if n % 2 == 0 { 10 } else { 110 }), at(0));
             slow.answered(MIB, Duration::from_secs(3), at(0));
         }
-        assert_eq!(even.hedge_after(MIB), HEDGE.0);
+        assert_eq!(even.hedge_after(MIB), HEDGE_BOUNDS.0);
         let later = uneven.hedge_after(MIB);
         assert!(later > MS(110) && later < MS(600), "{later:?}");
-        assert_eq!(slow.hedge_after(MIB), HEDGE.1);
-        assert_eq!(even.patience(MIB), PATIENCE.0);
+        assert_eq!(slow.hedge_after(MIB), HEDGE_BOUNDS.1);
+        assert_eq!(even.patience(MIB), FAILOVER_BOUNDS.0);
         assert!(slow.patience(MIB) > Duration::from_secs(5), "that is its pace: it does not hang");
-        assert!(slow.patience(MIB) <= PATIENCE.1);
+        assert!(slow.patience(MIB) <= FAILOVER_BOUNDS.1);
     }
 
     #[test]

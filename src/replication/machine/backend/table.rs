@@ -95,15 +95,15 @@ pub struct Fleet {
     /// The local store is a cache.
     cache: bool,
     access: BackendAccess,
-    cached: Cached,
+    cached: CachedLocations,
 }
 
 /// The places, as long as nothing has changed: each result and each look asks for them.
 #[derive(Debug, Default)]
-struct Cached(Mutex<Option<Arc<Places>>>);
+struct CachedLocations(Mutex<Option<Arc<Places>>>);
 
 /// Another fleet goes its own way.
-impl Clone for Cached {
+impl Clone for CachedLocations {
     fn clone(&self) -> Self {
         Self::default()
     }
@@ -184,7 +184,7 @@ impl Fleet {
             ceiling: None,
             cache: false,
             access: BackendAccess::Write,
-            cached: Cached::default(),
+            cached: CachedLocations::default(),
         }
     }
 

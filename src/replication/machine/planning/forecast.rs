@@ -1,8 +1,9 @@
 //! What becomes of a content when all that is planned for it succeeds: the planner
 //! itself, asked again and again. Pure.
 
+use super::job::{Job, Plan};
 use super::outcome::{Outcome, apply};
-use super::planner::{Content, Job, Moment, Plan, Verdict, passed_over, plan};
+use super::planner::{Content, Moment, Verdict, passed_over, plan};
 use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
 use crate::types::BackendId;
 

@@ -2,6 +2,7 @@
 //! Performs no I/O.
 
 pub(crate) mod forecast;
+pub(super) mod job;
 pub(super) mod level;
 pub(super) mod locations;
 pub(super) mod migration_set;

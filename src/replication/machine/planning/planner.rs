@@ -7,6 +7,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use super::job::{Job, Plan};
 use super::locations::{Candidate, DomainSet, Places, Standing};
 use super::migration_stage::Stage;
 use super::placement::{Choice, Ranking, Wanted, choose, judge};
@@ -18,47 +19,6 @@ use crate::replication::policy::{Level, Policy, TierClock, TierRule};
 use crate::types::{BackendId, Cid, Timestamp};
 
 mod extra;
-
-/// One piece of work at one place.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Job {
-    /// Bring what is missing there; a node that is there holds what is below it.
-    Send,
-    /// A copy there is known to be bad or gone: look at every block.
-    Repair,
-    /// Read the copy there back: it counts, or others may go, once it is proven.
-    Verify,
-    /// Ask whether all of the copy is there, and read some of it: its last proof is
-    /// too old to stand for a content that is asked for anew.
-    Audit,
-    /// Give the copy there up, after a look at those that stay.
-    Release,
-}
-
-impl Job {
-    /// As users and programs read it.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Send => "send",
-            Self::Repair => "repair",
-            Self::Verify => "verify",
-            Self::Audit => "audit",
-            Self::Release => "release",
-        }
-    }
-}
-
-/// What is to be done.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Plan {
-    /// Nothing: the target is reached, or every place that is configured has it.
-    Satisfied,
-    /// This, now. The local store is named `local`.
-    Act(Vec<(BackendId, Job)>),
-    /// Nothing now, for this reason: something else must come first.
-    Stuck(String),
-}
 
 /// A content as it is planned for.
 #[derive(Debug, Clone, Copy)]
@@ -103,7 +63,7 @@ pub struct Verdict {
 }
 
 /// The copies of a content, sorted.
-struct Sorted<'c> {
+struct ClassifiedCopies<'c> {
     /// Domains of all good copies.
     held: DomainSet,
     /// Those that count towards the target.
@@ -142,7 +102,7 @@ impl<'c> Content<'c> {
         if place.id.is_local() {
             return false;
         }
-        let untimely = self.is_untimely(place, moment.now)
+        let untimely = self.is_outside_tier_age(place, moment.now)
             && !moment
                 .places
                 .number(&place.id)
@@ -151,14 +111,14 @@ impl<'c> Content<'c> {
     }
 
     /// The place is of a tier that is to have no copy at this age.
-    pub(crate) fn is_untimely(&self, place: &Candidate, now: Timestamp) -> bool {
+    pub(crate) fn is_outside_tier_age(&self, place: &Candidate, now: Timestamp) -> bool {
         let mut rules = self.policy.tiers.iter().filter(|rule| of_tier(place, &rule.tier));
         rules.clone().next().is_some() && !rules.any(|rule| is_active(rule, self.record, now))
     }
 
-    fn sorted(&self, moment: &Moment<'_>) -> Sorted<'c> {
+    fn sorted(&self, moment: &Moment<'_>) -> ClassifiedCopies<'c> {
         let places = moment.places;
-        let mut sorted = Sorted {
+        let mut sorted = ClassifiedCopies {
             held: DomainSet::default(),
             kept: Vec::with_capacity(self.record.copies.len()),
             kept_domains: DomainSet::default(),
@@ -202,22 +162,27 @@ impl<'c> Content<'c> {
     /// Distinct verified copies that must stay where one goes: the target, or as
     /// many as there are. Who drains the last place keeps it until another one came;
     /// a second copy in one domain may go, however few domains there are.
-    fn must_stay(&self, sorted: &Sorted<'_>) -> usize {
+    fn required_verified(&self, sorted: &ClassifiedCopies<'_>) -> usize {
         usize::from(self.policy.target).min(sorted.held.len())
     }
 
     /// A proof that lets others go.
-    fn is_proof(copy: &CopyRecord, place: &Candidate, moment: &Moment<'_>) -> bool {
+    fn is_fresh_verification(copy: &CopyRecord, place: &Candidate, moment: &Moment<'_>) -> bool {
         let fresh = place.id.is_local() || apart(copy.at, moment.now) <= moment.proof_age;
         copy.is_proven() && fresh && place.readable
     }
 
     /// Domains with a proof, without the places in `gone`.
-    fn proven(&self, sorted: &Sorted<'_>, gone: &[usize], moment: &Moment<'_>) -> DomainSet {
+    fn proven(
+        &self,
+        sorted: &ClassifiedCopies<'_>,
+        gone: &[usize],
+        moment: &Moment<'_>,
+    ) -> DomainSet {
         let mut proven = DomainSet::default();
         for (number, copy) in &sorted.kept {
             let place = &moment.places.all[*number];
-            if !gone.contains(number) && Self::is_proof(copy, place, moment) {
+            if !gone.contains(number) && Self::is_fresh_verification(copy, place, moment) {
                 proven.insert(moment.places.domain(*number, self.policy.distinct));
             }
         }
@@ -225,7 +190,12 @@ impl<'c> Content<'c> {
     }
 
     /// A tier asks for the copy there and has no more than it asks for.
-    fn is_asked_for(&self, place: &Candidate, sorted: &Sorted<'_>, moment: &Moment<'_>) -> bool {
+    fn is_asked_for(
+        &self,
+        place: &Candidate,
+        sorted: &ClassifiedCopies<'_>,
+        moment: &Moment<'_>,
+    ) -> bool {
         let places = moment.places;
         self.policy.tiers.iter().any(|rule| {
             let held = sorted.kept.iter().filter(|(n, _)| of_tier(&places.all[*n], &rule.tier));
@@ -236,7 +206,7 @@ impl<'c> Content<'c> {
     }
 
     /// Copies that are more than is wanted, the worst-placed first.
-    fn surplus(&self, sorted: &Sorted<'_>, moment: &Moment<'_>) -> Vec<usize> {
+    fn surplus(&self, sorted: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
         let places = moment.places;
         let mut surplus = sorted.leaving.clone();
         let max = usize::from(self.policy.max);
@@ -320,7 +290,7 @@ impl<'c> Content<'c> {
                 !confirmed.contains(id) || jobs.contains(&(id.clone(), Job::Release))
             })
             .collect();
-        self.proven(&sorted, &gone, moment).len() >= self.must_stay(&sorted)
+        self.proven(&sorted, &gone, moment).len() >= self.required_verified(&sorted)
     }
 
     /// Whether the blocks of a copy that was given up may be deleted, when the places
@@ -344,13 +314,13 @@ impl<'c> Content<'c> {
         let gone: Vec<usize> = (0..moment.places.all.len())
             .filter(|n| held(n).is_some_and(|at| at.id == *place || !confirmed.contains(&at.id)))
             .collect();
-        let must_stay = self.must_stay(&sorted).max(1);
-        complete && self.proven(&sorted, &gone, moment).len() >= must_stay
+        let required_verified = self.required_verified(&sorted).max(1);
+        complete && self.proven(&sorted, &gone, moment).len() >= required_verified
     }
 
     /// Distinct verified copies that must be elsewhere before a cache lets go of its
     /// bytes: the min, and the target or as many as there are.
-    fn must_be_elsewhere(&self, sorted: &Sorted<'_>) -> usize {
+    fn required_remote(&self, sorted: &ClassifiedCopies<'_>) -> usize {
         let wanted = usize::from(self.policy.target).min(sorted.kept_domains.len());
         wanted.max(usize::from(self.policy.min)).max(1)
     }
@@ -367,7 +337,7 @@ impl<'c> Content<'c> {
         };
         let gone: Vec<usize> = (0..moment.places.all.len()).filter(silent).collect();
         let proven = self.proven(&sorted, &gone, moment).len();
-        moment.places.is_local_cache() && proven >= self.must_be_elsewhere(&sorted)
+        moment.places.is_local_cache() && proven >= self.required_remote(&sorted)
     }
 
     /// What a cache waits for before it lets go of this content.
@@ -386,11 +356,13 @@ impl<'c> Content<'c> {
     #[must_use]
     pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
-        let must = self.must_be_elsewhere(&sorted);
+        let must = self.required_remote(&sorted);
         let mut covered = self.proven(&sorted, &[], moment);
         let mut kept: Vec<_> =
             sorted.kept.iter().map(|(n, copy)| (*n, &moment.places.all[*n], copy)).collect();
-        kept.retain(|(_, place, copy)| place.readable && !Self::is_proof(copy, place, moment));
+        kept.retain(|(_, place, copy)| {
+            place.readable && !Self::is_fresh_verification(copy, place, moment)
+        });
         kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
         let mut asked = Vec::new();
         for (number, place, _) in kept {
@@ -407,9 +379,11 @@ impl<'c> Content<'c> {
     pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
         let kept = sorted.kept.iter().map(|(number, copy)| (&moment.places.all[*number], copy));
-        kept.filter(|(place, copy)| place.readable && !Self::is_proof(copy, place, moment))
-            .map(|(place, _)| place.id.clone())
-            .collect()
+        kept.filter(|(place, copy)| {
+            place.readable && !Self::is_fresh_verification(copy, place, moment)
+        })
+        .map(|(place, _)| place.id.clone())
+        .collect()
     }
 
     /// Places whose copies counts and was not looked at for so long: it is asked for
@@ -435,7 +409,7 @@ impl<'c> Content<'c> {
         let surplus = self.surplus(&sorted, moment);
         let kept = sorted.kept.iter().filter(|(number, _)| !surplus.contains(number));
         kept.map(|(number, copy)| (&moment.places.all[*number], copy))
-            .filter(|(place, copy)| Self::is_proof(copy, place, moment))
+            .filter(|(place, copy)| Self::is_fresh_verification(copy, place, moment))
             .map(|(place, _)| place.id.clone())
             .collect()
     }
@@ -448,14 +422,14 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let sorted = content.sorted(moment);
     let copies = sorted.held.len();
     let pin = judge(policy.min, policy.target, policy.max, copies);
-    let mut work = Work::begin(content, moment, &sorted);
-    work.bring_here();
-    work.prove_again();
-    work.move_on();
+    let mut work = PlanBuilder::begin(content, moment, &sorted);
+    work.fetch_local();
+    work.reverify();
+    work.migrate();
     work.fill_complete();
     if work.fill_tiers() {
         work.fill();
-        work.mend();
+        work.repair();
         work.fill_beside_local();
     }
     let jobs = std::mem::take(&mut work.jobs);
@@ -463,14 +437,14 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
         Plan::Act(jobs)
     } else if let Some(reason) = work.missing() {
         // What the policy itself leaves no room for never comes: nothing waits for it.
-        match give_up(content, moment, &sorted) {
-            act @ Plan::Act(_) if record.refs > 0 && work.is_in_vain() => act,
+        match plan_releases(content, moment, &sorted) {
+            act @ Plan::Act(_) if record.refs > 0 && work.is_blocked_by_max() => act,
             _ => Plan::Stuck(reason),
         }
     } else if record.refs == 0 {
         Plan::Satisfied
     } else {
-        give_up(content, moment, &sorted)
+        plan_releases(content, moment, &sorted)
     };
     Verdict { pin, copies, plan }
 }
@@ -479,16 +453,16 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
 #[must_use]
 pub fn passed_over(content: &Content<'_>, moment: &Moment<'_>) -> Vec<(usize, &'static str)> {
     let sorted = content.sorted(moment);
-    let work = Work::begin(content, moment, &sorted);
+    let work = PlanBuilder::begin(content, moment, &sorted);
     let copies = usize::from(content.policy.target).max(work.covered.len());
     work.choose(copies, None).passed_over
 }
 
 /// The part of a plan that brings copies.
-struct Work<'w> {
+struct PlanBuilder<'w> {
     content: &'w Content<'w>,
     moment: &'w Moment<'w>,
-    sorted: &'w Sorted<'w>,
+    sorted: &'w ClassifiedCopies<'w>,
     /// Domains that have a copy, or will by the jobs so far.
     covered: DomainSet,
     /// Places likewise.
@@ -503,8 +477,12 @@ struct Work<'w> {
     incomplete: Option<usize>,
 }
 
-impl<'w> Work<'w> {
-    fn begin(content: &'w Content<'w>, moment: &'w Moment<'w>, sorted: &'w Sorted<'w>) -> Self {
+impl<'w> PlanBuilder<'w> {
+    fn begin(
+        content: &'w Content<'w>,
+        moment: &'w Moment<'w>,
+        sorted: &'w ClassifiedCopies<'w>,
+    ) -> Self {
         Self {
             content,
             moment,
@@ -528,7 +506,7 @@ impl<'w> Work<'w> {
 
     /// Without a good copy anywhere there is nothing to bring here; a bad one may be
     /// better than it seemed.
-    fn bring_here(&mut self) {
+    fn fetch_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
         let known = !self.sorted.held.is_empty();
         if !self.holding.contains(&local) && (known || self.sorted.damaged.contains(&local)) {
@@ -537,7 +515,7 @@ impl<'w> Work<'w> {
     }
 
     /// A copy that only lacks a proof is nearer than a new one.
-    fn prove_again(&mut self) {
+    fn reverify(&mut self) {
         let places = self.moment.places;
         for number in &self.sorted.stale {
             let place = &places.all[*number];
@@ -553,7 +531,7 @@ impl<'w> Work<'w> {
     }
 
     /// A copy that is to move is made at its new place first.
-    fn move_on(&mut self) {
+    fn migrate(&mut self) {
         let Some((_, to, Stage::Send)) = self.content.way(self.moment) else { return };
         if self.holding.contains(&to) {
             return;
@@ -590,7 +568,7 @@ impl<'w> Work<'w> {
         let untimely: Vec<usize> = if content.policy.tiers.is_empty() {
             Vec::new()
         } else {
-            all.filter(|(_, p)| content.is_untimely(p, now)).map(|(n, _)| n).collect()
+            all.filter(|(_, p)| content.is_outside_tier_age(p, now)).map(|(n, _)| n).collect()
         };
         let wanted = Wanted {
             root: self.content.root,
@@ -626,13 +604,13 @@ impl<'w> Work<'w> {
             if lacks == 0 {
                 continue;
             }
-            let room = self.room_for_tiers();
+            let room = self.tier_capacity();
             let choice = self.choose(self.covered.len() + lacks.min(room), Some(&rule.tier));
             let found = choice.selected.len();
             self.take(choice);
             let max = usize::from(policy.max);
             let full = lacks > room && self.sorted.kept.len() <= max;
-            if full || (found < lacks.min(room) && self.is_to_come(&rule.tier, &have)) {
+            if full || (found < lacks.min(room) && self.tier_has_candidate(&rule.tier, &have)) {
                 let have = usize::from(rule.copies) - lacks;
                 let why = if full { format!(": max={max} leaves no room") } else { String::new() };
                 let short = format!("tier {} has {have} of {} copies{why}", rule.tier, rule.copies);
@@ -658,7 +636,7 @@ impl<'w> Work<'w> {
 
     /// Copies that tiers may still ask for: what would be above max is trimmed again, and
     /// asked for again. What no tier asks for makes room.
-    fn room_for_tiers(&self) -> usize {
+    fn tier_capacity(&self) -> usize {
         let (policy, places) = (self.content.policy, self.moment.places);
         let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
         let asked_for = policy.tiers.iter().filter(active);
@@ -668,7 +646,7 @@ impl<'w> Work<'w> {
     }
 
     /// The tier has a place that could have a copy, were it in reach.
-    fn is_to_come(&self, tier: &str, have: &DomainSet) -> bool {
+    fn tier_has_candidate(&self, tier: &str, have: &DomainSet) -> bool {
         let (places, policy) = (self.moment.places, self.content.policy);
         places.all.iter().enumerate().any(|(number, place)| {
             of_tier(place, tier)
@@ -690,7 +668,7 @@ impl<'w> Work<'w> {
 
     /// A copy that is bad although there are enough is mended where it lies, as long as
     /// there are fewer than the most: that costs no more than its bad blocks.
-    fn mend(&mut self) {
+    fn repair(&mut self) {
         let (policy, places) = (self.content.policy, self.moment.places);
         for number in &self.sorted.damaged {
             let place = &places.all[*number];
@@ -716,7 +694,7 @@ impl<'w> Work<'w> {
     }
 
     /// All that is missing are copies of tiers that max leaves no room for.
-    fn is_in_vain(&self) -> bool {
+    fn is_blocked_by_max(&self) -> bool {
         !self.is_short() && !self.tier_to_come
     }
 
@@ -741,24 +719,28 @@ impl<'w> Work<'w> {
 }
 
 /// The part of a plan that takes copies away.
-fn give_up(content: &Content<'_>, moment: &Moment<'_>, sorted: &Sorted<'_>) -> Plan {
+fn plan_releases(
+    content: &Content<'_>,
+    moment: &Moment<'_>,
+    sorted: &ClassifiedCopies<'_>,
+) -> Plan {
     let places = moment.places;
     let surplus = content.surplus(sorted, moment);
     if surplus.is_empty() {
         return Plan::Satisfied;
     }
     let id = |number: usize| places.all[number].id.clone();
-    let must_stay = content.must_stay(sorted);
+    let required_verified = content.required_verified(sorted);
     let proven = content.proven(sorted, &surplus, moment);
-    if proven.len() >= must_stay {
+    if proven.len() >= required_verified {
         return Plan::Act(surplus.into_iter().map(|number| (id(number), Job::Release)).collect());
     }
     let mut covered = proven.clone();
     let mut jobs = Vec::new();
     for (number, copy) in sorted.kept.iter().filter(|(number, _)| !surplus.contains(number)) {
         let place = &places.all[*number];
-        let proof = Content::is_proof(copy, place, moment);
-        if covered.len() < must_stay
+        let proof = Content::is_fresh_verification(copy, place, moment);
+        if covered.len() < required_verified
             && !proof
             && place.readable
             && covered.insert(places.domain(*number, content.policy.distinct))
@@ -771,7 +753,7 @@ fn give_up(content: &Content<'_>, moment: &Moment<'_>, sorted: &Sorted<'_>) -> P
     }
     let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
     Plan::Stuck(format!(
-        "the copy at {} is not wanted any more and stays: {} of {must_stay} others are proven; \
+        "the copy at {} is not wanted any more and stays: {} of {required_verified} others are proven; \
          another place is needed, or a lower target",
         names.join(", "),
         proven.len(),

@@ -9,19 +9,19 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use super::batching::{Gather, TOGETHER, WaitedFor, take_together};
+use super::batching::{AwaitedContents, Batcher, MAX_BATCH_CONTENTS, take_batch};
 use super::rate_limit::Bucket;
 use super::scans::Scans;
 use super::task::Task;
 use crate::backends::PlaceSettings;
 use crate::metadata::Risk;
-use crate::replication::machine::planning::planner::Job;
+use crate::replication::machine::planning::job::Job;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Submitted roots that are not planned yet; more are found by a scan.
-const INCOMING: usize = 16_384;
+const MAX_INCOMING: usize = 16_384;
 /// Tasks of one lane; more are found by a scan.
-const LANE: usize = 8_192;
+const MAX_QUEUE_LEN: usize = 8_192;
 /// Contents that a worker takes at once.
 const BATCH: usize = 64;
 /// Bytes of these; a content above goes by itself.
@@ -52,14 +52,14 @@ struct Busy {
 }
 
 #[derive(Debug, Default)]
-struct Lane {
+struct BackendQueue {
     small: Tasks,
     /// One at a time: large contents, repairs, proofs and releases.
     large: Tasks,
     /// A task found no room: scan when there is some.
     overflowed: bool,
     paused: bool,
-    gather: Gather,
+    batcher: Batcher,
     /// Bytes a second, by the place's settings.
     bandwidth: Option<u64>,
     pub(super) bytes: Option<Bucket>,
@@ -111,7 +111,7 @@ impl Pace {
 pub struct Lanes {
     incoming: VecDeque<Cid>,
     known: HashSet<Cid>,
-    of_place: HashMap<BackendId, Lane>,
+    of_place: HashMap<BackendId, BackendQueue>,
     /// Contents in lanes or with a worker.
     busy: HashMap<Cid, Busy>,
     /// Submitted again while busy: planned again after that.
@@ -119,7 +119,7 @@ pub struct Lanes {
     /// By its last result more is to be done for it: planned when the last worker is
     /// done.
     follow: HashSet<Cid>,
-    waited_for: WaitedFor,
+    waited_for: AwaitedContents,
     /// The scheduler has roots or rows in hand.
     planning: bool,
     scans: Scans,
@@ -131,7 +131,7 @@ impl Lanes {
         for root in roots {
             if self.busy.contains_key(root) {
                 self.again.insert(*root);
-            } else if self.incoming.len() >= INCOMING {
+            } else if self.incoming.len() >= MAX_INCOMING {
                 self.scans.request(false);
                 break;
             } else if self.known.insert(*root) {
@@ -209,14 +209,14 @@ impl Lanes {
     /// what a scan should bring.
     #[must_use]
     pub fn room(&self) -> usize {
-        let fullest = self.of_place.values().map(Lane::len).min().unwrap_or(0);
-        LANE - fullest.min(LANE - LANE / 8)
+        let fullest = self.of_place.values().map(BackendQueue::len).min().unwrap_or(0);
+        MAX_QUEUE_LEN - fullest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
     }
 
     /// Tasks in all lanes.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.of_place.values().map(Lane::len).sum()
+        self.of_place.values().map(BackendQueue::len).sum()
     }
 
     /// No task in any lane.
@@ -244,7 +244,7 @@ impl Lanes {
             if lane.waits(&key) {
                 continue;
             }
-            if lane.len() >= LANE {
+            if lane.len() >= MAX_QUEUE_LEN {
                 // The least urgent has no room: it is left to a scan.
                 lane.overflowed = true;
                 match lane.last().filter(|last| key < *last).and_then(|last| lane.remove(&last)) {
@@ -280,7 +280,7 @@ impl Lanes {
     /// The limits of a place, as its settings have them now.
     pub fn limit(&mut self, id: &BackendId, settings: &PlaceSettings, now: Timestamp) {
         let lane = self.of_place.entry(id.clone()).or_default();
-        lane.gather.most = settings.gather.unwrap_or_default();
+        lane.batcher.most = settings.gather.unwrap_or_default();
         // What was used of the same limit stays used.
         if lane.bandwidth != settings.bandwidth {
             lane.bandwidth = settings.bandwidth;
@@ -370,9 +370,9 @@ impl Lanes {
     /// begins to count how long.
     pub fn ready(&mut self, now: Timestamp) -> Vec<BackendId> {
         let waited_for = &self.waited_for;
-        let has_some = |(id, lane): (&BackendId, &mut Lane)| {
+        let has_some = |(id, lane): (&BackendId, &mut BackendQueue)| {
             let small = lane.small.values();
-            let held = lane.gather.look(small, BATCH_BYTES, waited_for, now);
+            let held = lane.batcher.peek(small, BATCH_BYTES, waited_for, now);
             let due = !lane.large.is_empty() || !lane.small.is_empty() && held.is_none();
             (due && !lane.paused).then(|| id.clone())
         };
@@ -392,7 +392,7 @@ impl Lanes {
             return Taken::Later(until);
         }
         let small = lane.small.values();
-        let held = lane.gather.until(small, BATCH_BYTES, &self.waited_for, now);
+        let held = lane.batcher.until(small, BATCH_BYTES, &self.waited_for, now);
         let taken = lane.next(worker, held.is_some());
         lane.batches += usize::from(!taken.is_empty());
         lane.in_hand.extend(taken.iter().map(|task| (task.root, *task)));
@@ -403,7 +403,7 @@ impl Lanes {
         if let Some(bucket) = &mut lane.bytes {
             bucket.take(sent);
         }
-        if lane.overflowed && lane.len() < LANE / 4 {
+        if lane.overflowed && lane.len() < MAX_QUEUE_LEN / 4 {
             lane.overflowed = false;
             self.scans.refill();
         }
@@ -467,7 +467,7 @@ impl Lanes {
     /// Of each lane.
     #[must_use]
     pub fn paces(&self) -> HashMap<BackendId, Pace> {
-        let pace = |lane: &Lane| {
+        let pace = |lane: &BackendQueue| {
             let in_hand: u64 = lane.in_hand.values().map(|task| task.bytes).sum();
             let before = lane.waiting.saturating_add(in_hand);
             Pace { before, bytes_per_second: lane.bytes_per_second() }
@@ -500,7 +500,7 @@ impl Lanes {
     }
 }
 
-impl Lane {
+impl BackendQueue {
     /// For so many bytes.
     fn eta(&self, bytes: u64) -> Option<Duration> {
         Pace { before: 0, bytes_per_second: self.bytes_per_second() }.until(bytes)
@@ -541,8 +541,8 @@ impl Lane {
                 self.large.pop_first().map(|(_, task)| task).into_iter().collect()
             }
             (Some(_), _) => {
-                let most = if self.gather.most.is_zero() { BATCH } else { TOGETHER };
-                take_together(&mut self.small, most, BATCH_BYTES)
+                let most = if self.batcher.most.is_zero() { BATCH } else { MAX_BATCH_CONTENTS };
+                take_batch(&mut self.small, most, BATCH_BYTES)
             }
             _ => Vec::new(),
         }
@@ -593,17 +593,17 @@ mod tests {
     #[test]
     fn a_full_lane_leaves_the_least_urgent_to_a_scan() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
-        for n in 0..LANE {
+        for n in 0..MAX_QUEUE_LEN {
             let since = i64::try_from(n).unwrap();
             lanes.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
         }
-        lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(LANE, 3))]);
-        assert!(!lanes.is_busy(&task(LANE, 0).root), "there is riskier work");
-        lanes.assign(Risk::new(1, false, 0), &[(id.clone(), task(LANE + 1, 3))]);
-        assert!(!lanes.is_busy(&task(LANE - 1, 0).root), "it was the least urgent");
-        assert_eq!(lanes.lane(&id).0, LANE);
-        assert_eq!(lanes.lane(&id).1, 3 * LANE as u64);
-        assert_eq!(take(&mut lanes, &id, 0)[0].root, task(LANE + 1, 0).root);
+        lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
+        assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN, 0).root), "there is riskier work");
+        lanes.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
+        assert!(!lanes.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "it was the least urgent");
+        assert_eq!(lanes.lane(&id).0, MAX_QUEUE_LEN);
+        assert_eq!(lanes.lane(&id).1, 3 * MAX_QUEUE_LEN as u64);
+        assert_eq!(take(&mut lanes, &id, 0)[0].root, task(MAX_QUEUE_LEN + 1, 0).root);
         assert!(lanes.room() > 0, "a scan brings what is riskier than what waits");
     }
 
@@ -611,7 +611,7 @@ mod tests {
     fn a_full_lane_holds_no_other_up_and_asks_for_a_scan_when_it_has_room() {
         let mut lanes = Lanes::default();
         let [slow, fast] = ["slow", "fast"].map(|id| id.parse::<BackendId>().unwrap());
-        for n in 0..LANE + 10 {
+        for n in 0..MAX_QUEUE_LEN + 10 {
             lanes.assign(risk(1), &[(slow.clone(), task(n, 1)), (fast.clone(), task(n, 1))]);
             let done: Vec<Cid> = take(&mut lanes, &fast, 0).iter().map(|t| t.root).collect();
             assert_eq!(done.len(), 1);
@@ -627,17 +627,17 @@ mod tests {
             taken += done.len();
             lanes.finished(&done);
         }
-        assert_eq!(taken, LANE);
+        assert_eq!(taken, MAX_QUEUE_LEN);
         assert_eq!(lanes.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
     }
 
     #[test]
     fn submitted_roots_are_bounded_and_the_rest_is_left_to_a_scan() {
         let mut lanes = Lanes::default();
-        let roots: Vec<Cid> = (0..=INCOMING).map(|n| task(n, 0).root).collect();
+        let roots: Vec<Cid> = (0..=MAX_INCOMING).map(|n| task(n, 0).root).collect();
         lanes.submit(&roots);
         lanes.submit(&roots[..5]);
-        assert_eq!(lanes.take_incoming(usize::MAX).len(), INCOMING);
+        assert_eq!(lanes.take_incoming(usize::MAX).len(), MAX_INCOMING);
         assert_eq!(lanes.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
     }
 

@@ -10,29 +10,29 @@ use crate::types::{Cid, Timestamp};
 
 /// Contents that somebody waits for. More hold nothing back for anybody: who waits then
 /// waits no longer than others.
-const WAITED_FOR: usize = 4096;
+const MAX_AWAITED: usize = 4096;
 /// Contents of one request.
-pub(crate) const TOGETHER: usize = 1024;
+pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;
 
 /// Of a place: for how long it gathers.
 #[derive(Debug, Default)]
-pub(crate) struct Gather {
+pub(crate) struct Batcher {
     /// At most; zero: not at all.
     pub most: Duration,
     /// When what is gathered began to be.
     since: Option<Timestamp>,
 }
 
-impl Gather {
+impl Batcher {
     /// Until when these are held back; `None`: they go now, and who comes then begins anew.
     pub fn until<'t>(
         &mut self,
         small: impl ExactSizeIterator<Item = &'t Task>,
         full: u64,
-        waited_for: &WaitedFor,
+        waited_for: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let until = self.look(small, full, waited_for, now);
+        let until = self.peek(small, full, waited_for, now);
         if until.is_none() {
             self.since = None;
         }
@@ -40,11 +40,11 @@ impl Gather {
     }
 
     /// The same for who takes none.
-    pub fn look<'t>(
+    pub fn peek<'t>(
         &mut self,
         mut small: impl ExactSizeIterator<Item = &'t Task>,
         full: u64,
-        waited_for: &WaitedFor,
+        waited_for: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
         if self.most.is_zero() || small.len() == 0 {
@@ -52,7 +52,7 @@ impl Gather {
         }
         let begun = *self.since.get_or_insert(now);
         let mut bytes = 0u64;
-        let ready = small.len() >= TOGETHER
+        let ready = small.len() >= MAX_BATCH_CONTENTS
             || since(begun, now) >= self.most
             // A clock that went back must not hold them for longer.
             || begun > now
@@ -65,7 +65,7 @@ impl Gather {
 }
 
 /// The first of these for one request: so many at most, and so many bytes unless one has more.
-pub(crate) fn take_together<K: Ord>(
+pub(crate) fn take_batch<K: Ord>(
     small: &mut BTreeMap<K, Task>,
     most: usize,
     most_bytes: u64,
@@ -81,13 +81,13 @@ pub(crate) fn take_together<K: Ord>(
     taken
 }
 
-/// See [`WAITED_FOR`].
+/// See [`MAX_AWAITED`].
 #[derive(Debug, Default)]
-pub(crate) struct WaitedFor(HashSet<Cid>);
+pub(crate) struct AwaitedContents(HashSet<Cid>);
 
-impl WaitedFor {
+impl AwaitedContents {
     pub fn add(&mut self, root: Cid) {
-        if self.0.len() < WAITED_FOR {
+        if self.0.len() < MAX_AWAITED {
             self.0.insert(root);
         }
     }
@@ -104,7 +104,7 @@ impl WaitedFor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::machine::planning::planner::Job;
+    use crate::replication::machine::planning::job::Job;
     use crate::types::cid;
 
     const NOW: Timestamp = Timestamp { seconds: 1_000_000, nanoseconds: 0 };
@@ -117,14 +117,14 @@ mod tests {
     #[test]
     fn few_small_ones_wait_for_others_and_for_nobody_who_waits() {
         let second = Duration::from_secs(1);
-        let mut gather = Gather { most: second, since: None };
-        let mut waited_for = WaitedFor::default();
+        let mut gather = Batcher { most: second, since: None };
+        let mut waited_for = AwaitedContents::default();
         let few = tasks(3, 10);
         let end = plus(NOW, second);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), Some(end));
         let later = plus(NOW, second / 2);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, later), Some(end));
-        assert_eq!(gather.look(few.iter(), 1000, &waited_for, end), None, "who only looks");
+        assert_eq!(gather.peek(few.iter(), 1000, &waited_for, end), None, "who only looks");
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
         // What comes then begins anew.
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), Some(plus(end, second)));

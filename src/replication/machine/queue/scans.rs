@@ -11,9 +11,9 @@ use crate::replication::machine::time::{plus, since};
 use crate::types::Timestamp;
 
 /// Between two scans at least; and ten times as long as one looked in vain.
-const REST: Duration = Duration::from_millis(20);
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// The pauses of rows that a scan left out are looked for after so long at the latest.
-const UNSEEN: Duration = Duration::from_secs(10);
+const MAX_RESCAN_DELAY: Duration = Duration::from_secs(10);
 
 /// A scan that begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,19 +39,19 @@ pub struct Scanned {
 
 impl Scanned {
     /// Of so much time the part that brought nothing.
-    fn vain(&self, took: Duration) -> Duration {
+    fn wasted_time(&self, took: Duration) -> Duration {
         let part = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         took / part(self.looked).max(1) * part(self.looked - self.taken)
     }
 }
 
 /// When one ended, and for how long it looked in vain.
-type Ended = Option<(Timestamp, Duration)>;
+type LastScan = Option<(Timestamp, Duration)>;
 
-fn rested(last: Ended, now: Timestamp) -> bool {
-    last.is_none_or(|(ended, vain)| {
+fn is_pause_over(last: LastScan, now: Timestamp) -> bool {
+    last.is_none_or(|(ended, wasted_time)| {
         // A clock that went back must not hold scans off.
-        ended > now || since(ended, now) >= (vain * 10).max(REST)
+        ended > now || since(ended, now) >= (wasted_time * 10).max(MIN_INTERVAL)
     })
 }
 
@@ -64,8 +64,8 @@ pub(crate) struct Scans {
     refill: bool,
     /// When the next pause of a row ends.
     next_due: Option<Timestamp>,
-    last_part: Ended,
-    last_whole: Ended,
+    last_part: LastScan,
+    last_whole: LastScan,
 }
 
 impl Scans {
@@ -92,8 +92,8 @@ impl Scans {
     /// The one that should begin now.
     pub fn begin(&mut self, now: Timestamp) -> Option<Scan> {
         let due = self.wanted || self.next_due.is_some_and(|due| due <= now);
-        let whole = due && rested(self.last_whole, now);
-        if !(whole || self.refill && rested(self.last_part, now)) {
+        let whole = due && is_pause_over(self.last_whole, now);
+        if !(whole || self.refill && is_pause_over(self.last_part, now)) {
             return None;
         }
         self.refill = false;
@@ -106,11 +106,11 @@ impl Scans {
 
     pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &Scanned) {
         let last = if scan.whole { &mut self.last_whole } else { &mut self.last_part };
-        *last = Some((now, scanned.vain(took)));
+        *last = Some((now, scanned.wasted_time(took)));
         // What is at the front is not what the lanes with room take.
         self.wanted |= scanned.cut && scanned.taken < scanned.looked / 2;
         if scanned.incomplete {
-            self.due_at(plus(now, UNSEEN));
+            self.due_at(plus(now, MAX_RESCAN_DELAY));
         }
     }
 

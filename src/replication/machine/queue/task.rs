@@ -1,6 +1,6 @@
 //! The unit of work in a per-backend queue.
 
-use crate::replication::machine::planning::planner::Job;
+use crate::replication::machine::planning::job::Job;
 use crate::types::Cid;
 
 /// One content and its work at one place.

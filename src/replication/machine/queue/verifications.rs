@@ -7,23 +7,23 @@ use crate::replication::machine::time::apart;
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Copies that are remembered; a search finds more.
-pub(crate) const REMEMBERED: usize = 16_384;
+pub(crate) const MAX_QUEUED: usize = 16_384;
 
 /// So often it is looked whether one is due.
-const SAMPLE_LOOK: Duration = Duration::from_mins(10);
+const SAMPLE_CHECK_INTERVAL: Duration = Duration::from_mins(10);
 
 /// When the next sample of each place is due.
 #[derive(Debug, Default)]
-pub(crate) struct Samples {
+pub(crate) struct SampleSchedule {
     pub(crate) next: HashMap<BackendId, Timestamp>,
-    looked: Option<Timestamp>,
+    checked_at: Option<Timestamp>,
 }
 
-impl Samples {
-    pub(crate) fn is_time(&mut self, now: Timestamp) -> bool {
-        let late = self.looked.is_none_or(|at| apart(at, now) >= SAMPLE_LOOK);
+impl SampleSchedule {
+    pub(crate) fn is_check_due(&mut self, now: Timestamp) -> bool {
+        let late = self.checked_at.is_none_or(|at| apart(at, now) >= SAMPLE_CHECK_INTERVAL);
         if late {
-            self.looked = Some(now);
+            self.checked_at = Some(now);
         }
         late
     }
@@ -31,7 +31,7 @@ impl Samples {
 
 /// Copies to be proven, bounded.
 #[derive(Debug, Default)]
-pub(crate) struct Proofs {
+pub(crate) struct VerificationQueue {
     pub(crate) due: VecDeque<(BackendId, Cid)>,
     known: HashSet<(BackendId, Cid)>,
     /// Some found no room.
@@ -41,13 +41,13 @@ pub(crate) struct Proofs {
     pub(crate) after: Option<Cid>,
 }
 
-impl Proofs {
+impl VerificationQueue {
     pub fn add(&mut self, id: &BackendId, root: &Cid) {
         let copy = (id.clone(), *root);
         if self.known.contains(&copy) {
             return;
         }
-        if self.due.len() >= REMEMBERED {
+        if self.due.len() >= MAX_QUEUED {
             self.overflowed = true;
             return;
         }

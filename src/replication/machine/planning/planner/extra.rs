@@ -1,10 +1,11 @@
 //! Plans the copies that are made although they add no failure domain.
 
-use super::{Job, Work};
+use super::PlanBuilder;
 use crate::replication::backend::status::BackendState;
+use crate::replication::machine::planning::job::Job;
 use crate::replication::policy::Strategy;
 
-impl Work<'_> {
+impl PlanBuilder<'_> {
     /// Copies to every backend with `complete=1`, unless the policy excludes it.
     pub(super) fn fill_complete(&mut self) {
         let places = self.moment.places;
