@@ -1,13 +1,14 @@
 //! Downloads whole contents into the local store.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-
-use parking_lot::Mutex;
+use std::thread::JoinHandle;
 
 use super::prefetch::DagPrefetcher;
 use crate::content::{ContentError, parse_node, walk_post_order};
 use crate::replication::error::ReplicationError;
 use crate::replication::shared::Shared;
+use crate::runtime::Worker;
 use crate::types::Cid;
 
 /// Contents that are brought here at a time by one worker: small ones are a round trip
@@ -15,29 +16,46 @@ use crate::types::Cid;
 const MAX_CONCURRENT_CONTENTS: usize = 8;
 
 /// Brings contents here, some at a time; in their order, how many blocks each has.
-pub(crate) fn fetch_each(shared: &Shared, roots: &[Cid]) -> Vec<Result<u64, ReplicationError>> {
-    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || {
-        while let Some((n, root)) = {
-            let n = next.fetch_add(1, Ordering::Relaxed);
-            roots.get(n).map(|root| (n, root))
-        } {
-            let result = fetch_all(shared, root);
-            results.lock().push((n, result));
+pub(crate) fn fetch_each(
+    shared: &Arc<Shared>,
+    roots: &[Cid],
+) -> Vec<Result<u64, ReplicationError>> {
+    let batch = Arc::new(Batch { roots: roots.to_vec(), next: AtomicUsize::new(0) });
+    let mut threads = Vec::new();
+    for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
+        let (batch, shared) = (Arc::clone(&batch), Arc::clone(shared));
+        match Worker::new("cairn-fetch").spawn(move || batch.fetch_remaining(&shared)) {
+            Ok(thread) => threads.push(thread),
+            Err(error) => tracing::warn!(%error, "contents are brought by fewer threads"),
         }
-    };
-    std::thread::scope(|scope| {
-        for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
-            let helper = std::thread::Builder::new().name("cairn-fetch".into());
-            if let Err(error) = helper.spawn_scoped(scope, work) {
-                tracing::warn!(%error, "contents are brought by fewer threads");
-            }
-        }
-        work();
-    });
-    let mut results = results.into_inner();
-    results.sort_by_key(|(n, _)| *n);
+    }
+    let mut results = batch.fetch_remaining(shared);
+    // Join all threads before propagating the panic of one.
+    let joined: Vec<_> = threads.into_iter().map(JoinHandle::join).collect();
+    for fetched in joined {
+        results.extend(fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+    }
+    results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// Contents that several threads download together.
+struct Batch {
+    roots: Vec<Cid>,
+    /// Index of the first root that no thread has taken.
+    next: AtomicUsize,
+}
+
+impl Batch {
+    /// Downloads roots until none is left. Returns each result with the index of its root.
+    fn fetch_remaining(&self, shared: &Shared) -> Vec<(usize, Result<u64, ReplicationError>)> {
+        let mut results = Vec::new();
+        loop {
+            let index = self.next.fetch_add(1, Ordering::Relaxed);
+            let Some(root) = self.roots.get(index) else { return results };
+            results.push((index, fetch_all(shared, root)));
+        }
+    }
 }
 
 /// Brings every block of a content into the local store, where it is durable then; how

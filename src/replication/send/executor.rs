@@ -91,7 +91,7 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
     Vec::new()
 }
 
-pub(super) fn work(shared: &Shared, slot: &Slot) {
+pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
     let (id, notifier) = (&slot.id, shared.workers.of(&slot.id));
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
         let tasks = next(shared, slot, &notifier);
@@ -263,7 +263,7 @@ pub(crate) fn confirm(
 }
 
 /// Reads the local copy back from the disk; what is not here is brought.
-fn verify_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let mut outcomes = Vec::new();
     for task in tasks {
         match verifier::verify_local_copy(shared, &[task.root]) {
@@ -285,7 +285,7 @@ fn verify_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 }
 
 /// Heals the local copy (after a recovery, or a lost disk).
-fn fetch_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
+fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut outcomes = Vec::new();
     for (root, result) in roots.iter().zip(fetch_each(shared, &roots)) {
@@ -307,7 +307,7 @@ fn fetch_local(shared: &Shared, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 struct Failure {
     reason: String,
     /// The place's own answer.
-    pub(super) place: Option<BackendError>,
+    place: Option<BackendError>,
     stopped: bool,
 }
 
