@@ -5,8 +5,7 @@ use std::fs;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::support::http_mount::{HttpMount, token};
-use crate::support::{World, wait_until};
+use crate::support::{HttpMount, World, token, wait_until};
 
 #[test]
 fn heal_applies_both_backend_and_path() {
