@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::config::ReplicationConfig;
 use crate::content::Link;
 use crate::metadata::{ContentRecord, CopyState, NewNode, SetAttributes};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
@@ -15,7 +14,7 @@ use crate::types::{BackendId, Cid, FileKind, printable};
 use crate::vfs::GraftContent;
 use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, split_path, vfs_failure};
-use crate::volume::workers::backend_gc::{interval_and_grace, report_pass};
+use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
 /// Rows of the metadata that one page of the trash looks at.
 const MAX_SCANNED_ROWS: usize = 10_000;
@@ -216,6 +215,8 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ReplicationConfig;
+    use crate::volume::workers::backend_gc::interval_and_grace;
 
     #[test]
     fn backends_are_collected_by_themselves_unless_the_user_says_otherwise() {

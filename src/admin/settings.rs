@@ -1,7 +1,6 @@
 //! `cairn config set`, and what the settings are to those who work by them.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -10,7 +9,6 @@ use crate::config::{Config, ConfigError, Upkeep};
 use crate::metadata::EventKind;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::replication::machine::MachineOptions;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
 
@@ -71,7 +69,10 @@ fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<Stri
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::replication::machine::MachineOptions;
 
     #[test]
     fn by_hand_nothing_is_given_up_read_back_or_sampled() {

@@ -10,7 +10,7 @@ use super::catalog::coverage::Coverage;
 use super::catalog::stats::{Stats, StatsDelta};
 use super::checkpoint::dirty_marks;
 use super::database::{CommitState, MARK_CACHE_SLOTS, Namespace};
-use super::engine::traits::{Engine, Transaction};
+use super::engine::traits::Engine;
 use super::error::MetadataError;
 use super::events::unsealed;
 use super::keys;

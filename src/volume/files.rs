@@ -3,10 +3,12 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
+use rustix::io::Errno;
+
 use super::handle::Volume;
 use crate::metadata::MetadataError;
 use crate::types::{Cid, FileKind, Ino, InvalidName, Name};
-use crate::vfs::{Errno, HandleId, OpenOptions, VfsError};
+use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 /// Bytes per read or write call, which is also the largest request of a mount.
 const CHUNK: usize = 1 << 20;
@@ -124,7 +126,11 @@ mod tests {
         for (path, errno) in
             [("a", Errno::ISDIR), ("missing/b", Errno::NOENT), ("a/../b", Errno::INVAL)]
         {
-            assert_eq!(volume.write_file(path, b"").unwrap_err().errno(), errno, "{path}");
+            assert_eq!(
+                volume.write_file(path, b"").unwrap_err().errno(),
+                VfsError::from(errno).errno(),
+                "{path}"
+            );
         }
         assert_eq!(volume.vfs.open_handles(), 0);
         volume.close().unwrap();

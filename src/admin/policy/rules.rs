@@ -13,7 +13,7 @@ use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
-use crate::volume::settings::{mount_rule, policy_fingerprint};
+use crate::volume::settings::policy_fingerprint;
 use crate::volume::{Volume, record_event};
 
 /// Paths that a refusal names.
@@ -307,6 +307,7 @@ fn names(text: &str, key: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volume::settings::mount_rule;
 
     #[test]
     fn of_a_mounts_options_only_those_about_copies_are_a_rule() {
