@@ -6,46 +6,38 @@
 //! in `wrap/` forwards every method. `conformance` is the suite that each
 //! implementation passes.
 
-mod bundle;
+mod capacity;
 pub(crate) mod check;
-mod cluster;
 pub mod conformance;
-mod counted;
-mod dir;
 mod error;
 mod exposure;
-mod found;
-mod kubo;
+mod http;
+mod ipfs;
+mod kinds;
+mod layout;
 mod leaves;
 mod marker;
-mod memory;
-mod object;
 pub(crate) mod open;
 mod operation;
 mod overlap;
-mod pack;
-pub mod peer;
-mod pinata;
-mod pinning;
 mod settings;
-mod sftp;
 mod spec;
-mod web;
 pub mod wrap;
 
-pub use self::cluster::ClusterBackend;
-pub use self::dir::{DirBackend, block_paths};
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::public_warning;
-pub use self::kubo::{KuboBackend, Publisher, Retriever};
+pub use self::kinds::cluster::ClusterBackend;
+pub use self::kinds::dir::{DirBackend, block_paths};
+pub use self::kinds::kubo::{KuboBackend, Publisher, Retriever};
+pub use self::kinds::memory::MemoryBackend;
+pub use self::kinds::peer;
+pub use self::kinds::pinning::PinningBackend;
+#[cfg(any(test, fuzzing))]
+pub use self::layout::pack::fuzz::fuzz_pack;
 pub use self::leaves::{Leaves, Source};
-pub use self::memory::MemoryBackend;
 pub use self::open::{InvalidBackendUrl, kind_of, open, open_in, publisher, retriever};
 pub use self::operation::Operation;
 pub use self::overlap::{overlaps, refuse_overlap};
-#[cfg(any(test, fuzzing))]
-pub use self::pack::fuzz::fuzz_pack;
-pub use self::pinning::PinningBackend;
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
 pub(crate) use self::spec::has_flag;

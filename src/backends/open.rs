@@ -5,23 +5,26 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::cluster::{ClusterBackend, ClusterSettings};
-use super::dir::{DirBackend, DirSettings, Folder};
+use super::Backend;
 use super::error::{BackendError, ErrorKind};
 use super::exposure::PUBLIC;
-use super::found::{Files, FoundBackend};
-use super::kubo::{self, Address, KUBO, KuboBackend, Publisher, Retriever};
-use super::object::{
-    self, AzureSettings, GoogleSettings, ObjectBackend, Objects, S3Settings, WebdavSettings,
+use super::http::client;
+use super::kinds::cluster::{ClusterBackend, ClusterSettings};
+use super::kinds::dir::{DirBackend, DirSettings, Folder};
+use super::kinds::kubo::{Address, KUBO, KuboBackend, Publisher, Retriever};
+use super::kinds::object::{
+    AzureSettings, GoogleSettings, ObjectBackend, Objects, S3Settings, WebdavSettings,
 };
-use super::pack::{self, Form, PACK_SIZE, PackBackend};
-use super::peer::{self, PeerBackend};
-use super::pinata::{self, PinataSettings};
-use super::pinning::{PinningBackend, PinningSettings};
+use super::kinds::peer::PeerBackend;
+use super::kinds::pinata::PinataSettings;
+use super::kinds::pinning::{PinningBackend, PinningSettings};
+use super::kinds::sftp::{SftpBackend, SftpSettings};
+use super::kinds::{kubo, object, peer, pinata, sftp};
+use super::layout::as_is::{Files, FoundBackend};
+use super::layout::pack;
+use super::layout::pack::{Form, PACK_SIZE, PackBackend};
 use super::settings::{PlaceOptions, PlaceSettings, flag, is_name};
-use super::sftp::{self, SftpBackend, SftpSettings};
 use super::spec::BackendSpec;
-use super::{Backend, web};
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
 
@@ -399,7 +402,7 @@ fn settings(
                 let taken = place.set(other, &value).or_else(|| kind.set(other, &value));
                 let refused = || {
                     Err(if is_secret_name(other) && SecretSource::parse(&value).is_none() {
-                        web::no_place_for_secrets(kind.gives())
+                        client::no_place_for_secrets(kind.gives())
                     } else {
                         kind.unknown(other)
                     })

@@ -42,7 +42,7 @@ impl Around for CredentialCheck {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::memory::MemoryBackend;
+    use crate::backends::kinds::memory::MemoryBackend;
     use crate::backends::wrap::Wrapped;
     use crate::types::Block;
 

@@ -8,18 +8,18 @@ mod credentials;
 mod fault;
 mod limit;
 mod metered;
+mod read_only;
 mod retry;
 mod spending;
-mod switch;
 mod timeout;
 
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub(crate) use self::limit::Rate;
 pub use self::metered::{Metered, OperationStats};
+pub use self::read_only::ReadOnly;
 pub use self::retry::Retry;
 pub use self::spending::{Meter, Spending};
-pub use self::switch::ReadOnly;
 pub use self::timeout::Timeout;
 
 use std::ops::Range;

@@ -66,7 +66,7 @@ impl Around for Spending {
 mod tests {
     use super::*;
     use crate::backends::Backend;
-    use crate::backends::memory::MemoryBackend;
+    use crate::backends::kinds::memory::MemoryBackend;
     use crate::backends::wrap::Wrapped;
     use crate::types::Block;
 

@@ -1,0 +1,6 @@
+//! HTTP plumbing that the backend kinds share: the client, server addresses, API calls and error
+//! mapping.
+
+pub(super) mod address;
+pub(super) mod client;
+pub(super) mod rpc;

@@ -1,0 +1,137 @@
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::sync::{Semaphore, mpsc};
+
+use super::{THREADS, errno, run};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::as_is::{Each, Files};
+
+/// Files that a listing is ahead of who takes them.
+const AHEAD: usize = 1024;
+
+/// A folder whose files are others'.
+pub(crate) struct Folder {
+    root: Arc<PathBuf>,
+    domain: String,
+    threads: Arc<Semaphore>,
+}
+
+impl Folder {
+    /// # Errors
+    /// By errno, when there is no such folder.
+    pub fn open(root: PathBuf) -> Result<Self, BackendError> {
+        let found = std::fs::metadata(&root).and_then(|found| {
+            let is_folder = found.is_dir();
+            if is_folder { Ok(found.dev()) } else { Err(rustix::io::Errno::NOTDIR.into()) }
+        });
+        let device = found.map_err(|e| errno::explain(&root, "read", errno::errno_of(&e)))?;
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let domain = format!("device:{major}:{minor}");
+        Ok(Self { root: Arc::new(root), domain, threads: Arc::new(Semaphore::new(THREADS)) })
+    }
+}
+
+/// `None` when there is no such file.
+fn absent_or<T>(
+    root: &Path,
+    path: &str,
+    result: std::io::Result<T>,
+) -> Result<Option<T>, BackendError> {
+    use std::io::ErrorKind::{NotADirectory, NotFound, UnexpectedEof};
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory | UnexpectedEof) => Ok(None),
+        Err(error) => Err(errno::explain(&root.join(path), "read", errno::errno_of(&error))),
+    }
+}
+
+/// Walks a folder; links to folders are not followed, as they may lead in circles.
+fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<(), BackendError> {
+    let mut folders = vec![root.to_owned()];
+    while let Some(folder) = folders.pop() {
+        let fail = |e: std::io::Error| errno::explain(&folder, "list", errno::errno_of(&e));
+        for entry in std::fs::read_dir(&folder).map_err(fail)? {
+            let entry = entry.map_err(fail)?;
+            let path = entry.path();
+            if entry.file_type().map_err(fail)?.is_dir() {
+                folders.push(path);
+                continue;
+            }
+            // One that is gone meanwhile, and a link to nothing.
+            let Ok(about) = std::fs::metadata(&path) else { continue };
+            let name = path.strip_prefix(root).ok().and_then(Path::to_str);
+            if let (true, Some(name)) = (about.is_file(), name)
+                && found.blocking_send((name.to_owned(), about.len())).is_err()
+            {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl Files for Folder {
+    fn kind(&self) -> &'static str {
+        "dir"
+    }
+
+    fn location(&self) -> String {
+        self.root.display().to_string()
+    }
+
+    fn domain(&self) -> String {
+        self.domain.clone()
+    }
+
+    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+        let (sender, mut found) = mpsc::channel(AHEAD);
+        let walked = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
+        let taken = async {
+            while let Some((path, len)) = found.recv().await {
+                each(path, len)?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(walked, taken).map(drop)
+    }
+
+    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
+        let path = path.to_owned();
+        let ask = move |root: &PathBuf| {
+            let found = std::fs::metadata(root.join(&path)).map(|found| found.len());
+            absent_or(root, &path, found)
+        };
+        run(&self.threads, &self.root, ask).await
+    }
+
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        let path = path.to_owned();
+        let read = move |root: &PathBuf| {
+            let mut data = vec![0; (range.end - range.start) as usize];
+            let read = File::open(root.join(&path))
+                .and_then(|file| file.read_exact_at(&mut data, range.start));
+            Ok(absent_or(root, &path, read)?.map(|()| data.into()))
+        };
+        run(&self.threads, &self.root, read).await
+    }
+
+    async fn check(&self) -> Result<(), BackendError> {
+        let look = |root: &PathBuf| {
+            let fail = |e: std::io::Error| errno::explain(root, "list", errno::errno_of(&e));
+            let any = std::fs::read_dir(root).map_err(fail)?.next().is_some();
+            let empty = || {
+                let text = format!("{} is empty: is the disk mounted?", root.display());
+                BackendError::new(ErrorKind::Unavailable, text)
+            };
+            if any { Ok(()) } else { Err(empty()) }
+        };
+        run(&self.threads, &self.root, look).await
+    }
+}

@@ -1,0 +1,75 @@
+//! Refuses to create a backend on a filesystem that could not keep what it acknowledges.
+//!
+//! A backend needs `fsync` of files, and a `rename` that replaces its target. It does without hard
+//! links, locks, modes and `fsync` of directories.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::io::Errno;
+use uuid::Uuid;
+
+use super::errno::{errno_of, explain};
+use super::root::flush;
+use crate::backends::error::{BackendError, ErrorKind};
+
+/// Tries the needed calls in `tmp`, the folder for temporary files of the backend at `path`.
+pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {
+    let names = [(); 2].map(|()| Uuid::new_v4().simple().to_string());
+    let result = try_calls(path, tmp, &names);
+    for name in &names {
+        if let Err(errno) = rustix::fs::unlinkat(tmp, name, AtFlags::empty()) {
+            tracing::trace!(name, %errno, "a test file was not removed");
+        }
+    }
+    result
+}
+
+fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), BackendError> {
+    let fail = |errno| explain(path, "make a backend in", errno);
+    let refuse = |reason: &str, hint: &str| {
+        let message = format!("cannot make a backend in {}: {reason}; {hint}", path.display());
+        Err(BackendError::new(ErrorKind::Unsupported, message))
+    };
+    let other = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
+    let on_rclone = is_rclone(tmp);
+    for name in names {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let fd = rustix::fs::openat(tmp, name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
+        let mut file = File::from(fd);
+        file.write_all(b"test").map_err(|error| fail(errno_of(&error)))?;
+        // rclone can resize a file only in its write cache, whose uploads no call waits for.
+        if on_rclone && file.set_len(8).is_ok() {
+            return refuse(
+                "rclone caches writes there, and acknowledges fsync before it uploads",
+                "mount it with --vfs-cache-mode off",
+            );
+        }
+        match rustix::fs::fsync(&file) {
+            Err(errno @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS)) => {
+                return refuse(&format!("its filesystem does not support fsync: {errno}"), other);
+            }
+            result => result.and_then(|()| flush(&file)).map_err(fail)?,
+        }
+    }
+    match rustix::fs::renameat(tmp, &names[0], tmp, &names[1]) {
+        // Another process that opens the backend has cleared `tmp`.
+        Ok(()) | Err(Errno::NOENT) => Ok(()),
+        Err(errno @ (Errno::EXIST | Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS)) => {
+            refuse(&format!("its filesystem cannot replace a file by rename: {errno}"), other)
+        }
+        Err(errno) => Err(fail(errno)),
+    }
+}
+
+fn is_rclone(dir: &OwnedFd) -> bool {
+    let Ok(stat) = rustix::fs::fstat(dir) else { return false };
+    let device = format!("{}:{}", rustix::fs::major(stat.st_dev), rustix::fs::minor(stat.st_dev));
+    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    String::from_utf8_lossy(&table).lines().any(|line| {
+        line.split(' ').nth(2) == Some(device.as_str()) && line.contains(" - fuse.rclone ")
+    })
+}

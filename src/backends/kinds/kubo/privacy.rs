@@ -1,0 +1,83 @@
+//! Finds out whether a Kubo node keeps its blocks from other machines.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::backends::error::BackendError;
+use crate::backends::exposure;
+use crate::backends::http::rpc::Rpc;
+
+/// A slow answer must not fail the opening or the probe that this check is part of.
+const DEADLINE: Duration = Duration::from_secs(2);
+
+/// Checks the node and records the result. A node that refuses to tell counts as public.
+pub(crate) async fn check(rpc: &Rpc) {
+    let Ok(answer) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
+        tracing::debug!("the privacy check timed out; its last result stands");
+        return;
+    };
+    let is_private = answer.unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot tell whether the Kubo node is private");
+        false
+    });
+    exposure::record(rpc.at(), is_private);
+}
+
+async fn ask(rpc: &Rpc) -> Result<bool, BackendError> {
+    let config: Value = rpc.ask("config/show", &[]).await?;
+    if !has_local_gateway(&config) {
+        return Ok(false);
+    }
+    if is_silent(&config) {
+        return Ok(true);
+    }
+    let system: Value = rpc.ask("diag/sys", &[]).await?;
+    Ok(system["net"]["online"] == false)
+}
+
+/// Whether it neither serves nor announces blocks. Without routing alone, it would still serve
+/// every peer that connects.
+fn is_silent(config: &Value) -> bool {
+    let bitswap = &config["Bitswap"];
+    let serves = bitswap["ServerEnabled"] != false && bitswap["Libp2pEnabled"] != false;
+    let announces = config["Provide"]["Enabled"] != false && config["Routing"]["Type"] != "none";
+    !serves && !announces && config["Experimental"]["GatewayOverLibp2p"] != true
+}
+
+/// Whether its HTTP gateway, which serves any block by CID, is for its own machine only.
+fn has_local_gateway(config: &Value) -> bool {
+    let is_local = |address: &Value| {
+        let address = address.as_str().unwrap_or("?");
+        address.is_empty()
+            || ["/ip4/127.", "/ip6/::1/", "/unix/"].iter().any(|start| address.starts_with(start))
+    };
+    match &config["Addresses"]["Gateway"] {
+        Value::Null => true,
+        Value::Array(addresses) => addresses.iter().all(is_local),
+        address => is_local(address),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_node_neither_serves_nor_announces() {
+        let (bitswap, provide) = (json!({ "ServerEnabled": false }), json!({ "Enabled": false }));
+        assert!(is_silent(&json!({ "Bitswap": bitswap, "Provide": provide })));
+        assert!(!is_silent(&json!({})));
+        assert!(!is_silent(&json!({ "Bitswap": bitswap })));
+        assert!(!is_silent(&json!({ "Provide": provide, "Routing": { "Type": "none" } })));
+    }
+
+    #[test]
+    fn a_gateway_for_other_machines_is_not_local() {
+        let local = |gateway| has_local_gateway(&json!({ "Addresses": { "Gateway": gateway } }));
+        assert!(local(json!("/ip4/127.0.0.1/tcp/8080")) && local(json!([])));
+        assert!(!local(json!(["/ip6/::1/tcp/8080", "/ip4/0.0.0.0/tcp/8080"])));
+    }
+}

@@ -1,0 +1,350 @@
+//! Which pin keeps which blocks, where one keeps many.
+//!
+//! What Kubo has pinned is the truth: its list of pins says which inventories there are, and
+//! they say which blocks. An index of them, a cache in the volume's folder, spares asking.
+//! Before a block counts as held, its inventory's pin is asked for, and its bytes are read:
+//! one that is lost keeps nothing. A pin whose answer did not come may be there all the same:
+//! then all pins are read before the next question.
+//!
+//! A block that is deleted leaves its inventory: one without it is pinned in the place of the
+//! old one (`pin/update`), which Kubo refuses when the old one is not pinned any more; then
+//! somebody else was first, and what is there now is read again. Kubo may collect the new
+//! inventory in the moment before that; the update fails then, and is tried again.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use futures_util::stream::{StreamExt, TryStreamExt, iter};
+use tokio::sync::Mutex;
+use uuid::Uuid;
+
+use super::KuboBackend;
+use super::inventory::{self, Row};
+use super::store::AT_ONCE;
+use crate::backends::ListPage;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::ipfs::listing::{Named, Pinned};
+use crate::backends::layout::pack::{Index, label};
+use crate::types::{Block, Cid, cid};
+
+/// How often a change is tried that others come before.
+const TRIES: usize = 8;
+
+/// What is known of a folder's inventories, by the CIDs of their holders.
+pub(crate) struct Together {
+    index: Index,
+    place: Uuid,
+    /// When Kubo's pins were last asked for. Held by who reads them, or changes inventories.
+    asked: Mutex<Option<Instant>>,
+    /// Counts what may have changed without our knowing it.
+    doubts: AtomicU64,
+    /// How many of these were there when the pins were last read.
+    settled: AtomicU64,
+}
+
+/// A change at Kubo; a doubt, unless it is known how it ended.
+pub(crate) struct Change<'t>(Option<&'t AtomicU64>);
+
+impl Change<'_> {
+    pub fn ended(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        if let Some(doubts) = self.0 {
+            doubts.fetch_add(1, Ordering::AcqRel);
+        }
+    }
+}
+
+fn local(error: &std::io::Error) -> BackendError {
+    BackendError::new(ErrorKind::Other, format!("the index of what Kubo holds: {error}"))
+}
+
+/// What the index calls an inventory is the CID of its holder.
+fn holder(key: &str) -> Result<Cid, BackendError> {
+    key.parse().map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is no CID")))
+}
+
+impl Together {
+    /// Of a folder. `dir`: where the index is kept.
+    ///
+    /// # Errors
+    /// `Other` when there is no room for an index.
+    pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self, BackendError> {
+        let hash = cid::sha256(format!("cairn inventories {folder}").as_bytes());
+        let mut place = [0; 16];
+        place.copy_from_slice(&hash[..16]);
+        let place = Uuid::from_bytes(place);
+        let index = Index::open(dir, place).map_err(|error| local(&error))?;
+        let (doubts, settled) = (AtomicU64::new(1), AtomicU64::new(0));
+        Ok(Self { index, place, asked: Mutex::default(), doubts, settled })
+    }
+
+    /// Begins a change.
+    pub fn change(&self) -> Change<'_> {
+        Change(Some(&self.doubts))
+    }
+
+    /// Whether something may be pinned that is not known here.
+    pub fn is_unsure(&self) -> bool {
+        self.settled.load(Ordering::Acquire) != self.doubts.load(Ordering::Acquire)
+    }
+
+    /// Takes in an inventory that is pinned.
+    pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<(), BackendError> {
+        let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
+        let bytes = rows.iter().map(|(_, len)| len).sum();
+        let rows = rows.iter().map(row).collect();
+        let label = label::Label { backend: self.place, created: 0, rows, end: 0 };
+        self.index.add(&holder.to_string(), bytes, &label).map_err(|error| local(&error))
+    }
+
+    /// The inventories that have a block of this length; of any without one.
+    fn of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>, BackendError> {
+        let all = self.index.find_all(id).map_err(|error| local(&error))?;
+        let all = all.into_iter().map(|at| (at.pack, u64::from(at.len)));
+        Ok(all.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
+    }
+
+    /// Whether one has it, as far as is known here.
+    pub fn has(&self, id: &Cid) -> Result<bool, BackendError> {
+        self.of(id, None).map(|all| !all.is_empty())
+    }
+
+    /// Blocks after one (an empty cursor: from the first), in the order of their digests.
+    pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
+        let refuse = |_| {
+            let message = format!("`{}` is not where a page ends", after.escape_debug());
+            BackendError::new(ErrorKind::Invalid, message)
+        };
+        let after: Option<Cid> =
+            if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };
+        let blocks = self.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
+        let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
+        Ok(ListPage { blocks, next })
+    }
+}
+
+impl KuboBackend {
+    /// Asks Kubo which inventories are pinned, unless somebody asked since this was called.
+    pub(crate) async fn refresh(&self) -> Result<(), BackendError> {
+        let since = Instant::now();
+        let mut asked = self.together.asked.lock().await;
+        if asked.is_some_and(|asked| asked >= since) {
+            return Ok(());
+        }
+        self.read_pins(&mut asked).await
+    }
+
+    async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<(), BackendError> {
+        let together = &self.together;
+        let (now, doubts) = (Instant::now(), together.doubts.load(Ordering::Acquire));
+        // What is pinned from now on is in the index, and may not be in the answer.
+        let known = together.index.packs();
+        let mut gone: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
+        let (mut pins, mut new) = (self.pins().await?, Vec::new());
+        while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
+            let key = holder.to_string();
+            if !gone.remove(&key) && !together.index.is_known(&key) {
+                new.push((holder, id));
+            }
+        }
+        let take = |(holder, id): (Cid, Cid)| async move {
+            match self.inventory(&id).await? {
+                Some(rows) => together.add(&holder, &rows),
+                None => Ok::<(), BackendError>(()),
+            }
+        };
+        let takes: Vec<_> = new.into_iter().map(take).collect();
+        iter(takes).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+        together.index.forget(gone.iter().map(String::as_str));
+        if let Err(error) = together.index.keep() {
+            tracing::warn!(%error, "an index of what Kubo holds is not kept");
+        }
+        *asked = Some(now);
+        together.settled.store(doubts, Ordering::Release);
+        Ok(())
+    }
+
+    /// What an inventory lists; `None` when it is lost or damaged.
+    async fn inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>, BackendError> {
+        let read = match self.rpc.bytes(id).await {
+            Ok(bytes) => inventory::decode(id, &bytes),
+            Err(error) => Err(error),
+        };
+        match read {
+            Ok(rows) => Ok(Some(rows)),
+            Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
+                tracing::warn!(
+                    %error, inventory = %id,
+                    "Kubo lost a list of blocks that it keeps for us: they are sent again; when \
+                     no copy is missing there, end the pin that `ipfs pin ls` shows for it"
+                );
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn is_whole(&self, key: &str) -> Result<bool, BackendError> {
+        let holder = holder(key)?;
+        let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
+        Ok(self.is_held(&holder).await? && self.inventory(&id).await?.is_some())
+    }
+
+    /// Those of these blocks, which lie at Kubo, that a pin of ours keeps. `surely`: what
+    /// others pinned counts, too.
+    pub(crate) async fn held(
+        &self,
+        blocks: &[Row],
+        surely: bool,
+    ) -> Result<HashSet<Cid>, BackendError> {
+        if blocks.is_empty() {
+            return Ok(HashSet::new());
+        }
+        if self.together.is_unsure() {
+            self.refresh().await?;
+        }
+        let mut held = self.held_together(blocks).await?;
+        let others = blocks.iter().filter(|(id, _)| !held.contains(id));
+        let asks: Vec<_> = others
+            .map(|(id, len)| async move {
+                let is_held = self.is_held(&self.holders.of(id, *len)?).await?;
+                Ok::<_, BackendError>(is_held.then_some(*id))
+            })
+            .collect();
+        let alone: Vec<Option<Cid>> = iter(asks).buffered(AT_ONCE).try_collect().await?;
+        held.extend(alone.into_iter().flatten());
+        if surely && blocks.iter().any(|(id, _)| !held.contains(id)) {
+            self.refresh().await?;
+            held.extend(self.held_together(blocks).await?);
+        }
+        Ok(held)
+    }
+
+    async fn held_together(&self, blocks: &[Row]) -> Result<HashSet<Cid>, BackendError> {
+        // Each turn but the last forgets an inventory.
+        loop {
+            let (mut held, mut keys) = (HashSet::new(), BTreeSet::new());
+            for (id, len) in blocks {
+                for (key, _) in self.together.of(id, Some(*len))? {
+                    held.insert(*id);
+                    keys.insert(key);
+                }
+            }
+            let asks: Vec<_> = keys
+                .iter()
+                .map(|key| async move { Ok::<_, BackendError>((self.is_whole(key).await?, key)) })
+                .collect();
+            let found: Vec<(bool, &String)> = iter(asks).buffered(AT_ONCE).try_collect().await?;
+            let gone: Vec<&str> =
+                found.iter().filter(|(whole, _)| !whole).map(|(_, key)| key.as_str()).collect();
+            if gone.is_empty() {
+                return Ok(held);
+            }
+            self.together.index.forget(gone);
+        }
+    }
+
+    /// Takes blocks out of all inventories that have them. Comes back with the lengths of
+    /// those that were in one.
+    pub(crate) async fn take_out(
+        &self,
+        cids: &HashSet<Cid>,
+    ) -> Result<HashMap<Cid, u64>, BackendError> {
+        let (together, mut lengths) = (&self.together, HashMap::new());
+        let mut asked = together.asked.lock().await;
+        for _ in 0..TRIES {
+            if together.is_unsure() {
+                self.read_pins(&mut asked).await?;
+            }
+            let mut keys = BTreeSet::new();
+            for id in cids {
+                for (key, len) in together.of(id, None)? {
+                    lengths.insert(*id, len);
+                    keys.insert(key);
+                }
+            }
+            if keys.is_empty() {
+                return Ok(lengths);
+            }
+            let keys: Vec<String> = keys.into_iter().collect();
+            for part in keys.chunks(AT_ONCE) {
+                self.shrink(part, cids).await?;
+            }
+        }
+        let message = format!("{} is changed by others again and again", self.rpc.at());
+        Err(BackendError::new(ErrorKind::Other, message))
+    }
+
+    /// Pins inventories without these blocks in the place of some.
+    async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<(), BackendError> {
+        let change = self.together.change();
+        let reads: Vec<_> = keys.iter().map(|key| self.without(key, cids)).collect();
+        let changes: Vec<Option<Smaller>> = iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let changes: Vec<Smaller> = changes.into_iter().flatten().collect();
+        self.store_inventories(&changes).await?;
+        let ends: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
+        let ends: Vec<bool> = iter(ends).buffered(AT_ONCE).try_collect().await?;
+        self.together.index.forget(keys.iter().map(String::as_str));
+        for (smaller, _) in changes.iter().zip(&ends).filter(|(_, replaced)| **replaced) {
+            if let Some((holder, _)) = &smaller.new {
+                self.together.add(holder, &smaller.rows)?;
+            }
+        }
+        // Somebody else was first with one: what is there now is asked for.
+        if ends.into_iter().all(|replaced| replaced) {
+            change.ended();
+        }
+        Ok(())
+    }
+
+    /// `None` for an inventory that is lost.
+    async fn without(
+        &self,
+        key: &str,
+        cids: &HashSet<Cid>,
+    ) -> Result<Option<Smaller>, BackendError> {
+        let old = holder(key)?;
+        let Some(id) = self.holders.inventory_of(&old) else { return Ok(None) };
+        let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };
+        rows.retain(|(id, _)| !cids.contains(id));
+        let new = if rows.is_empty() { None } else { Some(self.inventory_of(&rows)?) };
+        Ok(Some(Smaller { old, new, rows }))
+    }
+
+    /// An inventory, and what is pinned for it.
+    pub(crate) fn inventory_of(&self, rows: &[Row]) -> Result<(Cid, Block), BackendError> {
+        let block = inventory::encode(Uuid::new_v4(), rows)?;
+        let holder = self.holders.of_inventory(&block.cid, rows.len() as u64);
+        let refuse = || BackendError::new(ErrorKind::Other, "an inventory has no holder");
+        Ok((holder.ok_or_else(refuse)?, block))
+    }
+
+    async fn store_inventories(&self, changes: &[Smaller]) -> Result<(), BackendError> {
+        let new: Vec<&Block> =
+            changes.iter().filter_map(|change| change.new.as_ref()).map(|(_, new)| new).collect();
+        self.import_unpinned(&new).await
+    }
+
+    /// False when the old one was not pinned any more.
+    async fn replace(&self, change: &Smaller) -> Result<bool, BackendError> {
+        match &change.new {
+            Some((new, _)) => self.move_pin(&change.old, new).await,
+            None => self.unpin(&change.old).await,
+        }
+    }
+}
+
+/// An inventory that loses blocks.
+struct Smaller {
+    old: Cid,
+    /// What is pinned instead, and its inventory, unless nothing is left.
+    new: Option<(Cid, Block)>,
+    rows: Vec<Row>,
+}

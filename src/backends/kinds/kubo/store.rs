@@ -1,0 +1,330 @@
+//! Blocks: put, looked for, deleted.
+//!
+//! A block is there when Kubo has its bytes *and* our holder is pinned: bytes that
+//! nothing of ours holds may be gone after the next collection.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{StreamExt, TryStreamExt, iter};
+use serde::Deserialize;
+
+use super::KuboBackend;
+use super::error::{is_absent, is_not_pinned, of_message};
+use super::inventory::{self, Row};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::rpc::Answer;
+use crate::backends::ipfs::car::form;
+use crate::backends::ipfs::holder::raw;
+use crate::backends::ipfs::listing::{Named, Pinned};
+use crate::backends::{Presence, check};
+use crate::content::parse_node;
+use crate::types::{Block, Cid, cid};
+
+/// Small requests at the same time.
+pub(crate) const AT_ONCE: usize = 16;
+/// Kubo is not asked again for so long for what it did not have.
+const ABSENT_FOR: Duration = Duration::from_mins(1);
+
+/// A line of the answer to `dag/import`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Imported {
+    root: Option<Root>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Root {
+    cid: Link,
+    #[serde(default)]
+    pin_error_msg: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Link {
+    #[serde(rename = "/")]
+    pub text: String,
+}
+
+/// Blocks in generations: each links to none of its own generation or a later one. Raw
+/// blocks, which link to nothing, are the first.
+pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
+    let mut of: HashMap<Cid, usize> = HashMap::new();
+    let mut all: Vec<Vec<&Block>> = Vec::new();
+    for block in blocks {
+        let id = raw(&block.cid);
+        let number = if block.cid.codec() == cid::RAW {
+            0
+        } else {
+            let children = parse_node(&block.cid, &block.data).map(|node| node.children());
+            match children {
+                Ok(children) => children
+                    .iter()
+                    .filter_map(|child| of.get(&raw(child)))
+                    .map(|number| number + 1)
+                    .max()
+                    .unwrap_or(1)
+                    .max(1),
+                // What it links to is not known: after all before it.
+                Err(_) => all.len().max(1),
+            }
+        };
+        of.entry(id).and_modify(|known| *known = number.max(*known)).or_insert(number);
+        if all.len() <= number {
+            all.resize_with(number + 1, Vec::new);
+        }
+        all[number].push(block);
+    }
+    all
+}
+
+/// Reads the answer to an import until it said that all of these are pinned.
+pub(crate) async fn all_pinned(
+    at: &str,
+    mut answer: Answer,
+    holders: &[Cid],
+) -> Result<(), BackendError> {
+    let mut waited: HashSet<Cid> = holders.iter().copied().collect();
+    while let Some(line) = answer.line::<Imported>().await? {
+        let Some(root) = line.root else { continue };
+        if !root.pin_error_msg.is_empty() {
+            let error = of_message(at, &root.pin_error_msg);
+            // A block that is not there at once after it was written is no `NotFound`.
+            let kind = if is_absent(&error) { ErrorKind::Other } else { error.kind };
+            let message = format!("{} (a block was not pinned)", error.message);
+            return Err(BackendError::new(kind, message));
+        }
+        if let Ok(id) = root.cid.text.parse::<Cid>() {
+            waited.remove(&id);
+        }
+    }
+    if waited.is_empty() {
+        return Ok(());
+    }
+    let message = format!("{at} did not say that {} pins are made", waited.len());
+    Err(BackendError::new(ErrorKind::Other, message))
+}
+
+impl KuboBackend {
+    pub(crate) async fn is_held(&self, holder: &Cid) -> Result<bool, BackendError> {
+        let argument = holder.to_string();
+        let arguments = [("arg", argument.as_str()), ("type", "recursive")];
+        match self.rpc.send("pin/ls", &arguments, None).await {
+            Ok(answer) => answer.whole(1 << 16).await.map(|_| true),
+            Err(error) if is_not_pinned(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether bytes of this name lie there, held or not.
+    async fn lies(&self, id: &Cid) -> Result<Presence, BackendError> {
+        let says_nothing =
+            |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
+        let mut found = self.rpc.length(id).await;
+        if found.as_ref().is_err_and(says_nothing) {
+            // An answer that broke off comes whole the second time.
+            found = self.rpc.length(id).await;
+        }
+        match found {
+            Ok(found) => Ok(found.map_or(Presence::Absent, Presence::Present)),
+            // It lies there, and wrong: whoever reads it is told.
+            Err(error) if says_nothing(&error) => {
+                tracing::debug!(%error, %id, "presence is unknown");
+                Ok(Presence::Unknown)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) async fn look(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        let looks: Vec<_> = cids.iter().map(|id| self.lies(id)).collect();
+        let found: Vec<Presence> = iter(looks).buffered(AT_ONCE).try_collect().await?;
+        let there = cids.iter().zip(&found).filter_map(|(id, found)| match found {
+            Presence::Present(len) => Some((*id, *len)),
+            Presence::Absent | Presence::Unknown => None,
+        });
+        let held = self.held(&there.collect::<Vec<_>>(), true).await?;
+        let answer = |(id, found): (&Cid, Presence)| match found {
+            Presence::Present(_) if !held.contains(id) => Presence::Absent,
+            found => found,
+        };
+        for (id, _) in cids.iter().zip(&found).filter(|(_, found)| **found == Presence::Absent) {
+            self.absent.insert(*id, Instant::now());
+        }
+        Ok(cids.iter().zip(found).map(answer).collect())
+    }
+
+    /// Stores blocks. `dag/import` and not `block/put`: one request a batch; Kubo hashes
+    /// each block, and takes one lock of its collector from before the first byte until
+    /// the last holder is pinned, so there is no moment at which a block is there and may
+    /// be collected. It pins in any order, so nodes go after what they link to is pinned.
+    pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
+        blocks.iter().try_for_each(check::block)?;
+        for generation in generations(blocks) {
+            let due = self.due(generation).await?;
+            if !due.is_empty() {
+                let bytes = due.iter().map(|block| block.data.len() as u64).sum();
+                self.refuse_beyond_capacity(bytes).await?;
+                self.import(&due).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Those that are not there, with nothing wrong in their places. A pin is not made again:
+    /// Kubo takes the old one away first, and a crash in between would leave what others count
+    /// on without one.
+    async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>, BackendError> {
+        let mut seen = HashSet::new();
+        blocks.retain(|block| seen.insert(block.cid));
+        // One by itself has a pin by its name, which is not to be made twice.
+        let is_alone = blocks.len() == 1;
+        let look = |block: &&Block| {
+            let (id, known) = (block.cid, self.absent.remove(&block.cid));
+            let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_FOR);
+            async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
+        };
+        let looks: Vec<_> = blocks.iter().map(look).collect();
+        let looks = iter(looks).buffered(AT_ONCE).map(|found| match found {
+            Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
+            found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
+        });
+        let lies: Vec<Presence> = looks.try_collect().await?;
+        let whole = blocks.iter().zip(&lies).filter_map(|(block, lies)| {
+            let len = block.data.len() as u64;
+            (*lies == Presence::Present(len)).then_some((block.cid, len))
+        });
+        let held = self.held(&whole.collect::<Vec<_>>(), false).await?;
+        let due: Vec<_> = blocks
+            .into_iter()
+            .zip(lies)
+            .filter(|(block, _)| !held.contains(&block.cid))
+            .map(|(block, lies)| async move {
+                if lies != Presence::Absent {
+                    // Bytes that others brought, or that we gave up.
+                    self.rpc.make_way_for(block).await?;
+                }
+                Ok::<_, BackendError>(block)
+            })
+            .collect();
+        iter(due).buffered(AT_ONCE).try_collect().await
+    }
+
+    /// One pin keeps many: it costs as much as a few small blocks.
+    async fn import(&self, blocks: &[&Block]) -> Result<(), BackendError> {
+        let (mut holders, mut inventories) = (Vec::new(), Vec::new());
+        for part in blocks.chunks(inventory::MOST) {
+            let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
+            if let [(id, len)] = rows.as_slice() {
+                holders.push(self.holders.of(id, *len)?);
+                continue;
+            }
+            let (holder, inventory) = self.inventory_of(&rows)?;
+            holders.push(holder);
+            inventories.push((holder, rows, inventory));
+        }
+        let lists = inventories.iter().map(|(_, _, inventory)| inventory);
+        let all: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
+        let change = self.together.change();
+        self.import_pinned(&holders, &all).await?;
+        for (holder, rows, _) in &inventories {
+            self.together.add(holder, rows)?;
+        }
+        change.ended();
+        Ok(())
+    }
+
+    /// Stores blocks, and pins what keeps them.
+    async fn import_pinned(&self, holders: &[Cid], blocks: &[&Block]) -> Result<(), BackendError> {
+        let arguments = [
+            ("pin-roots", "true"),
+            ("stats", "false"),
+            ("fast-provide-root", "false"),
+            ("fast-provide-dag", "false"),
+        ];
+        let body = form(holders, blocks)
+            .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+        let answer = self.rpc.send("dag/import", &arguments, Some(body)).await?;
+        all_pinned(self.rpc.at(), answer, holders).await
+    }
+
+    /// Ends the pins of blocks: Kubo's own collection takes their bytes, unless something
+    /// else of its user's needs them. Not `block/rm`: that looks at pins under this very
+    /// CID, and not at all at files of MFS.
+    pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
+        let cids: HashSet<Cid> = cids.iter().copied().collect();
+        let lengths = self.take_out(&cids).await?;
+        let ends: Vec<_> = cids.iter().map(|id| self.let_go(id, lengths.get(id))).collect();
+        let left: Vec<Option<Cid>> = iter(ends).buffered(AT_ONCE).try_collect().await?;
+        let left: HashSet<Cid> = left.into_iter().flatten().collect();
+        if left.is_empty() {
+            return Ok(());
+        }
+        // Bytes that are gone or wrong do not tell the length, so their pins are looked for.
+        let mut pins = self.pins().await?;
+        while let Some((holder, id, _)) = pins.next(&self.holders).await? {
+            if left.contains(&id) {
+                self.unpin(&holder).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the pin that a block has for itself; comes back with its CID when that has to be
+    /// looked for. `len`: it was in an inventory, with this length.
+    async fn let_go(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>, BackendError> {
+        if let Some(len) = len {
+            return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
+        }
+        let len = match self.rpc.length(id).await {
+            Ok(Some(len)) => len,
+            Ok(None) => return Ok(Some(*id)),
+            Err(error) if error.kind == ErrorKind::Corrupt => return Ok(Some(*id)),
+            Err(error) => return Err(error),
+        };
+        if self.unpin(&self.holders.of(id, len)?).await? {
+            return Ok(None);
+        }
+        match self.rpc.bytes(id).await {
+            // Whole, and not held.
+            Ok(bytes) if cid::verify(id, &bytes) == cid::Verdict::Match => Ok(None),
+            Ok(_) => Ok(Some(*id)),
+            Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
+                Ok(Some(*id))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::content::{Profile, import_file};
+
+    #[test]
+    fn nodes_come_in_generations_after_what_they_link_to() {
+        let mut blocks = Vec::new();
+        let profile = Profile::UNIXFS_V1_2025;
+        for seed in 0..3u8 {
+            let mut data = std::io::Cursor::new(vec![seed; (2 << 20) + 7]);
+            let take = &mut |cid, data| {
+                blocks.push(Block { cid, data });
+                Ok(())
+            };
+            import_file(&profile, &mut data, take).unwrap();
+        }
+        let odd = Bytes::from_static(b"not a node");
+        blocks.push(Block { cid: cid::of_dag_pb(&odd), data: odd });
+        let all = generations(&blocks);
+        let counts: Vec<usize> = all.iter().map(Vec::len).collect();
+        // Two leaves that are the same come from each file twice.
+        assert_eq!(counts[1..], [3, 1], "{counts:?}");
+        assert!(all[0].iter().all(|block| block.cid.codec() == cid::RAW));
+        assert_eq!(counts.iter().sum::<usize>(), blocks.len());
+        assert!(generations(&[]).is_empty());
+    }
+}

@@ -1,0 +1,220 @@
+//! Leaves that are read while they are sent (decision 0023).
+//!
+//! What keeps them is pinned before they come: raw blocks link to nothing, so Kubo's collector
+//! passes over those that are not there yet, and keeps them from the moment they are. `dag/put`
+//! pins without a look at what is below, where `dag/import` reads every block once more.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use reqwest::Method;
+use serde::Deserialize;
+use tokio::task::JoinHandle;
+
+use super::KuboBackend;
+use super::inventory::{self, Row};
+use super::store::Link;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::ipfs::car::{CONTENT_TYPE, form, form_end, form_head, in_form};
+use crate::backends::ipfs::holder::raw;
+use crate::backends::ipfs::listing::Named;
+use crate::backends::leaves::{Leaves, landed};
+use crate::content::car::{CarError, encode_header, put_section_head};
+use crate::types::{Block, Cid};
+
+/// Blocks that are read before the connection takes them.
+const AHEAD: usize = 2;
+/// How often a collection may come between an inventory and its pin.
+const TRIES: usize = 8;
+/// No pin and no immediate announcement. Kubo still announces blocks by its `Provide.Strategy`.
+const UNPINNED: [(&str, &str); 3] =
+    [("pin-roots", "false"), ("fast-provide-root", "false"), ("fast-provide-dag", "false")];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Put {
+    cid: Link,
+}
+
+/// A line of the answer to `dag/import`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Imported {
+    stats: Option<Stats>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Stats {
+    block_count: u64,
+}
+
+impl KuboBackend {
+    /// Stores leaves that did not lie there: what is there already stays as it is.
+    pub(crate) async fn put_late(&self, leaves: &Leaves) -> Result<(), BackendError> {
+        self.refuse_beyond_capacity(leaves.bytes()).await?;
+        for rows in leaves.rows().chunks(inventory::MOST) {
+            let change = self.together.change();
+            let (holder, inventory) = self.inventory_of(rows)?;
+            self.pin_first(&holder, &inventory).await?;
+            if let Err(error) = self.import_late(&inventory.cid, rows, leaves).await {
+                // What came is for Kubo's collector.
+                if let Err(left) = self.unpin(&holder).await {
+                    tracing::debug!(%left, %holder, "a pin of what did not come stays for now");
+                }
+                return Err(error);
+            }
+            self.together.add(&holder, rows)?;
+            change.ended();
+        }
+        Ok(())
+    }
+
+    /// Stores an inventory and pins it, whether its blocks are there or not.
+    async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<(), BackendError> {
+        for _ in 0..TRIES {
+            self.import_unpinned(&[inventory]).await?;
+            self.pin(holder).await?;
+            // The collector stops at a pin whose inventory is not there: it may have come in
+            // between.
+            if self.rpc.length(&inventory.cid).await?.is_some() {
+                return Ok(());
+            }
+        }
+        self.unpin(holder).await?;
+        let message = format!("{} collects again and again", self.rpc.at());
+        Err(BackendError::new(ErrorKind::Other, message))
+    }
+
+    /// Pins a holder as it is: nothing below it is looked at.
+    pub(crate) async fn pin(&self, holder: &Cid) -> Result<(), BackendError> {
+        let arguments = [
+            ("pin", "true"),
+            ("hash", "identity"),
+            ("input-codec", "dag-pb"),
+            ("store-codec", "dag-pb"),
+        ];
+        let node = Bytes::copy_from_slice(holder.hash().digest());
+        let body = in_form(&[], VecDeque::from([node]));
+        let put: Put = self.rpc.send("dag/put", &arguments, Some(body)).await?.json().await?;
+        if put.cid.text.parse::<Cid>().is_ok_and(|id| id == *holder) {
+            return Ok(());
+        }
+        let message = format!("{} pinned {} and not {holder}", self.rpc.at(), put.cid.text);
+        Err(BackendError::new(ErrorKind::Other, message))
+    }
+
+    /// Stores small blocks that something else keeps.
+    pub(crate) async fn import_unpinned(&self, blocks: &[&Block]) -> Result<(), BackendError> {
+        let Some(first) = blocks.first() else { return Ok(()) };
+        let body = form(&[first.cid], blocks)
+            .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+        let arguments = [&UNPINNED[..], &[("stats", "false")]].concat();
+        let answer = self.rpc.send("dag/import", &arguments, Some(body)).await?;
+        answer.whole(1 << 16).await.map(drop)
+    }
+
+    async fn import_late(
+        &self,
+        root: &Cid,
+        rows: &[Row],
+        leaves: &Leaves,
+    ) -> Result<(), BackendError> {
+        let archive = Archive::new(root, rows, leaves)?;
+        let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
+        let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();
+        let mut answer =
+            self.rpc.exchange(Method::POST, ("dag/import", &arguments), &[], body).await?;
+        let mut count = 0;
+        while let Some(line) = answer.line::<Imported>().await? {
+            count += line.stats.map_or(0, |stats| stats.block_count);
+        }
+        if count == rows.len() as u64 {
+            return Ok(());
+        }
+        let message =
+            format!("{} says that it took {count} of {} blocks", self.rpc.at(), rows.len());
+        Err(BackendError::new(ErrorKind::Other, message))
+    }
+}
+
+enum Part {
+    Text(Vec<u8>),
+    /// The next of those that are read.
+    Leaf,
+}
+
+/// A form with an archive of leaves.
+struct Archive {
+    parts: VecDeque<Part>,
+    rows: VecDeque<Row>,
+    reads: VecDeque<JoinHandle<Result<Bytes, BackendError>>>,
+    leaves: Leaves,
+    /// Bytes that were not sent yet.
+    left: u64,
+}
+
+impl Archive {
+    fn new(root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<Self, BackendError> {
+        let refuse = |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
+        let mut text = form_head(&[]).into_bytes();
+        text.extend(encode_header(&[*root]).map_err(refuse)?);
+        let (mut parts, mut left) = (VecDeque::with_capacity(rows.len() * 2 + 1), 0);
+        for (id, len) in rows {
+            put_section_head(&mut text, &raw(id), *len).map_err(|error| refuse(error.into()))?;
+            left += text.len() as u64 + len;
+            parts.extend([Part::Text(std::mem::take(&mut text)), Part::Leaf]);
+        }
+        text.extend(form_end().into_bytes());
+        left += text.len() as u64;
+        parts.push_back(Part::Text(text));
+        let (rows, reads) = (rows.iter().copied().collect(), VecDeque::new());
+        Ok(Self { parts, rows, reads, leaves: leaves.clone(), left })
+    }
+}
+
+impl Body for Archive {
+    type Data = Bytes;
+    type Error = BackendError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BackendError>>> {
+        while self.reads.len() < AHEAD
+            && let Some(row) = self.rows.pop_front()
+        {
+            let read = self.leaves.begin(row);
+            self.reads.push_back(read);
+        }
+        let data = match self.parts.pop_front() {
+            None => return Poll::Ready(None),
+            Some(Part::Text(text)) => Ok(text.into()),
+            Some(Part::Leaf) => {
+                // One is read for each.
+                let Some(read) = self.reads.front_mut() else { return Poll::Ready(None) };
+                let Poll::Ready(read) = Pin::new(read).poll(context) else {
+                    self.parts.push_front(Part::Leaf);
+                    return Poll::Pending;
+                };
+                self.reads.pop_front();
+                landed(read)
+            }
+        };
+        Poll::Ready(Some(data.map(|data| {
+            self.left -= data.len() as u64;
+            Frame::data(data)
+        })))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}

@@ -1,0 +1,105 @@
+use std::ops::Range;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use opendal::options::{ListOptions, ReadOptions};
+
+use super::error::{explain, status_of};
+use super::{OPEN_DEADLINE, Store};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::client;
+use crate::backends::layout::as_is::{Each, Files};
+
+/// Objects that others put under a prefix.
+pub(crate) struct Objects(Store);
+
+impl Objects {
+    /// Asks whether there are any. Blocks its thread for at most ten seconds.
+    ///
+    /// # Errors
+    /// `Unavailable` when there are none; by what the store says otherwise.
+    pub fn open(
+        make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
+    ) -> Result<Self, BackendError> {
+        let store = make()?;
+        // Connections end with the runtime that they were made in: a store of its own.
+        let ask = move || async move { Self(make()?).check().await };
+        client::at_opening(&store.about.location, OPEN_DEADLINE, ask)?;
+        Ok(Self(store))
+    }
+
+    fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
+        explain(&self.0.about.location, action, error)
+    }
+}
+
+fn absent_or<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal::Error> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        // It has another length than it had.
+        Err(error) if status_of(&error) == Some(416) => Ok(None),
+        Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[async_trait]
+impl Files for Objects {
+    fn kind(&self) -> &'static str {
+        self.0.about.kind
+    }
+
+    fn location(&self) -> String {
+        self.0.about.location.clone()
+    }
+
+    fn domain(&self) -> String {
+        self.0.about.domain.clone()
+    }
+
+    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+        let fail = |error| self.fail("list", error);
+        let options = ListOptions { recursive: true, ..ListOptions::default() };
+        let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
+        while let Some(entry) = lister.try_next().await.map_err(fail)? {
+            if entry.metadata().is_file() {
+                each(entry.path().to_owned(), entry.metadata().content_length())?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
+        let found = absent_or(self.0.small.stat(path).await);
+        let found = found.map_err(|error| self.fail(&format!("ask for {path} in"), error))?;
+        Ok(found.map(|found| found.content_length()))
+    }
+
+    async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        let wanted = range.end - range.start;
+        if wanted == 0 {
+            return Ok(Some(Bytes::new()));
+        }
+        let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
+        let found = absent_or(self.0.small.read_options(path, options).await);
+        let found = found.map_err(|error| self.fail(&format!("read {path} in"), error))?;
+        Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == wanted))
+    }
+
+    async fn check(&self) -> Result<(), BackendError> {
+        let fail = |error| self.fail("list", error);
+        let options = ListOptions { limit: Some(2), recursive: true, ..ListOptions::default() };
+        let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
+        while let Some(entry) = lister.try_next().await.map_err(fail)? {
+            if entry.metadata().is_file() {
+                return Ok(());
+            }
+        }
+        let message = format!(
+            "{} is empty: is it the right {}?",
+            self.0.about.location, self.0.about.container
+        );
+        Err(BackendError::new(ErrorKind::Unavailable, message))
+    }
+}

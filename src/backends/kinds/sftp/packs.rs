@@ -1,0 +1,129 @@
+//! Packs of a directory behind SFTP: those that are there are read and collected. The head is
+//! changed by a look and a rename: SFTP knows no lock, so the fence of names has to do, as in a
+//! store without conditions.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+use super::connection::Link;
+use super::error::Failure;
+use super::root::Place;
+use crate::backends::capacity::refuse_beyond_capacity;
+use crate::backends::error::BackendError;
+use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};
+
+const FOLDER: &str = "packs";
+const HEAD: &str = "head";
+/// No pack is longer: places in one are 32 bits.
+const LENGTH_MAX: u64 = 4 << 30;
+
+/// The packs of a place.
+pub(crate) struct Packs(pub(super) Arc<Place>);
+
+impl Packs {
+    fn path(&self, name: &str) -> String {
+        self.0.path(&format!("{FOLDER}/{name}"))
+    }
+
+    fn fail(&self, action: &str, name: &str, failure: Failure) -> BackendError {
+        self.0.fail(&format!("{action} {FOLDER}/{name} in"), failure)
+    }
+}
+
+#[async_trait]
+impl Shelf for Packs {
+    fn location(&self) -> String {
+        format!("{}/{FOLDER}", self.0.at)
+    }
+
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
+        let (place, data) = (&self.0, &bytes);
+        let put = |link: Arc<Link>| async move {
+            let file = link.write(&place.path("tmp"), data).await?;
+            place.show(&link, file, FOLDER, name).await?;
+            place.sync(&link, FOLDER).await
+        };
+        match place.links.on(put).await {
+            Ok(()) => Ok(()),
+            Err(failure) => {
+                let action = format!("write {FOLDER}/{name} in");
+                Err(place.explain_write(&action, failure, bytes.len() as u64).await)
+            }
+        }
+    }
+
+    async fn read(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        let (path, asked) = (&self.path(name), &range);
+        let read =
+            |link: Arc<Link>| async move { link.read(path, asked.clone(), LENGTH_MAX).await };
+        match self.0.links.on(read).await {
+            Ok(Some((bytes, _))) => Ok(Some(bytes)),
+            // Absent only when the place itself is there.
+            Ok(None) => self.0.check().await.map(|()| None),
+            Err(failure) => Err(self.fail("read", name, failure)),
+        }
+    }
+
+    async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
+        let path = &self.path(name);
+        let look = |link: Arc<Link>| async move { link.look(path).await };
+        match self.0.links.on(look).await {
+            Ok(Some(found)) if found.file_type().is_file() => Ok(found.size),
+            Ok(_) => self.0.check().await.map(|()| None),
+            Err(failure) => Err(self.fail("look at", name, failure)),
+        }
+    }
+
+    async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+        let path = &self.0.path(FOLDER);
+        let found = self.0.links.on(|link| async move { link.entries(path).await }).await;
+        let found = found.map_err(|failure| self.0.fail("list the packs of", failure))?;
+        self.0.check().await?;
+        let packs = found.unwrap_or_default().into_iter();
+        let packs = packs.filter(|(name, _)| name.as_str() > after && is_pack(name));
+        let packs = packs.filter(|(_, found)| found.file_type().is_file());
+        Ok(packs.filter_map(|(name, found)| Some((name, found.size?))).take(limit).collect())
+    }
+
+    async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        self.0.check().await?;
+        let (paths, folder) = (&names.iter().map(|name| self.path(name)), &self.0.path(FOLDER));
+        let remove = |link: Arc<Link>| async move {
+            for path in paths.clone() {
+                link.remove(&path).await?;
+            }
+            link.sync_dir(folder).await
+        };
+        let removed = self.0.links.on(remove).await;
+        removed.map_err(|failure| self.0.fail("remove packs from", failure))
+    }
+
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError> {
+        Ok(HeadNow::of(self.read(HEAD, None).await?, known))
+    }
+
+    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
+        if self.read(HEAD, None).await?.map(|bytes| Tag::of(&bytes)).as_ref() != before {
+            return Ok(false);
+        }
+        self.put(HEAD, head).await.map(|()| true)
+    }
+
+    fn hold(&self, bytes: u64) {
+        self.0.counter.hold(bytes);
+    }
+
+    async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
+        refuse_beyond_capacity(&self.0, more).await
+    }
+}

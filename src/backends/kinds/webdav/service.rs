@@ -1,0 +1,461 @@
+//! `WebDAV` (RFC 4918) as a service of the library.
+//!
+//! The library has one of its own (`services-webdav`, 0.59). It writes in place, where a cut
+//! leaves a part of an object, knows no condition, and panics at a listing whose paths a proxy
+//! has changed. Here an object is sent under another name in its folder, where a MOVE is a
+//! rename to all servers: it is there whole or not at all, and with `Overwrite: F` only where
+//! none was.
+
+use std::collections::HashSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RANGE};
+use http::{Request, Response, request};
+use opendal::raw::{
+    OpCopy, OpCreateDir, OpDelete, OpList, OpPresign, OpRead, OpRename, OpStat, OpWrite,
+    RpCreateDir, RpPresign, RpRead, RpRename, RpStat, Service, ServiceInfo, oio,
+    parse_into_metadata, percent_encode_path,
+};
+use opendal::{
+    Buffer, Builder, BytesRange, Capability, Error, ErrorKind, Metadata, MetadataBuilder,
+    OperationContext, Result,
+};
+use parking_lot::Mutex;
+use tokio::sync::Mutex as Turn;
+use uuid::Uuid;
+
+use super::propfind::{Resource, inside, resources};
+use crate::backends::kinds::object::error::status_of;
+
+/// What is written in place.
+const TMP: &str = "tmp/";
+/// Begins what is on its way, or was left by who did not come to an end: no block, name or pack
+/// is called so.
+const NEW: &str = "NEW-";
+/// What is older belongs to nobody: nobody sees who uses one.
+const STALE: Duration = Duration::from_hours(24);
+/// Folders that are listed at a time, before they are asked for.
+const AHEAD: usize = 4;
+/// So often a name that somebody else holds just now is tried again, each time later.
+const BUSY: u32 = 8;
+const WAIT: Duration = Duration::from_millis(20);
+const LISTED: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
+const ROOM: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
+
+/// A folder on a server.
+#[derive(Clone, Default)]
+pub(crate) struct Dav(Arc<Server>);
+
+#[derive(Default)]
+struct Server {
+    /// `http://HOST:PORT`.
+    host: String,
+    /// Decoded, between slashes.
+    folder: String,
+    secret: Option<HeaderValue>,
+    is_read_only: bool,
+    /// Folders that were made, or found to be there. Held by who makes one: of two at a time
+    /// Apache refuses one.
+    made: Turn<HashSet<String>>,
+}
+
+impl fmt::Debug for Dav {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Dav({}{})", self.0.host, self.0.folder)
+    }
+}
+
+impl Builder for Dav {
+    type Config = ();
+
+    fn build(self) -> Result<impl Service> {
+        Ok(self)
+    }
+}
+
+fn unexpected(what: &str) -> Error {
+    Error::new(ErrorKind::Unexpected, what)
+}
+
+fn unsupported() -> Error {
+    Error::new(ErrorKind::Unsupported, "nobody asks for this")
+}
+
+impl Dav {
+    /// `folder`: decoded, without a slash at either end.
+    pub fn new(host: &str, folder: &str, secret: Option<HeaderValue>, is_read_only: bool) -> Self {
+        let folder = if folder.is_empty() { "/".to_owned() } else { format!("/{folder}/") };
+        let host = host.trim_end_matches('/').to_owned();
+        Self(Arc::new(Server { host, folder, secret, is_read_only, made: Turn::default() }))
+    }
+
+    /// Where something of the place is on the server.
+    fn at(&self, path: &str) -> String {
+        format!("{}{}", self.0.folder, path.trim_start_matches('/'))
+    }
+
+    fn url(&self, at: &str) -> String {
+        format!("{}{}", self.0.host, percent_encode_path(at))
+    }
+
+    fn request(&self, method: &str, at: &str) -> request::Builder {
+        let request = Request::builder().method(method).uri(self.url(at));
+        match &self.0.secret {
+            Some(secret) => request.header(AUTHORIZATION, secret.clone()),
+            None => request,
+        }
+    }
+
+    async fn send(
+        &self,
+        ctx: &OperationContext,
+        request: request::Builder,
+        body: Buffer,
+    ) -> Result<Response<Buffer>> {
+        let request = request.body(body);
+        let request = request.map_err(|error| unexpected("no request").set_source(error))?;
+        ctx.http_transport().send(request).await
+    }
+
+    async fn find(
+        &self,
+        ctx: &OperationContext,
+        at: &str,
+        (depth, what): (&'static str, &'static str),
+    ) -> Result<Vec<Resource>> {
+        let body = format!(
+            "<?xml version=\"1.0\" encoding=\"utf-8\"?><D:propfind xmlns:D=\"DAV:\"><D:prop>{what}\
+             </D:prop></D:propfind>"
+        );
+        let request = self.request("PROPFIND", at).header("Depth", depth);
+        let request = request.header(CONTENT_TYPE, "application/xml");
+        let answer = self.send(ctx, request, Buffer::from(body)).await?.into_body().to_bytes();
+        let found = std::str::from_utf8(&answer).ok().and_then(resources);
+        found.filter(|found| !found.is_empty()).ok_or_else(|| unexpected("no answer to PROPFIND"))
+    }
+
+    /// Makes a folder of the place, with those that lead to it.
+    async fn make(&self, ctx: &OperationContext, folder: &str) -> Result<()> {
+        let mut made = self.0.made.lock().await;
+        if made.contains(folder) {
+            return Ok(());
+        }
+        let whole = self.at(folder);
+        let (mut missing, mut at) = (Vec::new(), whole.as_str());
+        while let Err(error) = self.make_one(ctx, at).await {
+            let above = at.trim_end_matches('/').rfind('/').map_or("/", |end| &at[..=end]);
+            if !matches!(status_of(&error), Some(404 | 409)) || above == "/" {
+                return Err(error);
+            }
+            missing.push(at);
+            at = above;
+        }
+        for at in missing.into_iter().rev() {
+            self.make_one(ctx, at).await?;
+        }
+        made.insert(folder.to_owned());
+        Ok(())
+    }
+
+    async fn make_one(&self, ctx: &OperationContext, at: &str) -> Result<()> {
+        match self.send(ctx, self.request("MKCOL", at), Buffer::new()).await {
+            // It is there.
+            Err(error) if status_of(&error) == Some(405) => Ok(()),
+            other => other.map(drop),
+        }
+    }
+
+    async fn put(
+        &self,
+        ctx: &OperationContext,
+        path: &str,
+        data: Buffer,
+        is_new: bool,
+    ) -> Result<()> {
+        let (mut busy, mut is_again) = (0, false);
+        loop {
+            let done = self.put_once(ctx, path, data.clone(), is_new).await;
+            match done.as_ref().err().and_then(status_of) {
+                // Somebody else gives or takes that name just now.
+                Some(423) if busy < BUSY => {
+                    busy += 1;
+                    tokio::time::sleep(WAIT * busy).await;
+                }
+                // A folder was taken away; or an earlier MOVE was done, and its answer got lost.
+                Some(403 | 404 | 409 | 500) if !is_again => {
+                    is_again = true;
+                    self.0.made.lock().await.clear();
+                }
+                _ => return done,
+            }
+        }
+    }
+
+    async fn put_once(
+        &self,
+        ctx: &OperationContext,
+        path: &str,
+        data: Buffer,
+        is_new: bool,
+    ) -> Result<()> {
+        let folder = path.rfind('/').map_or("", |end| &path[..=end]);
+        self.make(ctx, folder).await?;
+        if folder == TMP {
+            return self.send(ctx, self.request("PUT", &self.at(path)), data).await.map(drop);
+        }
+        let aside = self.at(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
+        self.send(ctx, self.request("PUT", &aside), data).await?;
+        let moved = self.name(ctx, &aside, path, is_new).await;
+        // Without an answer nobody knows which of the two it has; what stays goes in a day.
+        if moved.as_ref().err().and_then(status_of).is_some()
+            && let Err(error) = self.send(ctx, self.request("DELETE", &aside), Buffer::new()).await
+        {
+            tracing::debug!(%error, "what has no name yet stays for a day");
+        }
+        moved
+    }
+
+    async fn name(
+        &self,
+        ctx: &OperationContext,
+        aside: &str,
+        path: &str,
+        is_new: bool,
+    ) -> Result<()> {
+        let request = self.request("MOVE", aside).header("Destination", self.url(&self.at(path)));
+        let request = request.header("Overwrite", if is_new { "F" } else { "T" });
+        match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
+            // Of several things, each with a status of its own: none was meant.
+            207 => Err(unexpected("it was not moved")),
+            _ => Ok(()),
+        }
+    }
+
+    /// What is in a folder of the place, in order of the keys; folders end with a slash.
+    async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
+        let at = self.at(path);
+        let found = match self.find(ctx, &at, ("1", LISTED)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            other => other?,
+        };
+        let found = inside(&at, found).ok_or_else(|| unexpected("it lists another folder"))?;
+        let (new, found): (Vec<_>, Vec<_>) =
+            found.into_iter().partition(|(name, _)| name.starts_with(NEW));
+        self.remove_stale(ctx, &at, new).await;
+        let folder = path.trim_start_matches('/');
+        let mut entries: Vec<oio::Entry> = found
+            .into_iter()
+            .map(|(name, one)| match one.len {
+                _ if one.is_folder => {
+                    Ok(oio::Entry::new(&format!("{folder}{name}/"), MetadataBuilder::dir().build()))
+                }
+                Some(len) => Ok(oio::Entry::new(
+                    &format!("{folder}{name}"),
+                    MetadataBuilder::file(len).build(),
+                )),
+                None => Err(unexpected("a file without a length")),
+            })
+            .collect::<Result<_>>()?;
+        entries.sort_unstable_by(|one, two| one.path().cmp(two.path()));
+        Ok(entries)
+    }
+
+    /// Removes what did not come to an end a day ago.
+    async fn remove_stale(&self, ctx: &OperationContext, at: &str, new: Vec<(String, Resource)>) {
+        let now = SystemTime::now();
+        for (name, one) in new {
+            let age = one.changed.and_then(|changed| now.duration_since(changed).ok());
+            if self.0.is_read_only || age.is_none_or(|age| age < STALE) {
+                continue;
+            }
+            let request = self.request("DELETE", &format!("{at}{name}"));
+            if let Err(error) = self.send(ctx, request, Buffer::new()).await {
+                tracing::debug!(%error, name, "it goes with another listing");
+            }
+        }
+    }
+
+    /// The files among these and in folders among them, after a key.
+    fn walk(
+        self,
+        ctx: OperationContext,
+        entries: Vec<oio::Entry>,
+        after: Option<Arc<str>>,
+    ) -> BoxStream<'static, Result<oio::Entry>> {
+        let from = after.clone();
+        let is_after = move |entry: &oio::Entry| {
+            let leads = |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
+            from.as_deref().is_none_or(|from| entry.path() > from || leads(from))
+        };
+        let (dav, context) = (self.clone(), ctx.clone());
+        let looks = entries.into_iter().filter(is_after).map(move |entry| {
+            let (dav, ctx) = (dav.clone(), context.clone());
+            async move {
+                let is_folder = entry.mode().is_dir();
+                let within =
+                    if is_folder { Some(dav.folder(&ctx, entry.path()).await?) } else { None };
+                Ok::<_, Error>((entry, within))
+            }
+        });
+        let looked = stream::iter(looks).buffered(AHEAD);
+        let files = looked.map_ok(move |(entry, within)| match within {
+            Some(within) => self.clone().walk(ctx.clone(), within, after.clone()),
+            None => stream::iter([Ok(entry)]).boxed(),
+        });
+        files.try_flatten().boxed()
+    }
+
+    /// Bytes that are used there, and those that are left, as far as the server tells
+    /// (RFC 4331).
+    pub async fn room(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
+        let found = self.find(ctx, &self.0.folder, ("0", ROOM)).await?;
+        Ok(found.first().map_or((None, None), |one| (one.used, one.available)))
+    }
+}
+
+/// A read, a write or deletions under way.
+pub(crate) struct Call {
+    dav: Dav,
+    ctx: OperationContext,
+    path: String,
+    is_new: bool,
+}
+
+impl oio::StreamRead for Call {
+    async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
+        let mut request = self.dav.request("GET", &self.dav.at(&self.path));
+        if !range.is_full() {
+            request = request.header(RANGE, range.to_header());
+        }
+        let request = request.body(Buffer::new());
+        let request = request.map_err(|error| unexpected("no request").set_source(error))?;
+        let answer = self.ctx.http_transport().fetch(request).await?;
+        let found = RpRead::new(parse_into_metadata(&self.path, answer.headers())?);
+        Ok((found, Box::new(answer.into_body())))
+    }
+}
+
+impl oio::OneShotWrite for Call {
+    async fn write_once(&self, data: Buffer) -> Result<Metadata> {
+        let len = data.len() as u64;
+        self.dav.put(&self.ctx, &self.path, data, self.is_new).await?;
+        Ok(MetadataBuilder::file(len).build())
+    }
+}
+
+impl oio::OneShotDelete for Call {
+    async fn delete_once(&self, path: String, _: OpDelete) -> Result<()> {
+        let request = self.dav.request("DELETE", &self.dav.at(&path));
+        self.dav.send(&self.ctx, request, Buffer::new()).await.map(drop)
+    }
+}
+
+/// A listing under way. The lock is for `Sync` alone: nobody shares it.
+pub(crate) struct Walk(Mutex<BoxStream<'static, Result<oio::Entry>>>);
+
+impl oio::List for Walk {
+    async fn next(&mut self) -> Result<Option<oio::Entry>> {
+        self.0.get_mut().try_next().await
+    }
+}
+
+impl Dav {
+    fn call(&self, ctx: &OperationContext, path: &str, is_new: bool) -> Call {
+        Call { dav: self.clone(), ctx: ctx.clone(), path: path.to_owned(), is_new }
+    }
+}
+
+impl Service for Dav {
+    type Reader = oio::StreamReader<Call>;
+    type Writer = oio::OneShotWriter<Call>;
+    type Lister = Walk;
+    type Deleter = oio::OneShotDeleter<Call>;
+    type Copier = ();
+    type Composer = ();
+
+    fn info(&self) -> ServiceInfo {
+        ServiceInfo::new("webdav", &self.0.folder, "")
+    }
+
+    fn capability(&self) -> Capability {
+        Capability {
+            stat: true,
+            read: true,
+            write: true,
+            write_can_empty: true,
+            write_with_if_not_exists: true,
+            delete: true,
+            list: true,
+            list_with_recursive: true,
+            list_with_start_after: true,
+            shared: true,
+            ..Capability::default()
+        }
+    }
+
+    async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
+        let found = self.find(ctx, &self.at(path), ("0", LISTED)).await?;
+        let found = found.first().map(|one| (one.is_folder, one.len));
+        match found {
+            Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),
+            Some((false, Some(len))) => Ok(RpStat::new(MetadataBuilder::file(len).build())),
+            _ => Err(unexpected("a file without a length")),
+        }
+    }
+
+    fn read(&self, ctx: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
+        Ok(oio::StreamReader::new(self.call(ctx, path, false)))
+    }
+
+    fn write(&self, ctx: &OperationContext, path: &str, args: OpWrite) -> Result<Self::Writer> {
+        Ok(oio::OneShotWriter::new(self.call(ctx, path, args.if_not_exists())))
+    }
+
+    fn delete(&self, ctx: &OperationContext) -> Result<Self::Deleter> {
+        Ok(oio::OneShotDeleter::new(self.call(ctx, "", false)))
+    }
+
+    fn list(&self, ctx: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {
+        let (dav, ctx, path) = (self.clone(), ctx.clone(), path.to_owned());
+        let (after, is_deep) = (args.start_after().map(Arc::from), args.recursive());
+        let first = async move {
+            let entries = dav.folder(&ctx, &path).await?;
+            Ok::<_, Error>(if is_deep {
+                dav.walk(ctx, entries, after)
+            } else {
+                stream::iter(entries.into_iter().map(Ok)).boxed()
+            })
+        };
+        Ok(Walk(Mutex::new(stream::once(first).try_flatten().boxed())))
+    }
+
+    async fn create_dir(
+        &self,
+        ctx: &OperationContext,
+        path: &str,
+        _: OpCreateDir,
+    ) -> Result<RpCreateDir> {
+        self.make(ctx, path).await.map(|()| RpCreateDir::default())
+    }
+
+    fn copy(&self, _: &OperationContext, _: &str, _: &str, _: OpCopy) -> Result<Self::Copier> {
+        Err(unsupported())
+    }
+
+    async fn rename(
+        &self,
+        _: &OperationContext,
+        _: &str,
+        _: &str,
+        _: OpRename,
+    ) -> Result<RpRename> {
+        Err(unsupported())
+    }
+
+    async fn presign(&self, _: &OperationContext, _: &str, _: OpPresign) -> Result<RpPresign> {
+        Err(unsupported())
+    }
+}

@@ -1,0 +1,265 @@
+//! The survey: which blocks the files of a place have.
+//!
+//! Its results are "packs" of the index, whose names say where their blocks are:
+//!
+//! ```text
+//! *                    a survey ended
+//! =FORM/WHEN/NUMBER    files whose names say which blocks they are (`block_paths`)
+//! @OFFSET/ARCHIVE      sections of an archive from there on
+//! #ARCHIVE             all its sections are known; its length
+//! ```
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use ::cid::multibase::{self, Base};
+use ::cid::multihash::Multihash;
+
+use super::{Phase, Place, car, local};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::kinds::dir::{BY_CID, block_paths};
+use crate::backends::layout::pack::{Index, is_pack, label};
+use crate::types::{Block, Cid, cid};
+
+/// Known when a survey ended.
+pub(super) const WHOLE: &str = "*";
+/// Rows of a pack.
+const ROWS: usize = 32_768;
+/// Sections of one part of an archive begin within so many bytes: offsets have 32 bits.
+const PART: u64 = 3 << 30;
+/// Archives that are held in memory by name while they are looked at.
+const ARCHIVES_MAX: usize = 1 << 18;
+
+fn archive_of(path: &str) -> String {
+    format!("#{path}")
+}
+
+/// Where a part of an archive begins, and the archive.
+pub(super) fn part_of(pack: &str) -> Option<(u64, String)> {
+    let (base, path) = pack.strip_prefix('@')?.split_once('/')?;
+    Some((base.parse().ok()?, path.to_owned()))
+}
+
+/// The form of the names in a group of files.
+fn form_of(pack: &str) -> Option<usize> {
+    pack.strip_prefix('=')?.split_once('/')?.0.parse().ok()
+}
+
+/// The file of a block in such a group.
+pub(super) fn path_of(pack: &str, id: &Cid) -> Option<String> {
+    let path = block_paths(Path::new(""), id).into_iter().nth(form_of(pack)?)?;
+    path.into_os_string().into_string().ok()
+}
+
+/// Whether its files are named by the hash alone.
+pub(super) fn is_by_hash(pack: &str) -> bool {
+    form_of(pack).is_some_and(|form| form >= BY_CID)
+}
+
+/// The archive's length when all its sections are known.
+pub(super) fn length_of(index: &Index, path: &str) -> Option<u64> {
+    index.length(&archive_of(path))
+}
+
+/// Which block a file is by its name, and how it is named: a number of [`block_paths`].
+fn named(path: &str) -> Option<(usize, Cid)> {
+    let mut parts = path.rsplit('/');
+    let mut name = parts.next()?;
+    if name == "data" {
+        name = parts.next()?;
+    }
+    let key = name.strip_suffix(".data").unwrap_or(name);
+    let hash = multibase::decode(format!("{}{key}", Base::Base32Upper.code())).ok();
+    let hash = hash.and_then(|(_, bytes)| Multihash::<64>::from_bytes(&bytes).ok());
+    let by_hash = hash.map(|hash| Cid::new_v1(cid::RAW, hash));
+    let forms = |id: Cid| {
+        let mut known = block_paths(Path::new(""), &id).into_iter();
+        known.position(|known| known == Path::new(path)).map(|form| (form, id))
+    };
+    name.parse().ok().and_then(forms).or_else(|| by_hash.and_then(forms))
+}
+
+/// Blocks by the names of their files, as they come.
+struct Groups<'p> {
+    place: &'p Place,
+    /// Sets those of this survey apart.
+    when: u128,
+    number: usize,
+    forms: Vec<Vec<label::Row>>,
+}
+
+impl Groups<'_> {
+    fn add(&mut self, form: usize, id: Cid, len: u32) -> Result<(), BackendError> {
+        if self.forms.len() <= form {
+            self.forms.resize_with(form + 1, Vec::new);
+        }
+        self.forms[form].push(label::Row { cid: id, offset: 0, len });
+        if self.forms[form].len() == ROWS { self.end(form) } else { Ok(()) }
+    }
+
+    fn end(&mut self, form: usize) -> Result<(), BackendError> {
+        let rows = std::mem::take(&mut self.forms[form]);
+        self.number += 1;
+        let name = format!("={form}/{}/{}", self.when, self.number);
+        if rows.is_empty() { Ok(()) } else { self.place.add(&name, 0, rows) }
+    }
+}
+
+impl Place {
+    fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<(), BackendError> {
+        let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };
+        self.index.add(name, bytes, &label).map_err(|error| local(&error))
+    }
+}
+
+/// A survey that is under way.
+pub(super) struct Survey;
+
+impl Survey {
+    /// Starts a survey unless one is running. It is cancelled when the backend is dropped.
+    pub fn start(place: &Arc<Place>) {
+        Self::request(place, Phase::UnderWay);
+    }
+
+    /// Ensures that a survey starts after this call. A running one may have listed the files
+    /// already, so it is followed by another.
+    pub fn refresh(place: &Arc<Place>) {
+        Self::request(place, Phase::Outdated);
+    }
+
+    fn request(place: &Arc<Place>, if_running: Phase) {
+        let begins = |phase: &mut Phase| {
+            let idle = *phase == Phase::Idle;
+            *phase = match *phase {
+                Phase::Idle => Phase::UnderWay,
+                Phase::UnderWay => if_running,
+                Phase::Outdated => Phase::Outdated,
+            };
+            idle
+        };
+        if place.phase.send_if_modified(begins) {
+            Self::spawn(place);
+        }
+    }
+
+    fn spawn(place: &Arc<Place>) {
+        let weak = Arc::downgrade(place);
+        tokio::spawn(async move {
+            let Some(place) = weak.upgrade() else { return };
+            // Who closes the backend meanwhile does not wait for a bucket to be listed.
+            let closed = async {
+                while Arc::strong_count(&place) > 1 {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            };
+            let result = tokio::select! {
+                result = survey(&place) => result,
+                () = closed => return,
+            };
+            if let Err(error) = result {
+                let at = place.files.location();
+                tracing::warn!(place = at, %error, "what others put there is not known");
+                *place.failed.lock() = Some((Instant::now(), error.kind, error.message));
+            }
+            let mut again = false;
+            place.phase.send_modify(|phase| {
+                again = *phase == Phase::Outdated;
+                *phase = if again { Phase::UnderWay } else { Phase::Idle };
+            });
+            if again {
+                Self::spawn(&place);
+            }
+        });
+    }
+}
+
+async fn survey(place: &Place) -> Result<(), BackendError> {
+    *place.failed.lock() = None;
+    let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
+    let mut groups = Groups { place, when, number: 0, forms: Vec::new() };
+    let (mut archives, mut any) = (Vec::new(), false);
+    let mut each = |path: String, len: u64| {
+        any = true;
+        let file = path.rsplit('/').next().unwrap_or_default();
+        if let Some((form, id)) = named(&path) {
+            // What is longer is no block: it is a whole file, called by its CID.
+            if len <= Block::MAX_LEN as u64 && Index::takes(&id) {
+                groups.add(form, id, len as u32)?;
+            }
+        } else if Path::new(file).extension().is_some_and(|end| end == "car") && !is_pack(file) {
+            if archives.len() == ARCHIVES_MAX {
+                let message = format!(
+                    "{} has more than {ARCHIVES_MAX} archives: name a folder of it",
+                    place.files.location()
+                );
+                return Err(BackendError::new(ErrorKind::Invalid, message));
+            }
+            archives.push((path, len));
+        }
+        Ok(())
+    };
+    place.files.list(&mut each).await?;
+    if !any {
+        place.files.check().await?;
+    }
+    for form in 0..groups.forms.len() {
+        groups.end(form)?;
+    }
+    forget_old(place, &archives, when);
+    for (path, len) in archives {
+        if length_of(&place.index, &path) != Some(len) {
+            look_into(place, &path, len).await?;
+        }
+    }
+    place.add(WHOLE, 0, Vec::new())?;
+    place.index.keep().map_err(|error| local(&error))
+}
+
+/// What earlier surveys found and this one did not, or found otherwise.
+fn forget_old(place: &Place, archives: &[(String, u64)], when: u128) {
+    let there: HashMap<&str, u64> =
+        archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
+    let stays = |path: &str| {
+        let known = length_of(&place.index, path);
+        known.is_some() && known == there.get(path).copied()
+    };
+    let when = format!("/{when}/");
+    let is_old = |pack: &String| match pack.chars().next() {
+        Some('=') => !pack.contains(&when),
+        Some('@') => part_of(pack).is_none_or(|(_, path)| !stays(&path)),
+        Some('#') => !stays(&pack[1..]),
+        _ => false,
+    };
+    let packs: Vec<String> = place.index.packs().into_iter().map(|(name, _)| name).collect();
+    let old: Vec<&str> = packs.iter().filter(|pack| is_old(pack)).map(String::as_str).collect();
+    place.index.forget(old);
+}
+
+/// Finds the sections of an archive.
+async fn look_into(place: &Place, path: &str, len: u64) -> Result<(), BackendError> {
+    let (mut base, mut rows) = (0, Vec::new());
+    let mut each = |id: Cid, offset: u64, len: u32| {
+        if !Index::takes(&id) {
+            return Ok(());
+        }
+        if rows.len() == ROWS || offset - base > PART {
+            let rows = std::mem::take(&mut rows);
+            if !rows.is_empty() {
+                place.add(&format!("@{base}/{path}"), 0, rows)?;
+            }
+            base = offset;
+        }
+        rows.push(label::Row { cid: id, offset: offset - base, len });
+        Ok::<(), BackendError>(())
+    };
+    if let Some(damage) = car::sections(&*place.files, (path, len), &mut each).await? {
+        let at = place.files.location();
+        tracing::warn!(place = at, archive = path, damage, "the rest of an archive is not used");
+    }
+    if !rows.is_empty() {
+        place.add(&format!("@{base}/{path}"), 0, rows)?;
+    }
+    place.add(&archive_of(path), len, Vec::new())
+}

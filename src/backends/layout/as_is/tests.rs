@@ -1,0 +1,208 @@
+use std::fs;
+use std::time::Duration;
+
+use super::*;
+use crate::backends::{BackendSpec, open_in};
+use crate::content::car::{encode_header, put_section, put_v2_header};
+use crate::types::cid::sha256;
+
+fn block(seed: u8, len: usize) -> Block {
+    Block::raw(vec![seed; len].into())
+}
+
+/// An archive of these blocks, version 1.
+fn archive(blocks: &[Block]) -> Vec<u8> {
+    let mut out = encode_header(&[blocks[0].cid]).unwrap();
+    for block in blocks {
+        put_section(&mut out, &block.cid, &block.data).unwrap();
+    }
+    out
+}
+
+fn open(folder: &Path, index: &Path) -> Arc<dyn Backend> {
+    let url = format!("file://{}?as_is=1", folder.display());
+    open_in(&BackendSpec::parse(&url, &[]).unwrap(), false, Some(index)).unwrap()
+}
+
+/// All that is there, found anew.
+async fn listed(place: &dyn Backend) -> Vec<(Cid, u64)> {
+    let (mut all, mut from) = (Vec::new(), None::<String>);
+    loop {
+        let page = place.list(from.as_deref(), 7).await.unwrap();
+        all.extend(page.blocks);
+        from = page.next;
+        if from.is_none() {
+            return all;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
+    fs::create_dir_all(folder.join("deep/er")).unwrap();
+    // Large ones between small ones: heads alone are read of some, stretches of others.
+    let mut inside: Vec<Block> = (0..60).map(|seed| block(seed, 100 + usize::from(seed))).collect();
+    inside.extend((60..64).map(|seed| block(seed, 1 << 20)));
+    inside.extend((64..120).map(|seed| block(seed, 5000)));
+    let plain = archive(&inside);
+    fs::write(folder.join("one.car"), &plain).unwrap();
+    let second = [block(200, 77), block(201, 78)];
+    let (mut newer, data) = (Vec::new(), archive(&second));
+    put_v2_header(&mut newer, data.len() as u64).unwrap();
+    newer.extend_from_slice(&data);
+    newer.extend_from_slice(b"an index, which nobody reads");
+    fs::write(folder.join("deep/er/two.car"), &newer).unwrap();
+    fs::write(folder.join("not.car"), "no archive").unwrap();
+    fs::write(folder.join("README"), "others' words").unwrap();
+    // Named in each of the ways.
+    let mut named = Vec::new();
+    for form in 0..block_paths_of(&block(0, 1)).len() {
+        let one = block(210 + form as u8, 300 + form);
+        let path = folder.join(&block_paths_of(&one)[form]);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, &one.data).unwrap();
+        named.push(one);
+    }
+    let before = tree(&folder);
+    let place = open(&folder, &index);
+    let all: Vec<&Block> = inside.iter().chain(&second).chain(&named).collect();
+    assert_eq!(listed(&*place).await.len(), all.len());
+    let cids: Vec<Cid> = all.iter().map(|one| one.cid).collect();
+    let there: Vec<Presence> =
+        all.iter().map(|one| Presence::Present(one.data.len() as u64)).collect();
+    assert_eq!(place.presence(&cids).await.unwrap(), there);
+    for one in &all {
+        assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data);
+        assert_eq!(place.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
+    }
+    // By its hash a block is that of each CID with it.
+    let node = cid::v1(cid::DAG_PB, &sha256(&named[4].data));
+    let found = place.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
+    assert_eq!(found.unwrap(), [Presence::Present(304), Presence::Absent]);
+    for refused in [place.put(&second[0]).await, place.delete(&second[0].cid).await] {
+        assert_eq!(refused.unwrap_err().kind, ErrorKind::ReadOnly);
+    }
+    assert_eq!(tree(&folder), before);
+    // The index outlives the backend: nothing is looked through again.
+    drop(place);
+    let place = open(&folder, &index);
+    assert_eq!(place.presence(&cids[..3]).await.unwrap(), there[..3]);
+    assert_eq!(place.presence(&[block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
+}
+
+fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
+    crate::backends::block_paths(Path::new(""), &block.cid)
+}
+
+/// Every file with its length.
+fn tree(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
+        if entry.path().is_dir() {
+            found.extend(tree(&entry.path()));
+        } else {
+            found.push((entry.path(), entry.metadata().unwrap().len()));
+        }
+    }
+    found.sort();
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
+    fs::create_dir(&folder).unwrap();
+    let blocks: Vec<Block> = (0..9).map(|seed| block(seed, 1000)).collect();
+    let cids: Vec<Cid> = blocks.iter().map(|one| one.cid).collect();
+    // Cut off in its last block.
+    let whole = archive(&blocks[..5]);
+    fs::write(folder.join("a.car"), &whole[..whole.len() - 1]).unwrap();
+    let place = open(&folder, &index);
+    assert_eq!(listed(&*place).await.len(), 4);
+    assert_eq!(place.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
+    // Written anew: unknown, until it was looked into again.
+    fs::write(folder.join("a.car"), archive(&blocks[3..9])).unwrap();
+    assert_eq!(place.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
+    let deadline = Instant::now() + Duration::from_mins(1);
+    while place.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
+        assert!(Instant::now() < deadline, "it is never found");
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(place.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
+    assert_eq!(place.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
+    // An unplugged disk leaves an empty folder.
+    fs::remove_file(folder.join("a.car")).unwrap();
+    for error in [
+        place.presence(&cids[..1]).await.map(drop),
+        place.get(&cids[3], None).await.map(drop),
+        place.probe().await,
+        place.list(None, 1).await.map(drop),
+    ] {
+        assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
+    }
+    for (url, hint) in [("car:///x?as_is=1", "as_is=1 reads"), ("file:///x?as_is=2", "1 or 0")] {
+        let error = BackendSpec::parse(url, &[]).unwrap_err();
+        assert!(error.reason.contains(hint), "{error}");
+    }
+}
+
+/// Files whose listing is taken at once, and returned only when the test adds a permit.
+struct HeldListing {
+    files: watch::Sender<Vec<String>>,
+    listings: watch::Sender<u32>,
+    release: tokio::sync::Semaphore,
+}
+
+#[async_trait]
+impl Files for HeldListing {
+    fn kind(&self) -> &'static str {
+        "held"
+    }
+
+    fn location(&self) -> String {
+        "held".to_owned()
+    }
+
+    fn domain(&self) -> String {
+        "held".to_owned()
+    }
+
+    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+        let files = self.files.borrow().clone();
+        self.listings.send_modify(|count| *count += 1);
+        self.release.acquire().await.unwrap().forget();
+        files.into_iter().try_for_each(|path| each(path, 10))
+    }
+
+    async fn length(&self, _: &str) -> Result<Option<u64>, BackendError> {
+        Ok(None)
+    }
+
+    async fn read(&self, _: &str, _: Range<u64>) -> Result<Option<Bytes>, BackendError> {
+        Ok(None)
+    }
+
+    async fn check(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn listing_ignores_a_survey_that_started_earlier() {
+    let path = |block: &Block| block_paths_of(block)[0].to_str().unwrap().to_owned();
+    let (old, new) = (block(1, 10), block(2, 10));
+    let files = Arc::new(HeldListing {
+        files: watch::Sender::new(vec![path(&old)]),
+        listings: watch::Sender::new(0),
+        release: tokio::sync::Semaphore::new(0),
+    });
+    let backend = FoundBackend::new(files.clone(), PlaceOptions::default(), None).unwrap();
+    assert_eq!(backend.presence(&[old.cid]).await.unwrap(), [Presence::Unknown]);
+    files.listings.subscribe().wait_for(|count| *count == 1).await.unwrap();
+    files.files.send_replace(vec![path(&new)]);
+    files.release.add_permits(2);
+    assert_eq!(listed(&backend).await, [(new.cid, 10)]);
+}

@@ -1,0 +1,48 @@
+//! The body of the `pack_label` fuzz target, which needs private parsers.
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::format::Form;
+use super::label::{self, Read};
+
+/// Reads `input` as a bare label and as a pack of each form, then reads the blocks it lists.
+///
+/// # Panics
+/// When a parser does, which is what fuzzing looks for.
+pub fn fuzz_pack(input: &[u8]) {
+    // Inside a pack the label is guarded by its hash, which no mutation passes.
+    for columns in [2, 3] {
+        drop(label::parse(input, columns));
+    }
+    let (pack, len) = (Bytes::copy_from_slice(input), input.len() as u64);
+    for form in [Form::Car, Form::Parquet] {
+        let mut rows = form.scan(Uuid::nil(), input).rows;
+        for wanted in [len, len / 2] {
+            let part = form.part(wanted, len);
+            let part = &input[part.start as usize..part.end as usize];
+            match form.read_label(part, len) {
+                Ok(Read::Whole(label)) => rows.extend(label.rows),
+                Ok(Read::More(more)) => assert!(more > wanted, "the reader would not advance"),
+                Err(_) => {}
+            }
+        }
+        for row in rows.iter().filter(|row| form.is_within(row, len)) {
+            let whole = 0..u64::from(row.len);
+            let range = form.range((row.offset, row.len), &whole);
+            let read = pack.slice(range.start as usize..range.end.min(len) as usize);
+            drop(form.data(read, (&row.cid, row.len), &whole));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_seeds_pass() {
+        fuzz_pack(include_bytes!("../../../../tests/fixtures/golden/shared-pack-1.car"));
+        fuzz_pack(include_bytes!("../../../../tests/fixtures/golden/shared-pack-1.parquet"));
+    }
+}
