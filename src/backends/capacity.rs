@@ -11,7 +11,7 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::ListPage;
+use super::backend::ListPage;
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 

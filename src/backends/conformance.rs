@@ -9,10 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use super::backend::{Backend, Presence};
 use super::check::NAME_MAX;
 use super::error::{BackendError, ErrorKind};
 use super::leaves::{Leaves, Source};
-use super::{Backend, Presence};
 use crate::types::{Block, Cid, cid};
 
 /// A rule that does not hold.

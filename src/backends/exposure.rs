@@ -1,33 +1,18 @@
 //! Which backends make their blocks public, and the warning about them.
 
-use std::collections::BTreeSet;
-
-use parking_lot::Mutex;
-
+use super::kinds::kubo::is_known_private;
 use super::open::{Kind, parse};
 use super::spec::{BackendSpec, has_flag};
 
 /// The URL setting by which the user accepts that a backend is public.
 pub(super) const PUBLIC: &str = "public";
 
-/// The locations of the open Kubo backends whose last check found the node private.
-static PRIVATE_NODES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-
-pub(super) fn record(location: &str, is_private: bool) {
-    let mut nodes = PRIVATE_NODES.lock();
-    if is_private {
-        nodes.insert(location.to_owned());
-    } else {
-        nodes.remove(location);
-    }
-}
-
 /// The warning for a backend that may be public without the user's consent. Does no I/O: a Kubo
 /// node counts as public unless this process has opened it and found it private.
 pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
     let cause = match parse(&spec.url).ok()?.kind {
         _ if has_flag(&spec.url, PUBLIC) => return None,
-        Kind::Kubo(address) if PRIVATE_NODES.lock().contains(&address.shown()) => return None,
+        Kind::Kubo(address) if is_known_private(&address.shown()) => return None,
         Kind::Kubo(_) => "by default Kubo announces and serves every block to the IPFS network",
         Kind::Cluster(_) => {
             "by default the Kubo nodes of a cluster announce and serve every block to the IPFS network"

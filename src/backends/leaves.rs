@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinHandle;
 
-use super::Backend;
+use super::backend::Backend;
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 

@@ -5,21 +5,24 @@ use std::sync::Arc;
 
 use url::Url;
 
-use super::Backend;
+use super::backend::Backend;
 use super::error::{BackendError, ErrorKind};
 use super::exposure::PUBLIC;
+use super::http::address::{self, Address};
 use super::http::client;
+use super::kinds::azure::AzureSettings;
 use super::kinds::cluster::{ClusterBackend, ClusterSettings};
 use super::kinds::dir::{DirBackend, DirSettings, Folder};
-use super::kinds::kubo::{Address, KUBO, KuboBackend, Publisher, Retriever};
-use super::kinds::object::{
-    AzureSettings, GoogleSettings, ObjectBackend, Objects, S3Settings, WebdavSettings,
-};
+use super::kinds::gcs::GoogleSettings;
+use super::kinds::kubo::{KUBO, KuboBackend, Publisher, Retriever};
+use super::kinds::object::{ObjectBackend, Objects};
 use super::kinds::peer::PeerBackend;
 use super::kinds::pinata::PinataSettings;
 use super::kinds::pinning::{PinningBackend, PinningSettings};
+use super::kinds::s3::S3Settings;
 use super::kinds::sftp::{SftpBackend, SftpSettings};
-use super::kinds::{kubo, object, peer, pinata, sftp};
+use super::kinds::webdav::WebdavSettings;
+use super::kinds::{azure, gcs, peer, pinata, s3, sftp};
 use super::layout::as_is::{Files, FoundBackend};
 use super::layout::pack;
 use super::layout::pack::{Form, PACK_SIZE, PackBackend};
@@ -181,10 +184,10 @@ impl Kind {
             Self::Dir(_) | Self::Archives(..) => {
                 "what a place over a network asks for (a directory asks for nothing)"
             }
-            Self::S3(_) => object::GIVES,
-            Self::Azure(_) => object::AZURE_GIVES,
-            Self::Google(_) => object::GOOGLE_GIVES,
-            Self::Webdav(_) | Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) => kubo::GIVES,
+            Self::S3(_) => s3::GIVES,
+            Self::Azure(_) => azure::GIVES,
+            Self::Google(_) => gcs::GIVES,
+            Self::Webdav(_) | Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) => address::GIVES,
             Self::Pinata(_) => pinata::GIVES,
             Self::Peer(_) => peer::GIVES,
             Self::Sftp(_) => sftp::GIVES,

@@ -178,7 +178,7 @@ pub(super) fn is_name(value: &str) -> bool {
 }
 
 /// A setting that is 1 or 0.
-pub(super) fn flag(key: &str, value: &str) -> Result<bool, String> {
+pub(crate) fn flag(key: &str, value: &str) -> Result<bool, String> {
     match value {
         "0" | "1" => Ok(value == "1"),
         _ => Err(format!("{key}={value}: write 1 or 0")),

@@ -1,16 +1,26 @@
 use std::fs::Permissions;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use super::error::{BackendError, ErrorKind};
+use super::kinds::dir::DirBackend;
+use super::kinds::memory::MemoryBackend;
+use super::open::{kind_of, open, open_in};
+use super::operation::Operation;
+use super::settings::{PlaceOptions, PlaceSettings};
+use super::spec::BackendSpec;
 use super::wrap::{Around, Fault, FaultPlan, Limit, Metered, Retry, Timeout, Wrapped};
-use super::*;
-use crate::types::{BackendId, Block, cid};
+use super::{conformance, wrap};
+use crate::types::{BackendId, Block, Cid, cid};
 
 fn memory() -> Arc<dyn Backend> {
     Arc::new(MemoryBackend::new("m"))

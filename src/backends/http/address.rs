@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use url::{Host, Url};
 
 use super::client;
-use crate::backends::kinds::kubo::error;
-use crate::backends::kinds::kubo::error::Words;
+use super::error::Words;
 use crate::runtime::SecretSource;
 
 /// What `auth=` gives.
@@ -40,27 +39,15 @@ pub(crate) struct Scheme {
     pub key_header: Option<&'static str>,
 }
 
-/// Kubo's RPC.
-pub(crate) static KUBO: Scheme = Scheme {
-    plain: "ipfs",
-    tls: "ipfs+https",
-    port: 5001,
-    root: "/api/v0/",
-    usage: "write ipfs://HOST:5001, the address of Kubo's RPC",
-    id: "kubo",
-    words: &error::WORDS,
-    key_header: None,
-};
-
 /// Where a Kubo is, or a server of another kind, and how it is spoken to.
 #[derive(Debug, Clone)]
 pub struct Address {
     scheme: &'static Scheme,
-    tls: bool,
+    pub(crate) tls: bool,
     host: String,
-    port: u16,
+    pub(crate) port: u16,
     /// Where its API begins, when the URL says it.
-    root: Option<String>,
+    pub(crate) root: Option<String>,
     /// What keeps volumes at one Kubo apart; empty for the only one.
     pub(crate) folder: String,
     /// `auth=`: where the Authorization header comes from.
@@ -222,6 +209,7 @@ pub(crate) fn folder(text: &str) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backends::kinds::kubo::KUBO;
 
     fn address(text: &str) -> Result<Address, String> {
         Address::of(&KUBO, &text.parse().unwrap())

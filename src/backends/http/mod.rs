@@ -3,4 +3,6 @@
 
 pub(super) mod address;
 pub(super) mod client;
+pub(super) mod error;
+pub(super) mod multipart;
 pub(super) mod rpc;

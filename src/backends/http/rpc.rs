@@ -19,11 +19,11 @@ use serde::de::DeserializeOwned;
 
 use super::address::Address;
 use super::client;
+use super::error;
+use super::error::Words;
+use super::multipart;
+use super::multipart::Pieces;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::car;
-use crate::backends::ipfs::car::Pieces;
-use crate::backends::kinds::kubo::error;
-use crate::backends::kinds::kubo::error::Words;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
@@ -149,7 +149,7 @@ impl Rpc {
         arguments: &[(&str, &str)],
         form: Option<Pieces>,
     ) -> Result<Answer, BackendError> {
-        let body = form.map(|form| (car::CONTENT_TYPE, Body::wrap(form)));
+        let body = form.map(|form| (multipart::CONTENT_TYPE, Body::wrap(form)));
         self.exchange(method, (path, arguments), &[], body).await
     }
 

@@ -1,63 +1,18 @@
 //! The body of `dag/import`: a `CARv1` in a form of one file, made from blocks that are
 //! not copied.
 
+use std::collections::HashMap;
 use std::collections::VecDeque;
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http_body::{Body, Frame, SizeHint};
+use futures_util::stream::StreamExt;
+use http_body::Body;
 
 use super::holder::raw;
+use crate::backends::http::multipart::{BOUNDARY, CONTENT_TYPE, Pieces, in_form};
 use crate::content::car::{CarError, encode_header, put_section_head};
-use crate::types::{Block, Cid};
-
-/// Parts the form's fields; no body may hold it by chance.
-const BOUNDARY: &str = "cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
-
-/// The `Content-Type` of the body.
-pub(crate) const CONTENT_TYPE: &str =
-    "multipart/form-data; boundary=cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
-
-/// Pieces that are sent one after the other; its length is known.
-#[derive(Debug)]
-pub(crate) struct Pieces {
-    pieces: VecDeque<Bytes>,
-    left: u64,
-}
-
-impl Pieces {
-    /// Of these.
-    pub fn new(pieces: VecDeque<Bytes>) -> Self {
-        let left = pieces.iter().map(|piece| piece.len() as u64).sum();
-        Self { pieces, left }
-    }
-}
-
-impl Body for Pieces {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = self.pieces.pop_front();
-        if let Some(piece) = &next {
-            self.left -= piece.len() as u64;
-        }
-        Poll::Ready(next.map(|piece| Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.pieces.is_empty()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
-    }
-}
+use crate::content::parse_node;
+use crate::types::{Block, Cid, cid};
 
 /// An archive of the blocks, each under this CID.
 ///
@@ -82,32 +37,6 @@ pub(crate) fn archive<'b>(
     Ok(pieces)
 }
 
-/// A form of these fields and a file, which is an archive.
-pub(crate) fn in_form(fields: &[(&str, &str)], mut archive: VecDeque<Bytes>) -> Pieces {
-    archive.push_front(Bytes::from(form_head(fields)));
-    archive.push_back(Bytes::from(form_end()));
-    Pieces::new(archive)
-}
-
-/// What comes before the file of such a form.
-pub(crate) fn form_head(fields: &[(&str, &str)]) -> String {
-    let field = |(name, value): &(&str, &str)| {
-        format!(
-            "--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n"
-        )
-    };
-    let fields: String = fields.iter().map(field).collect();
-    format!(
-        "{fields}--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"file\"; \
-         filename=\"blocks.car\"\r\nContent-Type: application/vnd.ipld.car\r\n\r\n"
-    )
-}
-
-/// What comes after it.
-pub(crate) fn form_end() -> String {
-    format!("\r\n--{BOUNDARY}--\r\n")
-}
-
 /// An archive of the blocks, each as raw, in a form.
 ///
 /// # Errors
@@ -115,6 +44,38 @@ pub(crate) fn form_end() -> String {
 pub(crate) fn form(roots: &[Cid], blocks: &[&Block]) -> Result<Pieces, CarError> {
     let sections = blocks.iter().map(|block| (raw(&block.cid), &block.data));
     Ok(in_form(&[], archive(roots, sections)?))
+}
+
+/// Blocks in generations: each links to none of its own generation or a later one. Raw
+/// blocks, which link to nothing, are the first.
+pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
+    let mut of: HashMap<Cid, usize> = HashMap::new();
+    let mut all: Vec<Vec<&Block>> = Vec::new();
+    for block in blocks {
+        let id = raw(&block.cid);
+        let number = if block.cid.codec() == cid::RAW {
+            0
+        } else {
+            let children = parse_node(&block.cid, &block.data).map(|node| node.children());
+            match children {
+                Ok(children) => children
+                    .iter()
+                    .filter_map(|child| of.get(&raw(child)))
+                    .map(|number| number + 1)
+                    .max()
+                    .unwrap_or(1)
+                    .max(1),
+                // What it links to is not known: after all before it.
+                Err(_) => all.len().max(1),
+            }
+        };
+        of.entry(id).and_modify(|known| *known = number.max(*known)).or_insert(number);
+        if all.len() <= number {
+            all.resize_with(number + 1, Vec::new);
+        }
+        all[number].push(block);
+    }
+    all
 }
 
 #[cfg(test)]

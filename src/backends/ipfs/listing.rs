@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::holder::{Holders, NamePin};
-use crate::backends::ListPage;
+use crate::backends::backend::ListPage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::rpc::Answer;
 use crate::types::Cid;
@@ -92,7 +92,7 @@ pub(crate) trait Pinned: Named {
 }
 
 /// Pins, as they come.
-pub(crate) struct Pins(pub(in crate::backends) Answer);
+pub(crate) struct Pins(pub(crate) Answer);
 
 impl Pins {
     /// The next pin of this folder's blocks: what is pinned, the block, its length.

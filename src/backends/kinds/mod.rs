@@ -1,15 +1,15 @@
 //! The storage kinds, one folder each. `object` is the code that S3, Azure, GCS and `WebDAV` share.
 
-mod azure;
+pub(super) mod azure;
 pub(super) mod cluster;
 pub(super) mod dir;
-mod gcs;
+pub(super) mod gcs;
 pub(super) mod kubo;
 pub(super) mod memory;
 pub(super) mod object;
 pub mod peer;
 pub(super) mod pinata;
 pub(super) mod pinning;
-mod s3;
+pub(super) mod s3;
 pub(super) mod sftp;
-mod webdav;
+pub(super) mod webdav;

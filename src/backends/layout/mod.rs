@@ -1,5 +1,6 @@
 //! The ways in which blocks are arranged on a backend, independent of its kind.
 
 pub(super) mod as_is;
+pub(super) mod blocks;
 pub(super) mod bundle;
 pub(super) mod pack;

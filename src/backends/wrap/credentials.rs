@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt};
-use crate::backends::Backend;
+use super::around::{Around, Attempt};
+use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
@@ -43,7 +43,7 @@ impl Around for CredentialCheck {
 mod tests {
     use super::*;
     use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::Wrapped;
+    use crate::backends::wrap::around::Wrapped;
     use crate::types::Block;
 
     #[tokio::test]

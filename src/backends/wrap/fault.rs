@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Around, Attempt};
-use crate::backends::ListPage;
+use super::around::{Around, Attempt};
+use crate::backends::backend::ListPage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 

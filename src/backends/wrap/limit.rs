@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::{Around, Attempt};
+use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 use crate::runtime::TokenBucket;

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Around, Attempt};
+use super::around::{Around, Attempt};
 use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::telemetry;

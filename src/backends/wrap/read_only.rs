@@ -3,7 +3,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt};
+use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
@@ -42,9 +42,9 @@ impl Around for ReadOnly {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::Backend;
+    use crate::backends::backend::Backend;
     use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::Wrapped;
+    use crate::backends::wrap::around::Wrapped;
     use crate::types::Block;
 
     #[tokio::test]

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{Around, Attempt};
+use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::{Around, Attempt};
+use super::around::{Around, Attempt};
 use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::types::Cid;
@@ -65,9 +65,9 @@ impl Around for Spending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::Backend;
+    use crate::backends::backend::Backend;
     use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::Wrapped;
+    use crate::backends::wrap::around::Wrapped;
     use crate::types::Block;
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use crate::backends::http::client;
 use crate::types::Secret;
 
 /// What `auth=` gives.
-pub(crate) const AZURE_GIVES: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
+pub(crate) const GIVES: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
     AZURE_STORAGE_SAS_TOKEN=... (or set one of them in the environment)";
 
 /// Names of an account's key, and of a SAS token, in files and in the environment.
@@ -42,7 +42,7 @@ impl AzureSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(AZURE_GIVES));
+            return Err(client::no_place_for_secrets(GIVES));
         }
         let container = url.host_str().unwrap_or_default();
         // "Naming and referencing containers, blobs, and metadata" of its REST API.
@@ -64,7 +64,7 @@ impl AzureSettings {
                 Ok(())
             }
             "account" => Err(format!("account={value}: write its name, of a-z and 0-9")),
-            _ => return self.common.set(key, value, AZURE_GIVES),
+            _ => return self.common.set(key, value, GIVES),
         })
     }
 
@@ -154,9 +154,9 @@ impl AzureSettings {
         });
         match AzureKey::of(named.collect()) {
             // What a machine of Azure is given is for Azure alone.
-            None if !self.common.is_at(&AZURE) => Err(denied(format!(
-                "no credentials: write auth=file:PATH, which gives {AZURE_GIVES}"
-            ))),
+            None if !self.common.is_at(&AZURE) => {
+                Err(denied(format!("no credentials: write auth=file:PATH, which gives {GIVES}")))
+            }
             found => Ok(found),
         }
     }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::kinds::kubo::{Words, of_status};
+use crate::backends::http::error::{Words, of_status};
 
 pub(super) static WORDS: Words = Words {
     server: "an IPFS Cluster",

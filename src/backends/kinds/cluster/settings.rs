@@ -6,8 +6,9 @@ use std::time::Duration;
 use url::Url;
 
 use super::error::WORDS;
+use crate::backends::http::address::{Address, GIVES, Scheme};
 use crate::backends::http::client;
-use crate::backends::kinds::kubo::{Address, GIVES, KUBO, Scheme};
+use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
 
 /// Cluster's REST API.

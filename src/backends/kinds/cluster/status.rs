@@ -7,10 +7,10 @@ use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::ClusterBackend;
+use super::backend::ClusterBackend;
 use super::error::of_message;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::LENGTH;
+use crate::backends::ipfs::listing::LENGTH;
 use crate::types::Cid;
 
 /// Pins of one request: their CIDs of 110 characters have to fit into the 4 KiB that the

@@ -13,12 +13,15 @@ use futures_util::stream::{StreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
+use super::backend::{ClusterBackend, Place};
 use super::error::is_not_pinned;
 use super::status::{Seen, State};
-use super::{ClusterBackend, Place};
+use crate::backends::backend::Presence;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::{LENGTH, Pin, form, generations, is_absent};
-use crate::backends::{Presence, check};
+use crate::backends::http::error::is_absent;
+use crate::backends::ipfs::car::{form, generations};
+use crate::backends::ipfs::listing::{LENGTH, Pin};
 use crate::types::{Block, Cid, cid};
 
 /// Small requests at the same time.

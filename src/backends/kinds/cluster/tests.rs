@@ -4,9 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::*;
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::ipfs::holder::Holders;
 use crate::backends::kinds::kubo::tests::{Canned, answer, chunked, ok, wait};
 use crate::backends::{BackendSpec, open};
+use crate::types::{Block, Cid};
 
 const END: &str = "0\r\nX-Stream-Error: \r\n\r\n";
 /// As Cluster writes it: first that there was none.

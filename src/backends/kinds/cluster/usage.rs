@@ -4,8 +4,8 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::ClusterBackend;
-use crate::backends::Usage;
+use super::backend::ClusterBackend;
+use crate::backends::backend::Usage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 

@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{THREADS, errno, run};
+use super::blocking::{THREADS, run};
+use super::errno;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::as_is::{Each, Files};
 

@@ -13,8 +13,10 @@ use rustix::io::Errno;
 use super::errno::errno_of;
 use super::root::{Place, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
+use crate::backends::backend::{ListPage, Presence};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::{ListPage, Presence, check};
+use crate::backends::layout::blocks::shard_of;
 use crate::runtime::{buffers, descriptor_share, failpoint};
 use crate::types::{Block, Cid, cid};
 
@@ -57,14 +59,6 @@ struct ShardState {
     renaming: u64,
     synced: Option<u64>,
     suspect: bool,
-}
-
-/// The shard of a CID's text: the two characters before the last one, in lower
-/// case, so that no two shards differ only in case (`CIDv0` is base58, and some
-/// disks fold case). The last character of base32 carries fewer bits.
-pub(crate) fn shard_of(text: &str) -> String {
-    let end = text.len().saturating_sub(1);
-    text.get(end.saturating_sub(2)..end).unwrap_or("_").to_ascii_lowercase()
 }
 
 impl Blocks {
@@ -310,7 +304,7 @@ impl Blocks {
     }
 
     /// The bytes of a block, or of a part.
-    pub(super) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+    pub(crate) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         let fail = |errno| self.place.fail(&format!("read block {cid} in"), errno);
         let name = cid.to_string();
         let path = format!("{}/{name}", shard_of(&name));

@@ -15,10 +15,11 @@ use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
+use super::backend::DirBackend;
+use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
-use super::{DirBackend, run};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};
 use crate::runtime::{buffers, failpoint};

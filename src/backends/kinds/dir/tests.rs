@@ -4,8 +4,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::*;
-use crate::types::cid;
+use super::backend::DirBackend;
+use super::errno;
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::layout::blocks::shard_of;
+use crate::backends::settings::PlaceOptions;
+use crate::types::{Block, cid};
 
 struct Scene {
     dir: tempfile::TempDir,
@@ -31,7 +36,7 @@ fn block(text: &str) -> Block {
 
 fn file_of(root: &Path, block: &Block) -> PathBuf {
     let name = block.cid.to_string();
-    root.join("blocks").join(blocks::shard_of(&name)).join(name)
+    root.join("blocks").join(shard_of(&name)).join(name)
 }
 
 fn kind<T>(result: Result<T, BackendError>) -> ErrorKind {
@@ -98,7 +103,7 @@ async fn blocks_lie_where_the_documentation_says() {
     // Base58 has both cases; a shard has one.
     let zero = cid::v0(&cid::sha256(b"x")).to_string();
     assert!(zero.starts_with("Qm"));
-    assert_eq!(blocks::shard_of(&zero), zero[43..45].to_lowercase());
+    assert_eq!(shard_of(&zero), zero[43..45].to_lowercase());
 }
 
 #[tokio::test]

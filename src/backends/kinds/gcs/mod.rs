@@ -5,7 +5,7 @@
 //! Conditions go by the generation of an object; etags are not for that (its "Request
 //! preconditions").
 
-use cid::multibase::Base;
+use ::cid::multibase::Base;
 use opendal::services::Gcs;
 use url::Url;
 
@@ -16,7 +16,7 @@ use crate::backends::http::client;
 use crate::types::Secret;
 
 /// What `auth=` gives.
-pub(crate) const GOOGLE_GIVES: &str = "the key of a service account, the JSON that \
+pub(crate) const GIVES: &str = "the key of a service account, the JSON that \
     Google made of it";
 
 /// Storage classes; what lies in each is read at once.
@@ -36,7 +36,7 @@ impl GoogleSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GOOGLE_GIVES));
+            return Err(client::no_place_for_secrets(GIVES));
         }
         let bucket = url.host_str().unwrap_or_default();
         // "About Cloud Storage buckets": names with dots have up to 222.
@@ -62,7 +62,7 @@ impl GoogleSettings {
             "storage_class" => {
                 Err(format!("storage_class={value}: write one of {}", CLASSES.join(", ")))
             }
-            _ => return self.common.set(key, value, GOOGLE_GIVES),
+            _ => return self.common.set(key, value, GIVES),
         })
     }
 
@@ -140,13 +140,13 @@ impl GoogleSettings {
                 let found = found.map_err(|why| denied(format!("the key of auth=: {why}")))?;
                 let is_json = serde_json::from_str::<serde_json::Value>(found.expose())
                     .is_ok_and(|key| key.get("private_key").is_some());
-                let none = || denied(format!("{source} is not {GOOGLE_GIVES}"));
+                let none = || denied(format!("{source} is not {GIVES}"));
                 if is_json { Ok(Some(found)) } else { Err(none()) }
             }
             // What a machine of Google is given is for Google alone.
             None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {
                 Err(denied(format!(
-                    "no credentials: write auth=file:PATH, which gives {GOOGLE_GIVES}, or \
+                    "no credentials: write auth=file:PATH, which gives {GIVES}, or \
                      anonymous=1 for a store that asks for none"
                 )))
             }

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::error::{is_absent, of_message};
+use super::error::of_message;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::error::is_absent;
 use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::holder::{raw, unpinned};
 use crate::types::{Block, Cid};

@@ -7,30 +7,8 @@ use reqwest::StatusCode;
 use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::{Cut, causes, said};
-
-/// What the failures of one kind of server mean. Each is told with the place first.
-#[derive(Debug)]
-pub(crate) struct Words {
-    /// `a Kubo`.
-    pub server: &'static str,
-    /// An error that it tells: the message of an answer, of a line, or of a trailer.
-    pub message: fn(&str, &str) -> BackendError,
-    /// An answer that is no success: its status, how long to wait (ms), its body.
-    pub answer: fn(&str, StatusCode, Option<u64>, &[u8]) -> BackendError,
-    /// What to do when nobody listens.
-    pub refused: &'static str,
-    /// When it does not let us in.
-    pub denied: &'static str,
-    /// When something else answers.
-    pub other: &'static str,
-    /// When it is elsewhere.
-    pub elsewhere: &'static str,
-    /// When a proxy takes no body as long as the longest.
-    pub long: &'static str,
-    /// When a proxy finds nobody.
-    pub away: &'static str,
-}
+use crate::backends::http::client::said;
+use crate::backends::http::error::{Words, of_status};
 
 /// Kubo's.
 pub(crate) static WORDS: Words = Words {
@@ -49,7 +27,7 @@ pub(crate) static WORDS: Words = Words {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Answer {
-    message: String,
+    pub(crate) message: String,
 }
 
 fn is_no_block(text: &str) -> bool {
@@ -63,11 +41,6 @@ fn is_no_pin(text: &str) -> bool {
 /// Whether a pin that was asked about, removed or replaced is not there.
 pub(crate) fn is_not_pinned(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound && is_no_pin(&error.message)
-}
-
-/// Whether a block is not there.
-pub(crate) fn is_absent(error: &BackendError) -> bool {
-    error.kind == ErrorKind::NotFound
 }
 
 /// An error that Kubo tells: the message of an answer, of a line, or of a trailer.
@@ -112,48 +85,6 @@ pub(crate) fn of_answer(
         return error;
     }
     of_status(&WORDS, at, status, retry_after_ms)
-}
-
-/// A status that says it all.
-pub(crate) fn of_status(
-    words: &Words,
-    at: &str,
-    status: StatusCode,
-    retry_after_ms: Option<u64>,
-) -> BackendError {
-    let (kind, what) = match status.as_u16() {
-        401 | 403 => (ErrorKind::Denied, words.denied),
-        404 | 405 => (ErrorKind::Invalid, words.other),
-        300..=399 => (ErrorKind::Invalid, words.elsewhere),
-        408 | 504 => (ErrorKind::Timeout, "no answer in the time that a proxy waits"),
-        413 => (ErrorKind::Invalid, words.long),
-        429 => (ErrorKind::Throttled, "it asks for fewer requests: set requests= or parallel="),
-        502 => (ErrorKind::Unavailable, words.away),
-        503 => (ErrorKind::Throttled, "it is too busy"),
-        507 => (ErrorKind::Full, "no room is left there"),
-        400..=499 => (ErrorKind::Invalid, "it does not take the request"),
-        _ => (ErrorKind::Other, "it failed"),
-    };
-    let mut error = BackendError::new(kind, format!("{at} answered {status}: {what}"));
-    if matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable) {
-        error.retry_after_ms = retry_after_ms;
-    }
-    error
-}
-
-/// No whole answer came.
-pub(crate) fn of_transport(words: &Words, at: &str, error: reqwest::Error) -> BackendError {
-    // What was to be sent could not be read.
-    let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
-    if let Some(ours) = ours {
-        return BackendError::new(ours.kind, ours.message.clone());
-    }
-    let (cut, text) = Cut::of(error);
-    let hint = match cut {
-        Cut::Refused => words.refused,
-        _ => cut.hint(),
-    };
-    BackendError::new(cut.kind(), format!("{at}: {text}; {hint}"))
 }
 
 #[cfg(test)]

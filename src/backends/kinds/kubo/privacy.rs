@@ -1,15 +1,33 @@
 //! Finds out whether a Kubo node keeps its blocks from other machines.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::backends::error::BackendError;
-use crate::backends::exposure;
 use crate::backends::http::rpc::Rpc;
 
 /// A slow answer must not fail the opening or the probe that this check is part of.
 const DEADLINE: Duration = Duration::from_secs(2);
+
+/// The locations of the open Kubo backends whose last check found the node private.
+static PRIVATE_NODES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+fn record(location: &str, is_private: bool) {
+    let mut nodes = PRIVATE_NODES.lock();
+    if is_private {
+        nodes.insert(location.to_owned());
+    } else {
+        nodes.remove(location);
+    }
+}
+
+/// Whether this process has opened the node at `location` and last found it private.
+pub(crate) fn is_known_private(location: &str) -> bool {
+    PRIVATE_NODES.lock().contains(location)
+}
 
 /// Checks the node and records the result. A node that refuses to tell counts as public.
 pub(crate) async fn check(rpc: &Rpc) {
@@ -21,7 +39,7 @@ pub(crate) async fn check(rpc: &Rpc) {
         tracing::debug!(%error, "cannot tell whether the Kubo node is private");
         false
     });
-    exposure::record(rpc.at(), is_private);
+    record(rpc.at(), is_private);
 }
 
 async fn ask(rpc: &Rpc) -> Result<bool, BackendError> {

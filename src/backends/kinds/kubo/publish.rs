@@ -20,12 +20,13 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::error::{is_absent, is_not_pinned};
+use super::error::is_not_pinned;
 use super::store::all_pinned;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
+use crate::backends::http::error::is_absent;
+use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head};
 use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::car::{CONTENT_TYPE, form_end, form_head};
 use crate::backends::ipfs::holder::Holders;
 use crate::backends::ipfs::listing::Pins;
 use crate::content::car::{CarReader, encode_header};

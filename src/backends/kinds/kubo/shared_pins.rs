@@ -12,122 +12,25 @@
 //! inventory in the moment before that; the update fails then, and is tried again.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
-use tokio::sync::Mutex;
 use uuid::Uuid;
 
-use super::KuboBackend;
+use super::backend::KuboBackend;
 use super::inventory::{self, Row};
 use super::store::AT_ONCE;
-use crate::backends::ListPage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::listing::{Named, Pinned};
-use crate::backends::layout::pack::{Index, label};
-use crate::types::{Block, Cid, cid};
+use crate::types::{Block, Cid};
 
 /// How often a change is tried that others come before.
 const TRIES: usize = 8;
 
-/// What is known of a folder's inventories, by the CIDs of their holders.
-pub(crate) struct Together {
-    index: Index,
-    place: Uuid,
-    /// When Kubo's pins were last asked for. Held by who reads them, or changes inventories.
-    asked: Mutex<Option<Instant>>,
-    /// Counts what may have changed without our knowing it.
-    doubts: AtomicU64,
-    /// How many of these were there when the pins were last read.
-    settled: AtomicU64,
-}
-
-/// A change at Kubo; a doubt, unless it is known how it ended.
-pub(crate) struct Change<'t>(Option<&'t AtomicU64>);
-
-impl Change<'_> {
-    pub fn ended(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for Change<'_> {
-    fn drop(&mut self) {
-        if let Some(doubts) = self.0 {
-            doubts.fetch_add(1, Ordering::AcqRel);
-        }
-    }
-}
-
-fn local(error: &std::io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the index of what Kubo holds: {error}"))
-}
-
 /// What the index calls an inventory is the CID of its holder.
 fn holder(key: &str) -> Result<Cid, BackendError> {
     key.parse().map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is no CID")))
-}
-
-impl Together {
-    /// Of a folder. `dir`: where the index is kept.
-    ///
-    /// # Errors
-    /// `Other` when there is no room for an index.
-    pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self, BackendError> {
-        let hash = cid::sha256(format!("cairn inventories {folder}").as_bytes());
-        let mut place = [0; 16];
-        place.copy_from_slice(&hash[..16]);
-        let place = Uuid::from_bytes(place);
-        let index = Index::open(dir, place).map_err(|error| local(&error))?;
-        let (doubts, settled) = (AtomicU64::new(1), AtomicU64::new(0));
-        Ok(Self { index, place, asked: Mutex::default(), doubts, settled })
-    }
-
-    /// Begins a change.
-    pub fn change(&self) -> Change<'_> {
-        Change(Some(&self.doubts))
-    }
-
-    /// Whether something may be pinned that is not known here.
-    pub fn is_unsure(&self) -> bool {
-        self.settled.load(Ordering::Acquire) != self.doubts.load(Ordering::Acquire)
-    }
-
-    /// Takes in an inventory that is pinned.
-    pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<(), BackendError> {
-        let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
-        let bytes = rows.iter().map(|(_, len)| len).sum();
-        let rows = rows.iter().map(row).collect();
-        let label = label::Label { backend: self.place, created: 0, rows, end: 0 };
-        self.index.add(&holder.to_string(), bytes, &label).map_err(|error| local(&error))
-    }
-
-    /// The inventories that have a block of this length; of any without one.
-    fn of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>, BackendError> {
-        let all = self.index.find_all(id).map_err(|error| local(&error))?;
-        let all = all.into_iter().map(|at| (at.pack, u64::from(at.len)));
-        Ok(all.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
-    }
-
-    /// Whether one has it, as far as is known here.
-    pub fn has(&self, id: &Cid) -> Result<bool, BackendError> {
-        self.of(id, None).map(|all| !all.is_empty())
-    }
-
-    /// Blocks after one (an empty cursor: from the first), in the order of their digests.
-    pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
-        let refuse = |_| {
-            let message = format!("`{}` is not where a page ends", after.escape_debug());
-            BackendError::new(ErrorKind::Invalid, message)
-        };
-        let after: Option<Cid> =
-            if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };
-        let blocks = self.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
-        let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
-        Ok(ListPage { blocks, next })
-    }
 }
 
 impl KuboBackend {
@@ -346,5 +249,5 @@ struct Smaller {
     old: Cid,
     /// What is pinned instead, and its inventory, unless nothing is left.
     new: Option<(Cid, Block)>,
-    rows: Vec<Row>,
+    pub(super) rows: Vec<Row>,
 }

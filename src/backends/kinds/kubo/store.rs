@@ -3,22 +3,22 @@
 //! A block is there when Kubo has its bytes *and* our holder is pinned: bytes that
 //! nothing of ours holds may be gone after the next collection.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
 
-use super::KuboBackend;
-use super::error::{is_absent, is_not_pinned, of_message};
+use super::backend::KuboBackend;
+use super::error::{is_not_pinned, of_message};
 use super::inventory::{self, Row};
+use crate::backends::backend::Presence;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::error::is_absent;
 use crate::backends::http::rpc::Answer;
-use crate::backends::ipfs::car::form;
-use crate::backends::ipfs::holder::raw;
+use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{Named, Pinned};
-use crate::backends::{Presence, check};
-use crate::content::parse_node;
 use crate::types::{Block, Cid, cid};
 
 /// Small requests at the same time.
@@ -36,7 +36,7 @@ struct Imported {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Root {
-    cid: Link,
+    pub(crate) cid: Link,
     #[serde(default)]
     pin_error_msg: String,
 }
@@ -45,38 +45,6 @@ struct Root {
 pub(crate) struct Link {
     #[serde(rename = "/")]
     pub text: String,
-}
-
-/// Blocks in generations: each links to none of its own generation or a later one. Raw
-/// blocks, which link to nothing, are the first.
-pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
-    let mut of: HashMap<Cid, usize> = HashMap::new();
-    let mut all: Vec<Vec<&Block>> = Vec::new();
-    for block in blocks {
-        let id = raw(&block.cid);
-        let number = if block.cid.codec() == cid::RAW {
-            0
-        } else {
-            let children = parse_node(&block.cid, &block.data).map(|node| node.children());
-            match children {
-                Ok(children) => children
-                    .iter()
-                    .filter_map(|child| of.get(&raw(child)))
-                    .map(|number| number + 1)
-                    .max()
-                    .unwrap_or(1)
-                    .max(1),
-                // What it links to is not known: after all before it.
-                Err(_) => all.len().max(1),
-            }
-        };
-        of.entry(id).and_modify(|known| *known = number.max(*known)).or_insert(number);
-        if all.len() <= number {
-            all.resize_with(number + 1, Vec::new);
-        }
-        all[number].push(block);
-    }
-    all
 }
 
 /// Reads the answer to an import until it said that all of these are pinned.

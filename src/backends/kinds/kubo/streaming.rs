@@ -14,11 +14,12 @@ use reqwest::Method;
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 
-use super::KuboBackend;
+use super::backend::KuboBackend;
 use super::inventory::{self, Row};
 use super::store::Link;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::car::{CONTENT_TYPE, form, form_end, form_head, in_form};
+use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
+use crate::backends::ipfs::car::form;
 use crate::backends::ipfs::holder::raw;
 use crate::backends::ipfs::listing::Named;
 use crate::backends::leaves::{Leaves, landed};

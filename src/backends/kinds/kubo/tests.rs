@@ -6,12 +6,17 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::*;
+use super::backend::{OLDEST, is_durable, is_too_old};
+use crate::backends::backend::Backend;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::ipfs::holder::Holders;
 use crate::backends::{BackendSpec, open};
 use crate::runtime::Bridge;
+use crate::types::Block;
 
 /// Answers each request by its path.
 pub(crate) struct Canned {

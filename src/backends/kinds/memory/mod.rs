@@ -6,9 +6,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
-use crate::backends::{Backend, Capabilities, Layout, ListPage, Presence, Usage, check};
 use crate::types::{Block, Cid};
 
 /// Blocks in memory, for tests: its place can be made slow, full, read-only,

@@ -6,7 +6,7 @@ use futures_util::TryStreamExt;
 use opendal::options::{ListOptions, ReadOptions};
 
 use super::error::{explain, status_of};
-use super::{OPEN_DEADLINE, Store};
+use super::store::{OPEN_DEADLINE, Store};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::as_is::{Each, Files};

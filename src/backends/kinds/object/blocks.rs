@@ -6,26 +6,18 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
+use super::bucket::Place;
 use super::error::{is_broken, status_of};
-use super::{AT_ONCE, Place, Tags};
+use super::keys::{BLOCKS, key_of, key_of_cid};
+use super::store::{AT_ONCE, Tags};
+use crate::backends::backend::{ListPage, Presence};
 use crate::backends::capacity::make_room;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::dir::shard_of;
-use crate::backends::{ListPage, Presence, check};
 use crate::types::{Block, Cid, cid, printable};
 
 /// Blocks on a page at most, whatever was asked for.
 const PAGE_MAX: usize = 10_000;
-const BLOCKS: &str = "blocks/";
-
-/// `blocks/<shard>/<cid>`.
-fn key_of(text: &str) -> String {
-    format!("{BLOCKS}{}/{text}", shard_of(text))
-}
-
-pub(crate) fn key_of_cid(cid: &Cid) -> String {
-    key_of(&cid.to_string())
-}
 
 fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound

@@ -1,13 +1,19 @@
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use futures_util::TryStreamExt;
 use opendal::Operator;
 use opendal::options::{ListOptions, WriteOptions};
 use uuid::Uuid;
 
 use super::error::{explain, status_of};
-use super::{Place, Store};
+use super::listing::Paused;
+use super::names::Known;
+use super::store::Store;
+use crate::backends::backend::ListPage;
+use crate::backends::capacity::{Counted, Counter};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, Marker};
-use crate::types::printable;
+use crate::types::{Cid, printable};
 
 /// What a probe writes.
 const PROBE: &str = "tmp/probe";
@@ -97,5 +103,70 @@ impl Place {
     pub(crate) async fn try_write(&self) -> Result<(), BackendError> {
         let written = self.store.small.write(PROBE, "probe\n").await;
         written.map(drop).map_err(|error| self.fail("write in", error))
+    }
+}
+
+/// A place that was opened.
+pub(super) struct Place {
+    pub(super) store: Store,
+    /// Of the marker: the same for two ways to one place.
+    pub(super) id: Uuid,
+    pub(super) conditional: AtomicBool,
+    pub(super) known: Known,
+    pub(super) paused: Paused,
+    pub(super) counter: Counter,
+}
+
+impl Counted for Place {
+    fn counter(&self) -> &Counter {
+        &self.counter
+    }
+
+    fn at(&self) -> &str {
+        &self.store.about.location
+    }
+
+    fn key(cid: &Cid) -> String {
+        super::keys::key_of_cid(cid)
+    }
+
+    async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+        self.list(from, limit).await
+    }
+
+    async fn length_of(&self, cid: &Cid) -> Result<Option<u64>, BackendError> {
+        let found = self.length(&super::keys::key_of_cid(cid)).await;
+        found.map_err(|error| self.fail("ask for blocks in", error))
+    }
+}
+
+impl Place {
+    /// Whether writes ask for what is there before.
+    pub(super) fn is_conditional(&self) -> bool {
+        self.conditional.load(Ordering::Relaxed)
+    }
+
+    /// The store does not know conditions: the last one wins from now on.
+    pub(super) fn without_conditions(&self) {
+        if self.conditional.swap(false, Ordering::Relaxed) {
+            let place = &self.store.about.location;
+            tracing::warn!(place, "the store has no conditional writes; conditional=0 says so");
+        }
+    }
+
+    /// Bytes in all and those that are free, where the store tells.
+    pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
+        let Some(dav) = &self.store.dav else { return Ok((None, None)) };
+        let told = dav.room(self.store.small.context()).await;
+        let (used, free) = told.map_err(|error| self.fail("ask for the room in", error))?;
+        Ok((used.zip(free).map(|(used, free)| used.saturating_add(free)), free))
+    }
+
+    pub(super) fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
+        super::error::explain(&self.store.about.location, action, error)
+    }
+
+    pub(super) fn fail_to_write(&self, what: &str, error: opendal::Error) -> BackendError {
+        super::error::of_write(self.fail(&format!("write {what} in"), error))
     }
 }

@@ -7,7 +7,6 @@ use reqwest::header::HeaderMap;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::{Cut, said};
-use crate::backends::kinds::webdav;
 
 /// Where a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -273,7 +272,7 @@ pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> Backe
             _ => failure.text.clone(),
         };
         let (kind, hint) = match &failure.what {
-            What::Status(status, _) if place.starts_with("webdav") => webdav::meaning(*status),
+            What::Status(status, _) if place.starts_with("webdav") => meaning(*status),
             _ => None,
         }
         .unwrap_or_else(|| (failure.kind(), failure.hint()));
@@ -346,6 +345,34 @@ fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
         ),
         _ => (ErrorKind::Corrupt, "the answer is not what was asked for; it is asked again"),
     }
+}
+
+/// What a server's refusal means where it is not what stores mean by it, and what to do.
+pub(crate) fn meaning(status: u16) -> Option<(ErrorKind, &'static str)> {
+    Some(match status {
+        300..=399 => (
+            ErrorKind::Invalid,
+            "the server sends us elsewhere: write the address that it names, webdavs:// for TLS",
+        ),
+        401 => (
+            ErrorKind::Denied,
+            "it does not know who asks: look at what auth= gives (some servers want a password made \
+             for an application)",
+        ),
+        403 => (ErrorKind::Denied, "look at the folder's owner and rights there"),
+        // rclone says so of whatever a write failed of.
+        405 => (
+            ErrorKind::Other,
+            "is WebDAV switched on for this folder, is its disk full, does it take writes?",
+        ),
+        413 => (
+            ErrorKind::Invalid,
+            "it takes no request of this size: raise its limit to 16 MiB (nginx: \
+             client_max_body_size), or write a smaller pack_size=",
+        ),
+        423 => (ErrorKind::Other, "somebody else has locked it: it is tried again"),
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use opendal::options::ListOptions;
 use opendal::{Entry, Lister};
 use parking_lot::Mutex;
 
-use super::Place;
+use super::bucket::Place;
 
 /// Objects on a page of the store's own.
 const STORE_PAGE: usize = 1000;

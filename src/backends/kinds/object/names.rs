@@ -4,8 +4,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ListOptions, WriteOptions};
 use parking_lot::Mutex;
 
+use super::bucket::Place;
 use super::error::{status_of, was_there};
-use super::{AT_ONCE, Place};
+use super::store::AT_ONCE;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid, printable};

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
+use super::bucket::Place;
 use super::error::{is_broken, status_of};
-use super::{AT_ONCE, Place, Tags};
+use super::store::{AT_ONCE, Tags};
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};

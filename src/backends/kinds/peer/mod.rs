@@ -21,11 +21,12 @@ use uuid::Uuid;
 pub use self::address::PORT;
 pub(crate) use self::address::{Address, GIVES};
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::Cut;
 use crate::backends::settings::PlaceOptions;
-use crate::backends::{Backend, Capabilities, ListPage, Presence, Usage, check};
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::types::{Block, Cid};
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::backends::backend::{Capabilities, Presence};
 use crate::backends::error::ErrorKind;
-use crate::backends::{Capabilities, Presence};
 
 /// Version of the protocol.
 pub const FORMAT: u32 = 1;

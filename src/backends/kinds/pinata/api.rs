@@ -6,9 +6,9 @@ use reqwest::{Body, Method};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::PinataAccount;
+use super::account::PinataAccount;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::NamePin;
+use crate::backends::ipfs::holder::NamePin;
 use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::kinds::kubo::{Words, of_status};
+use crate::backends::http::error::{Words, of_gateway_status, of_message, of_status};
 
 /// Those of the API.
 pub(super) static API_WORDS: Words = Words {
@@ -52,11 +52,6 @@ pub(super) static GATEWAY_WORDS: Words = Words {
 /// Whether a gateway refuses a content, and not who asks (401).
 pub(super) fn is_refused(error: &BackendError) -> bool {
     error.kind == ErrorKind::Denied && !error.message.contains("answered 401")
-}
-
-/// An error that is told in words alone.
-fn of_message(at: &str, text: &str) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("{at} says: {}", said(text)))
 }
 
 /// What it says of an error; `None` where nothing of Pinata's answered.
@@ -109,11 +104,7 @@ fn of_answer(
 }
 
 fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    // 410 and 412: those that look nowhere else; 404: also Pinata's for what it has not.
-    if matches!(status.as_u16(), 404 | 410 | 412) {
-        return BackendError::new(ErrorKind::NotFound, format!("{at} answered {status}"));
-    }
-    of_status(&GATEWAY_WORDS, at, status, retry_after_ms)
+    of_gateway_status(&GATEWAY_WORDS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use url::Url;
 
 use super::error::{API_WORDS, GATEWAY_WORDS, UPLOAD_WORDS};
+use crate::backends::http::address::{Address, Scheme, folder};
 use crate::backends::http::client;
-use crate::backends::kinds::kubo::{Address, Scheme, Words, folder};
+use crate::backends::http::error::Words;
 use crate::runtime::SecretSource;
 
 /// What `auth=` gives.

@@ -13,10 +13,10 @@ use reqwest::header::HeaderName;
 use reqwest::{Body, Method, Url};
 use serde_json::Value;
 
-use super::PinataAccount;
+use super::account::PinataAccount;
 use super::api::{Data, File, FileKind};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::{CONTENT_TYPE, Pieces, in_form};
+use crate::backends::http::multipart::{CONTENT_TYPE, Pieces, in_form};
 use crate::types::Cid;
 
 /// More goes in pieces: the limit of Pinata's own client, below the 100 MB that they tell.

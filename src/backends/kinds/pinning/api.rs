@@ -7,10 +7,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use super::PinningBackend;
+use super::backend::PinningBackend;
 use super::error::is_gone;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::LENGTH;
+use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Cid, Timestamp};
 
 /// All of them: without it a service tells of `pinned` only.

@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::kinds::kubo::{Words, of_status};
+use crate::backends::http::error::{Words, of_gateway_status, of_message, of_status};
 
 /// Those of a service.
 pub(super) static WORDS: Words = Words {
@@ -53,11 +53,6 @@ pub(super) fn is_gone(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound
 }
 
-/// An error that is told in words alone.
-pub(super) fn of_message(at: &str, text: &str) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("{at} says: {}", said(text)))
-}
-
 fn of_answer(
     at: &str,
     status: StatusCode,
@@ -91,12 +86,7 @@ fn of_answer(
 }
 
 fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    // 412: it does not have it, and was asked not to look elsewhere (Path Gateway,
-    // `Cache-Control: only-if-cached`).
-    if matches!(status.as_u16(), 404 | 410 | 412) {
-        return BackendError::new(ErrorKind::NotFound, format!("{at} answered {status}"));
-    }
-    of_status(&GATEWAY_WORDS, at, status, retry_after_ms)
+    of_gateway_status(&GATEWAY_WORDS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use url::Url;
 
 use super::error::{GATEWAY_WORDS, WORDS};
+use crate::backends::http::address::{Address, GIVES, Scheme, folder};
 use crate::backends::http::client;
-use crate::backends::kinds::kubo::{Address, GIVES, KUBO, Scheme, folder};
+use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
 
 /// The Pinning Service API.

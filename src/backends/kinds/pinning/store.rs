@@ -15,11 +15,13 @@ use reqwest::header::{ACCEPT, CACHE_CONTROL};
 use serde::Deserialize;
 
 use super::api::{ORIGINS, Request, State, Which};
-use super::{PinningBackend, Staging};
+use super::backend::{PinningBackend, Staging};
+use crate::backends::backend::{Backend, ListPage, Presence};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::{generations, is_absent};
+use crate::backends::http::error::is_absent;
+use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
-use crate::backends::{Backend, ListPage, Presence, check};
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time: services count them.

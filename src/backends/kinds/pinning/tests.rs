@@ -8,9 +8,12 @@ use std::time::SystemTime;
 
 use url::Url;
 
-use super::*;
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::error::ErrorKind;
+use crate::backends::ipfs::holder::Holders;
 use crate::backends::kinds::kubo::tests::{Canned, answer, ok, wait};
 use crate::backends::{BackendSpec, open};
+use crate::types::{Block, Cid};
 
 fn block() -> Block {
     Block::raw("x".into())

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 
-use super::AT_ONCE;
 use super::connection::Link;
 use super::error::Failure;
 use super::root::Place;
+use crate::backends::backend::{ListPage, Presence};
 use crate::backends::capacity::make_room;
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::dir::shard_of;
-use crate::backends::{ListPage, Presence, check};
+use crate::backends::layout::blocks::shard_of;
 use crate::types::{Block, Cid, cid, printable};
 
 /// Blocks on a page at most, whatever was asked for.
@@ -247,3 +247,6 @@ impl Place {
             .collect())
     }
 }
+
+/// Blocks that are sent, asked for or read at a time within one call.
+pub(super) const AT_ONCE: usize = 16;

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 
-use super::AT_ONCE;
+use super::blocks::AT_ONCE;
 use super::connection::Link;
 use super::error::Failure;
 use super::root::Place;

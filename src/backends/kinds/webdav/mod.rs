@@ -7,17 +7,17 @@
 //! `packs` says how the one that is replaced, the head of packs, survives a crash in between.
 
 mod propfind;
-mod service;
+pub(super) mod service;
 
 use http::HeaderValue;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-pub(super) use self::service::Dav;
-use super::kubo;
+use self::service::Dav;
 use super::object::settings::{Common, flag};
 use super::object::{Description, Store, Tags};
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::address::GIVES;
 use crate::backends::http::client;
 use crate::backends::layout::pack;
 
@@ -37,7 +37,7 @@ impl WebdavSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(kubo::GIVES));
+            return Err(client::no_place_for_secrets(GIVES));
         }
         let scheme = if url.scheme() == "webdavs" { "https" } else { "http" };
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or(USAGE)?;
@@ -68,7 +68,7 @@ impl WebdavSettings {
             "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
             // It is in the address, and each server has it.
             "endpoint" | "conditional" => None,
-            _ => self.common.set(key, value, kubo::GIVES),
+            _ => self.common.set(key, value, GIVES),
         }
     }
 
@@ -168,34 +168,6 @@ impl WebdavSettings {
             dav: Some(dav),
         })
     }
-}
-
-/// What a server's refusal means where it is not what stores mean by it, and what to do.
-pub(super) fn meaning(status: u16) -> Option<(ErrorKind, &'static str)> {
-    Some(match status {
-        300..=399 => (
-            ErrorKind::Invalid,
-            "the server sends us elsewhere: write the address that it names, webdavs:// for TLS",
-        ),
-        401 => (
-            ErrorKind::Denied,
-            "it does not know who asks: look at what auth= gives (some servers want a password made \
-             for an application)",
-        ),
-        403 => (ErrorKind::Denied, "look at the folder's owner and rights there"),
-        // rclone says so of whatever a write failed of.
-        405 => (
-            ErrorKind::Other,
-            "is WebDAV switched on for this folder, is its disk full, does it take writes?",
-        ),
-        413 => (
-            ErrorKind::Invalid,
-            "it takes no request of this size: raise its limit to 16 MiB (nginx: \
-             client_max_body_size), or write a smaller pack_size=",
-        ),
-        423 => (ErrorKind::Other, "somebody else has locked it: it is tried again"),
-        _ => return None,
-    })
 }
 
 #[cfg(test)]

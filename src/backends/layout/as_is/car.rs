@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::Files;
+use super::files::Files;
 use crate::backends::error::BackendError;
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};

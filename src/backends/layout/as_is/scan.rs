@@ -17,9 +17,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ::cid::multibase::{self, Base};
 use ::cid::multihash::Multihash;
 
-use super::{Phase, Place, car, local};
+use super::backend::{Phase, Place, local};
+use super::car;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::dir::{BY_CID, block_paths};
+use crate::backends::layout::blocks::{BY_CID, block_paths};
 use crate::backends::layout::pack::{Index, is_pack, label};
 use crate::types::{Block, Cid, cid};
 

@@ -1,10 +1,24 @@
 use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
+use std::time::Instant;
 
-use super::*;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::stream::{StreamExt, TryStreamExt};
+use tokio::sync::watch;
+
+use super::backend::FoundBackend;
+use super::files::{Each, Files};
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::settings::PlaceOptions;
 use crate::backends::{BackendSpec, open_in};
 use crate::content::car::{encode_header, put_section, put_v2_header};
 use crate::types::cid::sha256;
+use crate::types::{Block, Cid, cid};
 
 fn block(seed: u8, len: usize) -> Block {
     Block::raw(vec![seed; len].into())

@@ -13,7 +13,7 @@ use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::kubo::archive;
+use crate::backends::ipfs::car::archive;
 use crate::backends::layout::pack::label;
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::types::{Block, Cid, cid};

@@ -29,11 +29,13 @@ use super::pack::{
     Index,
     label::{self, Label, Row},
 };
+use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::ipfs::admission::Turns;
+use crate::backends::ipfs::listing::Named;
 use crate::backends::ipfs::names;
-use crate::backends::kinds::kubo::{Named, Turns};
 use crate::backends::settings::PlaceOptions;
-use crate::backends::{Backend, Capabilities, ListPage, Presence, Usage, check};
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time.

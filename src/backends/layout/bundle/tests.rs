@@ -2,8 +2,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::backends::kinds::kubo::{Holders, NamePin};
-use crate::backends::{Layout, MemoryBackend, conformance};
+use crate::backends::backend::Layout;
+use crate::backends::ipfs::holder::{Holders, NamePin};
+use crate::backends::{MemoryBackend, conformance};
 
 /// What an account keeps.
 #[derive(Default)]

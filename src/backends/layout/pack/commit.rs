@@ -5,9 +5,10 @@ use std::collections::HashSet;
 
 use tokio::sync::oneshot;
 
+use super::backend::PackBackend;
 use super::format::Form;
 use super::label::{BLOCKS_MAX, Sealed};
-use super::{PackBackend, now, pack_name};
+use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 

@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::backend::{Known, PackBackend, TRIES};
 use super::format::Form;
 use super::head::Positions;
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
-use super::{Known, PackBackend, TRIES, now};
-use crate::backends::Backend;
+use super::name::now;
+use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::types::Block;
 

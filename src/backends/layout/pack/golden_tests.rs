@@ -1,9 +1,17 @@
 //! What lies at places that earlier versions wrote.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::head::{Head, decode_dead, encode_dead};
-use super::*;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use uuid::Uuid;
+
+use super::format::Form;
+use super::head::{Head, Positions, dead_name, decode_dead, encode_dead};
+use super::label::Read;
+use super::name::{is_pack, pack_name};
+use crate::types::{Block, Timestamp, cid};
 
 /// The bytes of a golden file. With `CAIRN_WRITE_GOLDEN` set, a file that is missing is made;
 /// none is replaced.

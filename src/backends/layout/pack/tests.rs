@@ -1,13 +1,28 @@
 //! The layer over a shelf in memory whose requests can be cut off.
 
+use std::collections::BTreeSet;
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::StreamExt;
 use parking_lot::Mutex;
+use uuid::Uuid;
 
-use super::*;
+use super::backend::PackBackend;
+use super::format::Form;
+use super::head::LISTS_MAX;
+use super::limits::Limits;
+use super::name::is_pack;
+use super::store::{HeadNow, Shelf, Tag};
+use crate::backends::backend::{Backend, Presence};
+use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::{MemoryBackend, conformance};
+use crate::types::{Block, Cid, cid};
 
 /// Objects by name.
 #[derive(Clone, Default, PartialEq)]

@@ -1,0 +1,81 @@
+//! Multipart request bodies that carry one CAR file without copying its blocks.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+
+/// Parts the form's fields; no body may hold it by chance.
+pub(crate) const BOUNDARY: &str = "cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
+
+/// The `Content-Type` of the body.
+pub(crate) const CONTENT_TYPE: &str =
+    "multipart/form-data; boundary=cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
+
+/// Pieces that are sent one after the other; its length is known.
+#[derive(Debug)]
+pub(crate) struct Pieces {
+    pub(crate) pieces: VecDeque<Bytes>,
+    left: u64,
+}
+
+impl Pieces {
+    /// Of these.
+    pub fn new(pieces: VecDeque<Bytes>) -> Self {
+        let left = pieces.iter().map(|piece| piece.len() as u64).sum();
+        Self { pieces, left }
+    }
+}
+
+impl Body for Pieces {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let next = self.pieces.pop_front();
+        if let Some(piece) = &next {
+            self.left -= piece.len() as u64;
+        }
+        Poll::Ready(next.map(|piece| Ok(Frame::data(piece))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.pieces.is_empty()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.left)
+    }
+}
+
+/// A form of these fields and a file, which is an archive.
+pub(crate) fn in_form(fields: &[(&str, &str)], mut archive: VecDeque<Bytes>) -> Pieces {
+    archive.push_front(Bytes::from(form_head(fields)));
+    archive.push_back(Bytes::from(form_end()));
+    Pieces::new(archive)
+}
+
+/// What comes before the file of such a form.
+pub(crate) fn form_head(fields: &[(&str, &str)]) -> String {
+    let field = |(name, value): &(&str, &str)| {
+        format!(
+            "--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n"
+        )
+    };
+    let fields: String = fields.iter().map(field).collect();
+    format!(
+        "{fields}--{BOUNDARY}\r\nContent-Disposition: form-data; name=\"file\"; \
+         filename=\"blocks.car\"\r\nContent-Type: application/vnd.ipld.car\r\n\r\n"
+    )
+}
+
+/// What comes after it.
+pub(crate) fn form_end() -> String {
+    format!("\r\n--{BOUNDARY}--\r\n")
+}

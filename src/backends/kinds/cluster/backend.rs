@@ -1,0 +1,443 @@
+//! [`ClusterBackend`]: discovers the peers of a cluster and implements [`Backend`] over its REST
+//! API.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use reqwest::Method;
+use serde::Deserialize;
+
+use super::settings::ClusterSettings;
+use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::backends::check;
+use crate::backends::error::{BackendError, ErrorKind};
+use crate::backends::http::address::Address;
+use crate::backends::http::client;
+use crate::backends::http::rpc::Rpc;
+use crate::backends::ipfs::admission::{Room, Turns};
+use crate::backends::ipfs::holder::{Holders, NamePin, cluster_key};
+use crate::backends::ipfs::listing::{Listings, Named, Pin, Pinned, Pins};
+use crate::backends::ipfs::names;
+use crate::backends::kinds::kubo::{flushes, is_too_old};
+use crate::backends::settings::PlaceOptions;
+use crate::types::{Block, Cid};
+
+/// The oldest Cluster: before it, listings were no streams.
+const OLDEST: (u64, u64) = (1, 0);
+
+/// What it takes to be asked who it is.
+const HELLO: Duration = Duration::from_secs(8);
+
+#[derive(Debug, Default, Deserialize)]
+struct Identity {
+    #[serde(default)]
+    pub(super) id: String,
+    #[serde(default)]
+    pub(super) ipfs: Option<IpfsIdentity>,
+    #[serde(default)]
+    version: String,
+    #[serde(default)]
+    pub(super) error: String,
+    #[serde(default)]
+    cluster_peers: Option<Vec<String>>,
+}
+
+/// A peer's Kubo.
+#[derive(Debug, Default, Deserialize)]
+struct IpfsIdentity {
+    #[serde(default)]
+    pub(super) id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct KuboIdentity {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+}
+
+/// A Kubo that is read from.
+pub(super) struct Place {
+    pub(super) rpc: Rpc,
+    /// Its id, once it said it.
+    pub(super) id: Mutex<Option<String>>,
+}
+
+impl Place {
+    pub(super) fn id(&self) -> Option<String> {
+        self.id.lock().clone()
+    }
+
+    async fn learn(&self) -> Result<(), BackendError> {
+        if self.id().is_none() {
+            let KuboIdentity { id } = self.rpc.ask("id", &[]).await?;
+            *self.id.lock() = Some(id);
+        }
+        Ok(())
+    }
+}
+
+/// An IPFS Cluster that stores blocks.
+pub struct ClusterBackend {
+    pub(super) rpc: Rpc,
+    pub(super) places: Vec<Place>,
+    pub(super) holders: Holders,
+    pub(super) options: PlaceOptions,
+    /// What each pin is asked for with.
+    pub(super) pin_options: Vec<(String, String)>,
+    /// The least and the greatest number of copies; see [`ClusterSettings`].
+    pub(super) copies: (i64, i64),
+    /// The one peer that gets all, and counts.
+    pub(super) peer: Option<String>,
+    pub(super) fetch: bool,
+    domain: String,
+    pub(super) durable: bool,
+    listings: Listings,
+    pub(super) room: Room,
+    turns: Turns,
+    /// Those of the last probe.
+    pub(super) alerts: Mutex<Vec<String>>,
+}
+
+/// What is found out when it is opened.
+struct Found {
+    /// The one that is asked.
+    pub(super) id: String,
+    pub(super) peers: usize,
+    /// Of each peer that is up: its id, and that of its Kubo. Asked for only where one counts.
+    members: Vec<(String, String)>,
+    /// Of each Kubo that is read from: its id, and whether it flushes; or why it is not known.
+    pub(super) kubos: Vec<Result<(String, bool), BackendError>>,
+}
+
+async fn hello(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Found, BackendError> {
+    let answer = rpc.request(Method::GET, "id", &[], None).await?;
+    let told: Identity = answer.json().await?;
+    if !told.error.is_empty() {
+        return Err(super::error::of_message(rpc.at(), &told.error));
+    }
+    if is_too_old(&told.version, OLDEST) {
+        let message =
+            format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), told.version);
+        return Err(BackendError::new(ErrorKind::Unsupported, message));
+    }
+    let mut members = Vec::new();
+    if is_one {
+        let mut answer = rpc.request(Method::GET, "peers", &[], None).await?;
+        while let Some(peer) = answer.line::<Identity>().await? {
+            members.push((peer.id, peer.ipfs.unwrap_or_default().id));
+        }
+    }
+    let asks = kubos.iter().map(|kubo| async move {
+        let KuboIdentity { id } = kubo.ask("id", &[]).await?;
+        Ok((id, flushes(kubo).await))
+    });
+    let peers = told.cluster_peers.unwrap_or_default().len();
+    Ok(Found { id: told.id, peers, members, kubos: join_all(asks).await })
+}
+
+/// Whether the one peer that gets all is there, and its Kubo read from.
+fn check_peer(peer: &str, fetch: bool, found: &Found, at: &str) -> Result<(), BackendError> {
+    let invalid = |message| Err(BackendError::new(ErrorKind::Invalid, message));
+    let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
+        let known: Vec<&str> = found.members.iter().map(|(id, _)| id.as_str()).collect();
+        let known = known.join(", ");
+        return invalid(format!("{at} has no peer {peer} that is up; these are: {known}"));
+    };
+    if fetch || found.kubos.iter().flatten().any(|(id, _)| id == kubo) {
+        return Ok(());
+    }
+    invalid(format!(
+        "{at}: blocks would lie at peer {peer}, whose Kubo is not read from: name it with \
+         kubo=ipfs://HOST:5001, or write fetch=1"
+    ))
+}
+
+impl ClusterBackend {
+    /// Opens it: reads the secrets, and asks it and its Kubos who they are. Blocks.
+    ///
+    /// # Errors
+    /// `Unavailable` when it, or none of the Kubos, answers; `Denied` by it, or without a
+    /// secret; `Unsupported` for an old version; `Invalid` settings, also its own: with
+    /// `create` what does not survive a crash, or peers from which nothing could be read.
+    pub(crate) fn open(
+        settings: &ClusterSettings,
+        options: PlaceOptions,
+        create: bool,
+    ) -> Result<Self, BackendError> {
+        let address = &settings.address;
+        let kubos = settings.kubos();
+        let rpc = Rpc::new(address)?;
+        let reads = kubos.iter().map(Rpc::new).collect::<Result<Vec<Rpc>, _>>()?;
+        let again = rpc.anew(address)?;
+        let anew = |(kubo, address): (&Rpc, &Address)| kubo.anew(address);
+        let all = reads.iter().zip(&kubos).map(anew).collect::<Result<Vec<Rpc>, _>>()?;
+        let is_one = settings.peer.is_some() && create;
+        let ask = move || async move { hello(&again, &all, is_one).await };
+        let found = client::at_opening(rpc.at(), HELLO, ask)?;
+        let copies = settings.copies();
+        if let Some(peer) = settings.peer.as_ref().filter(|_| create) {
+            check_peer(peer, settings.fetch, &found, rpc.at())?;
+        } else if create && !settings.fetch && copies.1 > 0 && found.peers > kubos.len() {
+            let message = format!(
+                "{}: it has {} peers, and blocks would lie at {} of them, but {} Kubo is read from: \
+                 name all of theirs with kubo=ipfs://HOST:5001,..., or write fetch=1 to have blocks \
+                 come over the cluster's network, or replication_max=-1 to have them everywhere",
+                rpc.at(),
+                found.peers,
+                copies.1,
+                kubos.len()
+            );
+            return Err(BackendError::new(ErrorKind::Invalid, message));
+        }
+        let loses = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
+        let mut places = Vec::new();
+        let mut failed = None;
+        for (rpc, known) in reads.into_iter().zip(found.kubos) {
+            let id = match known {
+                Ok((id, _)) => Some(id),
+                Err(error) => {
+                    tracing::warn!(%error, "a Kubo of a cluster does not answer");
+                    failed = Some(error);
+                    None
+                }
+            };
+            places.push(Place { rpc, id: Mutex::new(id) });
+        }
+        if let Some(error) = failed.filter(|_| places.iter().all(|place| place.id().is_none())) {
+            let message = format!(
+                "{}; blocks are read from there: name the Kubos of the peers with \
+                 kubo=ipfs://HOST:5001, or start the peer's IPFS proxy (port 9095)",
+                error.message
+            );
+            return Err(BackendError::new(error.kind, message));
+        }
+        // What the peer has pinned, it has in its own set of pins, and tells the others of it.
+        let knowing = match &settings.peer {
+            Some(peer) if found.peers > 1 && found.id != *peer => 2,
+            _ => copies.0,
+        };
+        let durable = address.durable || Self::keeps(loses, knowing, rpc.at(), create)?;
+        let domain = settings
+            .peer
+            .as_ref()
+            .map_or_else(|| address.failure_domain(), |peer| format!("cluster-peer:{peer}"));
+        Ok(Self {
+            domain: options.domain_or(&domain),
+            peer: settings.peer.clone(),
+            holders: Holders::at_cluster(&address.folder),
+            pin_options: settings.pin_options(),
+            // What ends by itself counts for nothing that has to stay.
+            durable: durable && !settings.expires(),
+            fetch: settings.fetch,
+            rpc,
+            places,
+            options,
+            copies,
+            listings: Listings::default(),
+            room: Room::default(),
+            turns: Turns::default(),
+            alerts: Mutex::default(),
+        })
+    }
+
+    /// Whether what was put survives a crash, as far as is known.
+    fn keeps(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
+        let why = if loses {
+            "the flatfs of a Kubo has `sync: false`, Kubo's default, so a power cut may take what \
+             it acknowledged: set it to true in Datastore.Spec and datastore_spec"
+        } else if least < 2 {
+            "the cluster's own set of pins is not flushed, so what a single peer acknowledged may \
+             be lost with it: write replication_min=2 or more (with replication_max=-1 for copies \
+             at all peers)"
+        } else {
+            return Ok(true);
+        };
+        let message =
+            format!("{at}: {why}; or write durable=1 if its copies are to count all the same");
+        if create {
+            return Err(BackendError::new(ErrorKind::Invalid, message));
+        }
+        tracing::warn!("{message}: they do not count now");
+        Ok(false)
+    }
+
+    fn refuse_writes(&self) -> Result<(), BackendError> {
+        self.options.refuse_writes(self.rpc.at())
+    }
+
+    /// Learns the ids of Kubos that did not answer before.
+    pub(super) async fn know_places(&self) -> Result<(), BackendError> {
+        for place in &self.places {
+            place.learn().await?;
+        }
+        Ok(())
+    }
+
+    /// The parameters of a request that pins.
+    pub(super) fn options_with<'o>(
+        &'o self,
+        name: &'o str,
+        more: &[(&'o str, &'o str)],
+    ) -> Vec<(&'o str, &'o str)> {
+        let ours = self.pin_options.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        ours.chain([("name", name)]).chain(more.iter().copied()).collect()
+    }
+}
+
+#[async_trait]
+impl Pinned for ClusterBackend {
+    fn at(&self) -> &str {
+        self.rpc.at()
+    }
+
+    fn order(&self, id: &Cid) -> Vec<u8> {
+        cluster_key(id)
+    }
+
+    async fn pins(&self) -> Result<Pins, BackendError> {
+        let only = [("filter", "pin")];
+        Ok(Pins(self.rpc.request(Method::GET, "allocations", &only, None).await?))
+    }
+}
+
+#[async_trait]
+impl Named for ClusterBackend {
+    fn holders(&self) -> &Holders {
+        &self.holders
+    }
+
+    async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
+        let filter = self.holders.pin_name(prefix);
+        let Pins(mut answer) = self.pins().await?;
+        let mut found = Vec::new();
+        while let Some(pin) = answer.line::<Pin>().await? {
+            found.extend(pin.as_name(&self.holders, &filter));
+        }
+        Ok(found)
+    }
+
+    async fn pin_name(
+        &self,
+        pin_name: &str,
+        holder: &Cid,
+        is_listed: bool,
+    ) -> Result<(), BackendError> {
+        if !is_listed {
+            let options = self.options_with(pin_name, &[]);
+            let path = format!("pins/{holder}");
+            let answer = self.rpc.request(Method::POST, &path, &options, None).await?;
+            answer.whole(1 << 20).await?;
+        }
+        self.settle(std::slice::from_ref(holder)).await
+    }
+
+    async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
+        let was = self.end(holder).await?;
+        if was {
+            self.settle_gone(std::slice::from_ref(holder)).await?;
+        }
+        Ok(was)
+    }
+}
+
+#[async_trait]
+impl Backend for ClusterBackend {
+    fn kind(&self) -> &'static str {
+        "cluster"
+    }
+
+    fn location(&self) -> String {
+        self.rpc.at().to_owned()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities {
+            layout: Layout::Blocks,
+            // A range is cut out of the block that came.
+            range_reads: false,
+            list: true,
+            delete: true,
+            verifies: false,
+            durable: self.durable,
+            read_only: self.options.read_only,
+            failure_domain: self.domain.clone(),
+            parallel_puts: 4,
+        }
+    }
+
+    async fn put(&self, block: &Block) -> Result<(), BackendError> {
+        self.put_many(std::slice::from_ref(block)).await
+    }
+
+    async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        let _alone = self.turns.alone_with(blocks).await;
+        self.put_all(blocks).await
+    }
+
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
+        let bytes = self.bytes(cid).await?;
+        let range = check::range(cid, range, bytes.len() as u64)?;
+        Ok(bytes.slice(range.start as usize..range.end as usize))
+    }
+
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        self.look(cids).await
+    }
+
+    async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
+        self.delete_many(std::slice::from_ref(cid)).await
+    }
+
+    async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        self.delete_all(cids).await
+    }
+
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
+        self.listings.page(self, from, limit).await
+    }
+
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        names::point(self, name, cid).await
+    }
+
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+        names::all(self, prefix).await
+    }
+
+    async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
+        self.refuse_writes()?;
+        names::forget(self, name).await
+    }
+
+    async fn usage(&self) -> Result<Usage, BackendError> {
+        self.space().await
+    }
+
+    async fn probe(&self) -> Result<(), BackendError> {
+        self.listings.forget_old();
+        self.rpc.renew().await?;
+        let mut failed = None;
+        for place in &self.places {
+            place.rpc.renew().await?;
+            match place.rpc.ask::<KuboIdentity>("id", &[]).await {
+                Ok(KuboIdentity { id }) => *place.id.lock() = Some(id),
+                Err(error) => failed = Some(error),
+            }
+        }
+        // Away when there is nothing to read from; what it costs to write is told by writing.
+        if self.places.len() == 1
+            && let Some(error) = failed
+        {
+            return Err(error);
+        }
+        self.health().await
+    }
+}

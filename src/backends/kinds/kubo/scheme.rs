@@ -1,0 +1,16 @@
+//! The URL schemes and defaults of the Kubo RPC.
+
+use super::error;
+use crate::backends::http::address::Scheme;
+
+/// Kubo's RPC.
+pub(crate) static KUBO: Scheme = Scheme {
+    plain: "ipfs",
+    tls: "ipfs+https",
+    port: 5001,
+    root: "/api/v0/",
+    usage: "write ipfs://HOST:5001, the address of Kubo's RPC",
+    id: "kubo",
+    words: &error::WORDS,
+    key_header: None,
+};

@@ -1,0 +1,15 @@
+//! The object keys of blocks.
+
+use crate::backends::layout::blocks::shard_of;
+use crate::types::Cid;
+
+pub(super) const BLOCKS: &str = "blocks/";
+
+/// `blocks/<shard>/<cid>`.
+pub(super) fn key_of(text: &str) -> String {
+    format!("{BLOCKS}{}/{text}", shard_of(text))
+}
+
+pub(crate) fn key_of_cid(cid: &Cid) -> String {
+    key_of(&cid.to_string())
+}

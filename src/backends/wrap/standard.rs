@@ -1,0 +1,33 @@
+//! The standard stack of wrappers around a backend.
+
+use std::sync::Arc;
+
+use super::around::Wrapped;
+use super::limit::Limit;
+use super::metered::Metered;
+use super::retry::Retry;
+use super::timeout::Timeout;
+use crate::backends::backend::Backend;
+use crate::backends::settings::PlaceSettings;
+
+/// The usual stack over a backend that was just opened. The deadline is inside
+/// the limit, so that waiting for a turn is not taken for a slow backend. `bandwidth=`
+/// holds for contents alone (`replication`): what says what the volume is goes at once.
+pub fn standard(
+    inner: Arc<dyn Backend>,
+    call_deadline: std::time::Duration,
+    settings: &PlaceSettings,
+) -> Arc<dyn Backend> {
+    let parallel = inner.capabilities().parallel_puts.max(1) * 2;
+    let kind = inner.kind();
+    let timed = Arc::new(Wrapped::new(inner, Timeout::new(call_deadline)));
+    let check = super::credentials::CredentialCheck(Arc::clone(&timed) as Arc<dyn Backend>);
+    let checked = Arc::new(Wrapped::new(timed, check));
+    let mut limit = Limit::new(parallel);
+    if let Some(requests) = settings.requests {
+        limit = limit.requests_per_second(requests);
+    }
+    let limited = Arc::new(Wrapped::new(checked, limit));
+    let retried = Arc::new(Wrapped::new(limited, Retry::default()));
+    Arc::new(Wrapped::new(retried, Metered::new(kind)))
+}
