@@ -18,7 +18,7 @@ use crate::types::{Block, Cid};
 /// Blocks a page of the count.
 const PAGE: usize = 1000;
 /// Blocks that are asked for at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// A place whose bytes are counted.
 pub(super) trait Counted: Send + Sync + 'static {
@@ -107,12 +107,12 @@ impl Counter {
     }
 
     /// An object of so many bytes is there now.
-    pub fn came(&self, key: &str, bytes: u64) {
+    pub fn added(&self, key: &str, bytes: u64) {
         self.change(key, |used| used.saturating_add(bytes));
     }
 
     /// An object of so many bytes is there no more.
-    pub fn went(&self, key: &str, bytes: u64) {
+    pub fn removed(&self, key: &str, bytes: u64) {
         self.change(key, |used| used.saturating_sub(bytes));
     }
 
@@ -171,7 +171,7 @@ async fn count<P: Counted>(weak: &Weak<P>) -> Result<(), BackendError> {
 ///
 /// # Errors
 /// Those of [`refuse_beyond_capacity`], and of asking what is there.
-pub(super) async fn make_room<P: Counted>(
+pub(super) async fn check_capacity<P: Counted>(
     place: &Arc<P>,
     blocks: &[Block],
 ) -> Result<(), BackendError> {
@@ -184,7 +184,7 @@ pub(super) async fn make_room<P: Counted>(
     let mut seen = BTreeSet::new();
     let distinct: Vec<&Block> = all.into_iter().filter(|block| seen.insert(block.cid)).collect();
     let asked: Vec<_> = distinct.iter().map(|block| place.length_of(&block.cid)).collect();
-    let found: Vec<Option<u64>> = iter(asked).buffered(AT_ONCE).try_collect().await?;
+    let found: Vec<Option<u64>> = iter(asked).buffered(CONCURRENCY).try_collect().await?;
     let pairs = distinct.into_iter().zip(found);
     let new: Vec<&Block> = pairs
         .filter(|(block, len)| *len != Some(block.data.len() as u64))
@@ -233,22 +233,22 @@ mod tests {
     #[test]
     fn what_comes_while_blocks_are_counted_is_counted_once() {
         let counter = Counter::new(Some(100));
-        counter.came("b", 1);
+        counter.added("b", 1);
         assert_eq!(counter.known(), None);
         // The listing saw `a` and `b`, and will see `z`.
         counter.add_page(2, Some("m".into()));
-        counter.came("c", 10);
-        counter.came("z", 10);
-        counter.went("a", 1);
+        counter.added("c", 10);
+        counter.added("z", 10);
+        counter.removed("a", 1);
         counter.add_page(10, None);
         assert_eq!(counter.known(), Some(21));
-        counter.went("z", 10);
-        counter.went("z", 100);
+        counter.removed("z", 10);
+        counter.removed("z", 100);
         assert_eq!(counter.known(), Some(0));
         let none = Counter::new(None);
         counter.hold(7);
         assert_eq!(counter.known(), Some(7));
-        none.came("a", 1);
+        none.added("a", 1);
         assert!(!none.counts() && none.known().is_none());
     }
 }

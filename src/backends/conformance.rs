@@ -173,9 +173,9 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
 }
 
 /// Blocks that are read when somebody asks for them; the others cannot be read.
-struct Shelf(Vec<Block>);
+struct BlockSource(Vec<Block>);
 
-impl Source for Shelf {
+impl Source for BlockSource {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let found = self.0.iter().find(|block| block.cid == *id).map(|block| block.data.clone());
         found.ok_or_else(|| BackendError::new(ErrorKind::Invalid, "not on the shelf"))
@@ -185,14 +185,14 @@ impl Source for Shelf {
 async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     let blocks: Vec<Block> = (0..12).map(|seed| block(200 + seed, 100_000)).collect();
     let rows = |blocks: &[Block]| blocks.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
-    let leaves = Leaves::new(rows(&blocks[..9]), Arc::new(Shelf(blocks.clone())));
+    let leaves = Leaves::new(rows(&blocks[..9]), Arc::new(BlockSource(blocks.clone())));
     done("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
     done("they can be put again", backend.put_leaves(&leaves).await)?;
     for block in &blocks[..9] {
         let data = done("a leaf that was put is there", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
-    let short = Leaves::new(rows(&blocks[9..]), Arc::new(Shelf(blocks[9..11].to_vec())));
+    let short = Leaves::new(rows(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
     let rule = "a leaf that cannot be read ends the put with the reason";
     refused(rule, backend.put_leaves(&short).await, ErrorKind::Invalid)?;
     let gone = done("presence answers", backend.presence(&[blocks[11].cid]).await)?;

@@ -1,3 +1,5 @@
+//! [`BackendError`] and the kinds of failure that callers distinguish.
+
 /// What kind of failure; retry and health go by this word.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {

@@ -10,7 +10,7 @@ use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
 /// Leaves that are in memory at a time where a place takes them only so.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Gives the bytes of blocks.
 pub trait Source: Send + Sync + 'static {
@@ -75,10 +75,10 @@ impl Leaves {
         &self,
         backend: &B,
     ) -> Result<(), BackendError> {
-        for rows in self.rows.chunks(AT_ONCE) {
+        for rows in self.rows.chunks(CONCURRENCY) {
             let mut blocks = Vec::with_capacity(rows.len());
             for row in rows {
-                blocks.push(Block { cid: row.0, data: landed(self.begin(*row).await)? });
+                blocks.push(Block { cid: row.0, data: join_read(self.begin(*row).await)? });
             }
             backend.put_many(&blocks).await?;
         }
@@ -87,7 +87,7 @@ impl Leaves {
 }
 
 /// What became of a reading.
-pub(super) fn landed(
+pub(super) fn join_read(
     read: Result<Result<Bytes, BackendError>, tokio::task::JoinError>,
 ) -> Result<Bytes, BackendError> {
     read.unwrap_or_else(|cut| {

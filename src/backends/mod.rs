@@ -23,8 +23,13 @@ mod operation;
 mod overlap;
 mod settings;
 mod spec;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+pub(crate) mod watched;
 pub mod wrap;
 
+pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::public_warning;
 pub use self::kinds::cluster::ClusterBackend;
@@ -43,10 +48,3 @@ pub use self::overlap::{overlaps, refuse_overlap};
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
 pub(crate) use self::spec::has_flag;
-
-pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-
-#[cfg(test)]
-mod tests;
-#[cfg(test)]
-pub(crate) mod watched;

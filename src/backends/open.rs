@@ -1,3 +1,5 @@
+//! Parses backend URLs and opens the backends that they name.
+
 use std::borrow::Cow;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -23,9 +25,9 @@ use super::kinds::s3::S3Settings;
 use super::kinds::sftp::{SftpBackend, SftpSettings};
 use super::kinds::webdav::WebdavSettings;
 use super::kinds::{azure, gcs, peer, pinata, s3, sftp};
-use super::layout::as_is::{Files, FoundBackend};
+use super::layout::as_is::{AsIsBackend, Files};
 use super::layout::pack;
-use super::layout::pack::{Form, PACK_SIZE, PackBackend};
+use super::layout::pack::{PACK_SIZE, PackBackend, PackFormat};
 use super::settings::{PlaceOptions, PlaceSettings, flag, is_name};
 use super::spec::BackendSpec;
 use crate::runtime::{SecretSource, is_secret_name};
@@ -74,7 +76,7 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
 pub(super) enum Kind {
     Dir(DirSettings),
     /// A directory of archives of this form, of about so many bytes.
-    Archives(Form, PathBuf, usize),
+    Archives(PackFormat, PathBuf, usize),
     S3(Box<S3Settings>),
     Azure(Box<AzureSettings>),
     Google(Box<GoogleSettings>),
@@ -179,18 +181,20 @@ impl Kind {
     }
 
     /// What `auth=` gives.
-    fn gives(&self) -> &'static str {
+    fn auth_help(&self) -> &'static str {
         match self {
             Self::Dir(_) | Self::Archives(..) => {
                 "what a place over a network asks for (a directory asks for nothing)"
             }
-            Self::S3(_) => s3::GIVES,
-            Self::Azure(_) => azure::GIVES,
-            Self::Google(_) => gcs::GIVES,
-            Self::Webdav(_) | Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) => address::GIVES,
-            Self::Pinata(_) => pinata::GIVES,
-            Self::Peer(_) => peer::GIVES,
-            Self::Sftp(_) => sftp::GIVES,
+            Self::S3(_) => s3::AUTH_HELP,
+            Self::Azure(_) => azure::AUTH_HELP,
+            Self::Google(_) => gcs::AUTH_HELP,
+            Self::Webdav(_) | Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) => {
+                address::AUTH_HELP
+            }
+            Self::Pinata(_) => pinata::AUTH_HELP,
+            Self::Peer(_) => peer::AUTH_HELP,
+            Self::Sftp(_) => sftp::AUTH_HELP,
         }
     }
 
@@ -324,7 +328,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
             if path.as_os_str().as_bytes().iter().any(u8::is_ascii_control) {
                 return Err(invalid(control.into()));
             }
-            match Form::named(scheme) {
+            match PackFormat::named(scheme) {
                 Some(form) => Kind::Archives(form, path, pack::BYTES),
                 None => Kind::Dir(DirSettings::of(path)),
             }
@@ -405,7 +409,7 @@ fn settings(
                 let taken = place.set(other, &value).or_else(|| kind.set(other, &value));
                 let refused = || {
                     Err(if is_secret_name(other) && SecretSource::parse(&value).is_none() {
-                        client::no_place_for_secrets(kind.gives())
+                        client::secret_in_url_error(kind.auth_help())
                     } else {
                         kind.unknown(other)
                     })
@@ -506,15 +510,21 @@ pub fn open_in(
             if !makes_some && !place.has_packs() {
                 return Ok(place);
             }
-            let (id, shelf) = (place.id(), Arc::new(place.packs()?));
+            let (id, pack_store) = (place.id(), Arc::new(place.packs()?));
             let limits = settings.limits();
-            Ok(Arc::new(PackBackend::new("dir", (place, shelf), id, limits, dir.as_deref())?))
+            Ok(Arc::new(PackBackend::new("dir", (place, pack_store), id, limits, dir.as_deref())?))
         }
         Kind::Archives(form, path, size) => {
             let place = Arc::new(DirBackend::open(&path, parsed.options, create)?);
-            let (id, shelf) = (place.id(), Arc::new(place.packs()?));
+            let (id, pack_store) = (place.id(), Arc::new(place.packs()?));
             let limits = pack::Limits::archives(form, size);
-            Ok(Arc::new(PackBackend::new(form.name(), (place, shelf), id, limits, dir.as_deref())?))
+            Ok(Arc::new(PackBackend::new(
+                form.name(),
+                (place, pack_store),
+                id,
+                limits,
+                dir.as_deref(),
+            )?))
         }
         Kind::S3(settings) => {
             let (keys, packs) = (settings.keys()?, settings.packs());
@@ -538,7 +548,7 @@ pub fn open_in(
             in_objects("gcs", place, (packs, size), dir.as_deref())
         }
         Kind::Webdav(settings) => {
-            settings.answer_for_flushes(create)?;
+            settings.check_durability(create)?;
             let (secret, packs) = (settings.secret()?, settings.common.packs);
             let size = settings.common.pack_size;
             let is_read_only = parsed.options.read_only;
@@ -562,9 +572,9 @@ pub fn open_in(
         Kind::Sftp(settings) => {
             let place = Arc::new(SftpBackend::open(*settings, parsed.options, create)?);
             // Those that the machine there makes are read; each new block is a file.
-            let (id, shelf) = (place.place_id(), place.packs());
+            let (id, pack_store) = (place.place_id(), place.packs());
             let limits = pack::Limits::none(pack::BYTES);
-            Ok(Arc::new(PackBackend::new("sftp", (place, shelf), id, limits, dir.as_deref())?))
+            Ok(Arc::new(PackBackend::new("sftp", (place, pack_store), id, limits, dir.as_deref())?))
         }
     }
 }
@@ -579,12 +589,12 @@ fn in_objects(
     let small = pack::Limits::small_blocks(size);
     // Packs that are there are read in any case.
     let limits = if packs { small } else { pack::Limits::none(small.pack) };
-    let (id, shelf) = (place.id(), place.packs());
-    Ok(Arc::new(PackBackend::new(kind, (place, shelf), id, limits, dir)?))
+    let (id, pack_store) = (place.id(), place.packs());
+    Ok(Arc::new(PackBackend::new(kind, (place, pack_store), id, limits, dir)?))
 }
 
 /// Files that others put there.
-fn as_is(parsed: Parsed, dir: Option<&Path>) -> Result<FoundBackend, BackendError> {
+fn as_is(parsed: Parsed, dir: Option<&Path>) -> Result<AsIsBackend, BackendError> {
     let files: Arc<dyn Files> = match parsed.kind {
         Kind::Dir(settings) => Arc::new(Folder::open(settings.path)?),
         Kind::S3(settings) => {
@@ -608,5 +618,5 @@ fn as_is(parsed: Parsed, dir: Option<&Path>) -> Result<FoundBackend, BackendErro
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
     };
-    FoundBackend::new(files, parsed.options, dir)
+    AsIsBackend::new(files, parsed.options, dir)
 }

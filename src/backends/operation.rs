@@ -1,3 +1,5 @@
+//! The calls of a backend as values, for wrappers and metrics.
+
 /// The methods of [`super::Backend`] that reach the place; a label of metrics
 /// and the handle by which tests inject faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use url::{Host, Url};
 
 use super::client;
-use super::error::Words;
+use super::error::ErrorHints;
 use crate::runtime::SecretSource;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
+pub(crate) const AUTH_HELP: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
 
 /// Of URLs with TLS: that of a proxy in front of it.
 const TLS_PORT: u16 = 443;
@@ -34,7 +34,7 @@ pub(crate) struct Scheme {
     /// An id for a place without a folder.
     pub id: &'static str,
     /// What its failures mean.
-    pub words: &'static Words,
+    pub words: &'static ErrorHints,
     /// The header that has its secret as it is; `Authorization` without one.
     pub key_header: Option<&'static str>,
 }
@@ -66,7 +66,7 @@ impl Address {
     pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
         let tls = url.scheme() == scheme.tls;
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let host = match url.host() {
             Some(Host::Domain(name)) if !name.is_empty() => name.to_ascii_lowercase(),
@@ -95,7 +95,7 @@ impl Address {
     /// Takes a parameter of the URL; `None` when it is not one of a Kubo's.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
-            "auth" => client::auth(value, GIVES).map(|source| self.auth = Some(source)),
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "durable" => match value {
                 "0" | "1" => {
                     self.durable = value == "1";
@@ -161,7 +161,7 @@ impl Address {
     }
 
     /// What its failures mean.
-    pub(crate) fn words(&self) -> &'static Words {
+    pub(crate) fn words(&self) -> &'static ErrorHints {
         self.scheme.words
     }
 
@@ -180,7 +180,7 @@ impl Address {
     }
 
     /// Whether who listens on the way can read what is sent.
-    pub(crate) fn is_open_to_listeners(&self) -> bool {
+    pub(crate) fn is_unencrypted(&self) -> bool {
         !self.tls && !self.is_loopback()
     }
 
@@ -262,7 +262,7 @@ mod tests {
         assert!(!one.is_same_place(&address("ipfs://127.0.0.1/y").unwrap()));
         assert!(!one.is_same_place(&address("ipfs://127.0.0.1:5002/x").unwrap()));
         assert_eq!(one.failure_domain(), "host:localhost");
-        assert!(address("ipfs://kubo.lan").unwrap().is_open_to_listeners());
-        assert!(!one.is_open_to_listeners());
+        assert!(address("ipfs://kubo.lan").unwrap().is_unencrypted());
+        assert!(!one.is_unencrypted());
     }
 }

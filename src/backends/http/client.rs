@@ -18,11 +18,11 @@ use crate::runtime::{Bridge, SecretSource, within};
 use crate::types::{Secret, printable};
 
 /// Who does not take a connection in this time is away.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle connections that are kept to a host.
-const IDLE: usize = 32;
+const IDLE_CONNECTIONS_MAX: usize = 32;
 /// Of what others say, so many characters are shown.
-const SAID_MAX: usize = 300;
+const EXCERPT_MAX: usize = 300;
 
 /// A client, for places on this machine without a proxy. `ca`: a file of certificates (PEM)
 /// that are trusted instead of the system's.
@@ -35,8 +35,8 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
     let mut builder = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(CONNECT)
-        .pool_max_idle_per_host(IDLE);
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
     if is_loopback {
         builder = builder.no_proxy();
     }
@@ -50,12 +50,14 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
         }
         builder = builder.tls_certs_only(bundle);
     }
-    builder.build().map_err(|error| format!("no client for HTTP: {}", Cut::of(error).1))
+    builder
+        .build()
+        .map_err(|error| format!("no client for HTTP: {}", TransportFailure::of(error).1))
 }
 
 /// Why no whole answer came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cut {
+pub(crate) enum TransportFailure {
     /// Nobody listens there, or no way leads there.
     Refused,
     /// The host has no address.
@@ -72,7 +74,7 @@ pub(crate) enum Cut {
     Unsent,
 }
 
-impl Cut {
+impl TransportFailure {
     /// With the whole chain of causes, but for the URL: the place is named anyway.
     pub fn of(error: reqwest::Error) -> (Self, String) {
         let error = error.without_url();
@@ -148,9 +150,9 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
 
 /// What others say, on one line of a bounded length.
 pub(crate) fn said(text: &str) -> String {
-    let shown = printable(&text.trim().chars().take(SAID_MAX).collect::<String>());
+    let shown = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
     // What is escaped got longer.
-    shown.chars().take(SAID_MAX).collect()
+    shown.chars().take(EXCERPT_MAX).collect()
 }
 
 /// How long a place wants to be left alone, in milliseconds.
@@ -193,8 +195,8 @@ pub(crate) fn ca(value: &str) -> Result<PathBuf, String> {
     if path.is_absolute() { Ok(path) } else { Err(format!("ca={value}: write /the/whole/path")) }
 }
 
-/// What `auth=` says. `gives`: what is read there.
-pub(crate) fn auth(value: &str, gives: &str) -> Result<SecretSource, String> {
+/// What `auth=` says. `auth_help`: what is read there.
+pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String> {
     match SecretSource::parse(value) {
         Some(SecretSource::File(path)) if !path.is_absolute() => {
             Err(format!("auth=file:{}: write /the/whole/path", path.display()))
@@ -202,7 +204,7 @@ pub(crate) fn auth(value: &str, gives: &str) -> Result<SecretSource, String> {
         Some(source) => Ok(source),
         None => Err(format!(
             "auth= says where to read it, and not what it is: {}",
-            no_place_for_secrets(gives)
+            secret_in_url_error(auth_help)
         )),
     }
 }
@@ -235,11 +237,11 @@ pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
 }
 
 /// What to do instead of writing a secret into a URL.
-pub(crate) fn no_place_for_secrets(gives: &str) -> String {
+pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     format!(
         "a URL is no place for keys, as process lists, logs and the volume's metadata show it: \
          write auth=file:/path (of mode 0600), auth=env:NAME or auth=command:PROGRAM, which give \
-         {gives}; change what was given away"
+         {auth_help}; change what was given away"
     )
 }
 
@@ -249,7 +251,7 @@ pub(crate) fn no_place_for_secrets(gives: &str) -> String {
 ///
 /// # Errors
 /// `Unavailable` when it is late, as of a disk that hangs; else what `ask` says.
-pub(crate) fn at_opening<T, Asking>(
+pub(crate) fn block_on_open<T, Asking>(
     place: &str,
     deadline: Duration,
     ask: impl FnOnce() -> Asking + Send + 'static,
@@ -324,7 +326,7 @@ mod tests {
 
     #[test]
     fn who_never_answers_is_given_up() {
-        let late = at_opening("p", Duration::from_millis(10), || {
+        let late = block_on_open("p", Duration::from_millis(10), || {
             std::future::pending::<Result<(), BackendError>>()
         });
         assert_eq!(late.unwrap_err().kind, ErrorKind::Unavailable);

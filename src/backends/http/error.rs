@@ -3,12 +3,12 @@
 
 use reqwest::StatusCode;
 
-use super::client::{Cut, causes, said};
+use super::client::{TransportFailure, causes, said};
 use crate::backends::error::{BackendError, ErrorKind};
 
 /// What the failures of one kind of server mean. Each is told with the place first.
 #[derive(Debug)]
-pub(crate) struct Words {
+pub(crate) struct ErrorHints {
     /// `a Kubo`.
     pub server: &'static str,
     /// An error that it tells: the message of an answer, of a line, or of a trailer.
@@ -36,7 +36,7 @@ pub(crate) fn is_absent(error: &BackendError) -> bool {
 
 /// A status that says it all.
 pub(crate) fn of_status(
-    words: &Words,
+    words: &ErrorHints,
     at: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
@@ -62,15 +62,15 @@ pub(crate) fn of_status(
 }
 
 /// No whole answer came.
-pub(crate) fn of_transport(words: &Words, at: &str, error: reqwest::Error) -> BackendError {
+pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) -> BackendError {
     // What was to be sent could not be read.
     let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
     if let Some(ours) = ours {
         return BackendError::new(ours.kind, ours.message.clone());
     }
-    let (cut, text) = Cut::of(error);
+    let (cut, text) = TransportFailure::of(error);
     let hint = match cut {
-        Cut::Refused => words.refused,
+        TransportFailure::Refused => words.refused,
         _ => cut.hint(),
     };
     BackendError::new(cut.kind(), format!("{at}: {text}; {hint}"))
@@ -86,7 +86,7 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
 /// A gateway reports a missing block as 404, 410 or 412. It uses 412 when the request forbids
 /// fetching from other peers (Path Gateway specification, `Cache-Control: only-if-cached`).
 pub(crate) fn of_gateway_status(
-    words: &Words,
+    words: &ErrorHints,
     at: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,

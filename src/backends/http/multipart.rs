@@ -17,12 +17,12 @@ pub(crate) const CONTENT_TYPE: &str =
 
 /// Pieces that are sent one after the other; its length is known.
 #[derive(Debug)]
-pub(crate) struct Pieces {
+pub(crate) struct ChunkedBody {
     pub(crate) pieces: VecDeque<Bytes>,
     left: u64,
 }
 
-impl Pieces {
+impl ChunkedBody {
     /// Of these.
     pub fn new(pieces: VecDeque<Bytes>) -> Self {
         let left = pieces.iter().map(|piece| piece.len() as u64).sum();
@@ -30,7 +30,7 @@ impl Pieces {
     }
 }
 
-impl Body for Pieces {
+impl Body for ChunkedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -55,10 +55,10 @@ impl Body for Pieces {
 }
 
 /// A form of these fields and a file, which is an archive.
-pub(crate) fn in_form(fields: &[(&str, &str)], mut archive: VecDeque<Bytes>) -> Pieces {
+pub(crate) fn in_form(fields: &[(&str, &str)], mut archive: VecDeque<Bytes>) -> ChunkedBody {
     archive.push_front(Bytes::from(form_head(fields)));
     archive.push_back(Bytes::from(form_end()));
-    Pieces::new(archive)
+    ChunkedBody::new(archive)
 }
 
 /// What comes before the file of such a form.

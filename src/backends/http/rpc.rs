@@ -20,9 +20,9 @@ use serde::de::DeserializeOwned;
 use super::address::Address;
 use super::client;
 use super::error;
-use super::error::Words;
+use super::error::ErrorHints;
 use super::multipart;
-use super::multipart::Pieces;
+use super::multipart::ChunkedBody;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 use crate::types::Secret;
@@ -32,7 +32,7 @@ const LINE_MAX: usize = 1 << 20;
 
 /// The way to one server.
 pub(crate) struct Rpc {
-    words: &'static Words,
+    words: &'static ErrorHints,
     client: Client,
     base: Url,
     at: String,
@@ -78,7 +78,7 @@ impl Rpc {
     pub fn new(address: &Address) -> Result<Self, BackendError> {
         let at = address.shown();
         let secret = read(address.auth.as_ref(), address.key_header().is_some(), &at)?;
-        if secret.is_some() && address.is_open_to_listeners() {
+        if secret.is_some() && address.is_unencrypted() {
             tracing::warn!(backend = %at, "the secret of auth= goes there unencrypted: use TLS (+https)");
         }
         Self::with(address, secret)
@@ -88,7 +88,7 @@ impl Rpc {
     ///
     /// # Errors
     /// `Invalid` for bad certificates.
-    pub fn anew(&self, address: &Address) -> Result<Self, BackendError> {
+    pub fn with_new_client(&self, address: &Address) -> Result<Self, BackendError> {
         Self::with(address, self.secret.read().clone())
     }
 
@@ -135,7 +135,7 @@ impl Rpc {
         &self,
         path: &str,
         arguments: &[(&str, &str)],
-        form: Option<Pieces>,
+        form: Option<ChunkedBody>,
     ) -> Result<Answer, BackendError> {
         let arguments = [arguments, &[("offline", "true")]].concat();
         self.request(Method::POST, path, &arguments, form).await
@@ -147,7 +147,7 @@ impl Rpc {
         method: Method,
         path: &str,
         arguments: &[(&str, &str)],
-        form: Option<Pieces>,
+        form: Option<ChunkedBody>,
     ) -> Result<Answer, BackendError> {
         let body = form.map(|form| (multipart::CONTENT_TYPE, Body::wrap(form)));
         self.exchange(method, (path, arguments), &[], body).await
@@ -217,7 +217,11 @@ impl Rpc {
     }
 }
 
-fn parse<T: DeserializeOwned>(words: &Words, at: &str, text: &[u8]) -> Result<T, BackendError> {
+fn parse<T: DeserializeOwned>(
+    words: &ErrorHints,
+    at: &str,
+    text: &[u8],
+) -> Result<T, BackendError> {
     serde_json::from_slice(text).map_err(|error| {
         let message = format!("{at} answered what {} does not answer ({error})", words.server);
         BackendError::new(ErrorKind::Other, message)
@@ -226,7 +230,7 @@ fn parse<T: DeserializeOwned>(words: &Words, at: &str, text: &[u8]) -> Result<T,
 
 /// The body of an answer.
 pub(crate) struct Answer {
-    words: &'static Words,
+    words: &'static ErrorHints,
     headers: HeaderMap,
     body: Body,
     at: String,

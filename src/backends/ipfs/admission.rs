@@ -10,18 +10,18 @@ use crate::types::{Block, Cid};
 
 /// Blocks that are being put.
 #[derive(Default)]
-pub(crate) struct Turns {
+pub(crate) struct PutLocks {
     putting: Mutex<HashSet<Cid>>,
     put: Notify,
 }
 
 /// Blocks that one call puts.
-pub(crate) struct Turn<'t> {
-    of: &'t Turns,
+pub(crate) struct PutGuard<'t> {
+    of: &'t PutLocks,
     cids: Vec<Cid>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
         let mut putting = self.of.putting.lock();
         self.cids.iter().for_each(|id| {
@@ -31,14 +31,14 @@ impl Drop for Turn<'_> {
     }
 }
 
-impl Turns {
+impl PutLocks {
     /// Waits until nobody else puts one of these.
-    pub async fn alone_with(&self, blocks: &[Block]) -> Turn<'_> {
-        self.alone(blocks.iter().map(|block| block.cid).collect()).await
+    pub async fn lock_blocks(&self, blocks: &[Block]) -> PutGuard<'_> {
+        self.lock_cids(blocks.iter().map(|block| block.cid).collect()).await
     }
 
     /// The same of those with these CIDs.
-    pub async fn alone(&self, cids: Vec<Cid>) -> Turn<'_> {
+    pub async fn lock_cids(&self, cids: Vec<Cid>) -> PutGuard<'_> {
         loop {
             // Before the look: what ends after it is heard of.
             let changed = self.put.notified();
@@ -48,7 +48,7 @@ impl Turns {
                 let mut putting = self.putting.lock();
                 if !cids.iter().any(|id| putting.contains(id)) {
                     putting.extend(&cids);
-                    return Turn { of: self, cids };
+                    return PutGuard { of: self, cids };
                 }
             }
             changed.await;
@@ -58,9 +58,9 @@ impl Turns {
 
 /// Bytes that a place had room for when it was asked, less what was put since.
 #[derive(Default)]
-pub(crate) struct Room(AtomicU64);
+pub(crate) struct FreeSpace(AtomicU64);
 
-impl Room {
+impl FreeSpace {
     /// Takes some of it; false when there is not as much.
     pub fn take(&self, bytes: u64) -> bool {
         let take = |room: u64| room.checked_sub(bytes);

@@ -5,11 +5,9 @@ use std::collections::HashMap;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use futures_util::stream::StreamExt;
-use http_body::Body;
 
 use super::holder::raw;
-use crate::backends::http::multipart::{BOUNDARY, CONTENT_TYPE, Pieces, in_form};
+use crate::backends::http::multipart::{ChunkedBody, in_form};
 use crate::content::car::{CarError, encode_header, put_section_head};
 use crate::content::parse_node;
 use crate::types::{Block, Cid, cid};
@@ -41,7 +39,7 @@ pub(crate) fn archive<'b>(
 ///
 /// # Errors
 /// None that is known.
-pub(crate) fn form(roots: &[Cid], blocks: &[&Block]) -> Result<Pieces, CarError> {
+pub(crate) fn form(roots: &[Cid], blocks: &[&Block]) -> Result<ChunkedBody, CarError> {
     let sections = blocks.iter().map(|block| (raw(&block.cid), &block.data));
     Ok(in_form(&[], archive(roots, sections)?))
 }
@@ -80,7 +78,10 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
 
 #[cfg(test)]
 mod tests {
+    use http_body::Body;
+
     use super::*;
+    use crate::backends::http::multipart::{BOUNDARY, CONTENT_TYPE};
 
     #[tokio::test]
     async fn the_form_holds_a_car_that_another_reader_takes() {

@@ -22,7 +22,7 @@ use crate::types::Cid;
 /// Blocks on a page at most, whatever was asked for.
 const PAGE_MAX: usize = 10_000;
 /// A listing that nobody goes on with is let go after this.
-const KEPT: Duration = Duration::from_mins(1);
+const LISTING_TTL: Duration = Duration::from_mins(1);
 
 /// What a pin's metadata say of the length of its block, where it has some.
 pub(crate) const LENGTH: &str = "cairn-length";
@@ -64,7 +64,7 @@ impl Pin {
 
 /// A place that keeps names by pins.
 #[async_trait]
-pub(crate) trait Named: Send + Sync {
+pub(crate) trait NameStore: Send + Sync {
     /// Its folder's pins.
     fn holders(&self) -> &Holders;
     /// Pins of names that begin with `prefix`.
@@ -82,7 +82,7 @@ pub(crate) trait Named: Send + Sync {
 
 /// One that lists the pins of blocks as a stream.
 #[async_trait]
-pub(crate) trait Pinned: Named {
+pub(crate) trait Pinned: NameStore {
     /// Where it is, without secrets.
     fn at(&self) -> &str;
     /// Where its index of pins has a CID.
@@ -151,7 +151,7 @@ impl Listings {
     /// Lets a listing go that was begun and not gone on with.
     pub fn forget_old(&self) {
         let mut kept = self.0.lock();
-        if kept.as_ref().is_some_and(|listing| listing.since.elapsed() >= KEPT) {
+        if kept.as_ref().is_some_and(|listing| listing.since.elapsed() >= LISTING_TTL) {
             *kept = None;
         }
     }

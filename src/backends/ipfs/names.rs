@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::holder::NamePin;
-use super::listing::Named;
+use super::listing::NameStore;
 use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::types::Cid;
 
 /// Names that begin with `prefix`, sorted, with their CIDs.
 pub(crate) async fn all(
-    place: &dyn Named,
+    place: &dyn NameStore,
     prefix: &str,
 ) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut newest: BTreeMap<String, NamePin> = BTreeMap::new();
@@ -27,7 +27,11 @@ pub(crate) async fn all(
 
 /// Pins the new one before the old one goes: a crash leaves both, and the higher number
 /// holds.
-pub(crate) async fn point(place: &dyn Named, name: &str, target: &Cid) -> Result<(), BackendError> {
+pub(crate) async fn point(
+    place: &dyn NameStore,
+    name: &str,
+    target: &Cid,
+) -> Result<(), BackendError> {
     check::name(name)?;
     let mut there = pins_of(place, name).await?;
     there.sort_by_key(order);
@@ -48,7 +52,7 @@ pub(crate) async fn point(place: &dyn Named, name: &str, target: &Cid) -> Result
 }
 
 /// Removes a name.
-pub(crate) async fn forget(place: &dyn Named, name: &str) -> Result<(), BackendError> {
+pub(crate) async fn forget(place: &dyn NameStore, name: &str) -> Result<(), BackendError> {
     check::name(name)?;
     for pin in pins_of(place, name).await? {
         place.unpin(&pin.holder).await?;
@@ -56,7 +60,7 @@ pub(crate) async fn forget(place: &dyn Named, name: &str) -> Result<(), BackendE
     Ok(())
 }
 
-async fn pins_of(place: &dyn Named, name: &str) -> Result<Vec<NamePin>, BackendError> {
+async fn pins_of(place: &dyn NameStore, name: &str) -> Result<Vec<NamePin>, BackendError> {
     let mut pins = place.name_pins(name).await?;
     pins.retain(|pin| pin.name == name);
     Ok(pins)

@@ -1,3 +1,5 @@
+//! Seeded fault injection, for tests.
+
 use std::time::Duration;
 
 use async_trait::async_trait;

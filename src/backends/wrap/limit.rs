@@ -1,3 +1,5 @@
+//! Limits on concurrency, request rate and bandwidth.
+
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;

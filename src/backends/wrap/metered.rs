@@ -1,3 +1,5 @@
+//! Metrics for calls, bytes and latency.
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

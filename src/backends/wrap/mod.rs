@@ -15,6 +15,7 @@ mod spending;
 mod standard;
 mod timeout;
 
+pub use self::around::{Around, Attempt, Wrapped};
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub(crate) use self::limit::Rate;
@@ -22,10 +23,6 @@ pub use self::metered::{Metered, OperationStats};
 pub use self::read_only::ReadOnly;
 pub use self::retry::Retry;
 pub use self::spending::{Meter, Spending};
-pub use self::timeout::Timeout;
-
-pub use super::operation::Operation;
-
 pub use self::standard::standard;
-
-pub use self::around::{Around, Attempt, Wrapped};
+pub use self::timeout::Timeout;
+pub use super::operation::Operation;

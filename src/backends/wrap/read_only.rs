@@ -1,3 +1,5 @@
+//! A switch that makes an open backend reject writes.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,3 +1,5 @@
+//! Retries with exponential backoff and jitter.
+
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -37,7 +39,7 @@ impl Retry {
         }
     }
 
-    fn worth_it(error: &BackendError) -> bool {
+    fn should_retry(error: &BackendError) -> bool {
         // A place that is gone, full or hangs stays so for longer than we wait
         // here: its item goes back to the queue.
         error.is_temporary()
@@ -59,7 +61,7 @@ impl Around for Retry {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let pause = (Self::worth_it(&error) && tries + 1 < self.attempts)
+            let pause = (Self::should_retry(&error) && tries + 1 < self.attempts)
                 .then(|| self.pause(tries, &error))
                 .flatten();
             let Some(pause) = pause else { return Err(error) };

@@ -1,3 +1,5 @@
+//! Counts billable requests and downloaded bytes.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,3 +1,5 @@
+//! Deadlines for backend calls.
+
 use std::time::Duration;
 
 use async_trait::async_trait;

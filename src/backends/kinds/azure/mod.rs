@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use opendal::services::Azblob;
 use url::Url;
 
-use super::object::settings::Common;
-use super::object::{Description, Store, Tags};
+use super::object::settings::CommonSettings;
+use super::object::{Description, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::types::Secret;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
+pub(crate) const AUTH_HELP: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
     AZURE_STORAGE_SAS_TOKEN=... (or set one of them in the environment)";
 
 /// Names of an account's key, and of a SAS token, in files and in the environment.
@@ -29,7 +29,7 @@ const AZURE: [&str; 3] =
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AzureSettings {
     container: String,
-    pub common: Common,
+    pub common: CommonSettings,
     account: Option<String>,
 }
 
@@ -42,7 +42,7 @@ impl AzureSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let container = url.host_str().unwrap_or_default();
         // "Naming and referencing containers, blobs, and metadata" of its REST API.
@@ -52,7 +52,7 @@ impl AzureSettings {
                  azblob://CONTAINER/PREFIX?account=NAME"
             ));
         }
-        let common = Common::of(url)?;
+        let common = CommonSettings::of(url)?;
         Ok(Self { container: container.to_owned(), common, account: None })
     }
 
@@ -64,7 +64,7 @@ impl AzureSettings {
                 Ok(())
             }
             "account" => Err(format!("account={value}: write its name, of a-z and 0-9")),
-            _ => return self.common.set(key, value, GIVES),
+            _ => return self.common.set(key, value, AUTH_HELP),
         })
     }
 
@@ -126,7 +126,7 @@ impl AzureSettings {
                 domain: format!("azblob:{}/{}", self.host(), self.account()),
             },
             conditional: self.common.conditional,
-            tags: Tags::Etags,
+            tags: VersionTags::Etags,
             durable: true,
             dav: None,
         })
@@ -154,9 +154,9 @@ impl AzureSettings {
         });
         match AzureKey::of(named.collect()) {
             // What a machine of Azure is given is for Azure alone.
-            None if !self.common.is_at(&AZURE) => {
-                Err(denied(format!("no credentials: write auth=file:PATH, which gives {GIVES}")))
-            }
+            None if !self.common.is_at(&AZURE) => Err(denied(format!(
+                "no credentials: write auth=file:PATH, which gives {AUTH_HELP}"
+            ))),
             found => Ok(found),
         }
     }

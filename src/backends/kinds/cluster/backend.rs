@@ -18,19 +18,19 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::admission::{Room, Turns};
+use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, cluster_key};
-use crate::backends::ipfs::listing::{Listings, Named, Pin, Pinned, Pins};
+use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
 use crate::backends::ipfs::names;
 use crate::backends::kinds::kubo::{flushes, is_too_old};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// The oldest Cluster: before it, listings were no streams.
-const OLDEST: (u64, u64) = (1, 0);
+const MIN_VERSION: (u64, u64) = (1, 0);
 
 /// What it takes to be asked who it is.
-const HELLO: Duration = Duration::from_secs(8);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Default, Deserialize)]
 struct Identity {
@@ -61,13 +61,13 @@ struct KuboIdentity {
 }
 
 /// A Kubo that is read from.
-pub(super) struct Place {
+pub(super) struct KuboNode {
     pub(super) rpc: Rpc,
     /// Its id, once it said it.
     pub(super) id: Mutex<Option<String>>,
 }
 
-impl Place {
+impl KuboNode {
     pub(super) fn id(&self) -> Option<String> {
         self.id.lock().clone()
     }
@@ -84,7 +84,7 @@ impl Place {
 /// An IPFS Cluster that stores blocks.
 pub struct ClusterBackend {
     pub(super) rpc: Rpc,
-    pub(super) places: Vec<Place>,
+    pub(super) nodes: Vec<KuboNode>,
     pub(super) holders: Holders,
     pub(super) options: PlaceOptions,
     /// What each pin is asked for with.
@@ -97,14 +97,14 @@ pub struct ClusterBackend {
     domain: String,
     pub(super) durable: bool,
     listings: Listings,
-    pub(super) room: Room,
-    turns: Turns,
+    pub(super) room: FreeSpace,
+    put_locks: PutLocks,
     /// Those of the last probe.
     pub(super) alerts: Mutex<Vec<String>>,
 }
 
 /// What is found out when it is opened.
-struct Found {
+struct Discovery {
     /// The one that is asked.
     pub(super) id: String,
     pub(super) peers: usize,
@@ -114,13 +114,13 @@ struct Found {
     pub(super) kubos: Vec<Result<(String, bool), BackendError>>,
 }
 
-async fn hello(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Found, BackendError> {
+async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery, BackendError> {
     let answer = rpc.request(Method::GET, "id", &[], None).await?;
     let told: Identity = answer.json().await?;
     if !told.error.is_empty() {
         return Err(super::error::of_message(rpc.at(), &told.error));
     }
-    if is_too_old(&told.version, OLDEST) {
+    if is_too_old(&told.version, MIN_VERSION) {
         let message =
             format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), told.version);
         return Err(BackendError::new(ErrorKind::Unsupported, message));
@@ -137,11 +137,11 @@ async fn hello(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Found, BackendE
         Ok((id, flushes(kubo).await))
     });
     let peers = told.cluster_peers.unwrap_or_default().len();
-    Ok(Found { id: told.id, peers, members, kubos: join_all(asks).await })
+    Ok(Discovery { id: told.id, peers, members, kubos: join_all(asks).await })
 }
 
 /// Whether the one peer that gets all is there, and its Kubo read from.
-fn check_peer(peer: &str, fetch: bool, found: &Found, at: &str) -> Result<(), BackendError> {
+fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<(), BackendError> {
     let invalid = |message| Err(BackendError::new(ErrorKind::Invalid, message));
     let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
         let known: Vec<&str> = found.members.iter().map(|(id, _)| id.as_str()).collect();
@@ -173,12 +173,12 @@ impl ClusterBackend {
         let kubos = settings.kubos();
         let rpc = Rpc::new(address)?;
         let reads = kubos.iter().map(Rpc::new).collect::<Result<Vec<Rpc>, _>>()?;
-        let again = rpc.anew(address)?;
-        let anew = |(kubo, address): (&Rpc, &Address)| kubo.anew(address);
-        let all = reads.iter().zip(&kubos).map(anew).collect::<Result<Vec<Rpc>, _>>()?;
+        let again = rpc.with_new_client(address)?;
+        let with_new_client = |(kubo, address): (&Rpc, &Address)| kubo.with_new_client(address);
+        let all = reads.iter().zip(&kubos).map(with_new_client).collect::<Result<Vec<Rpc>, _>>()?;
         let is_one = settings.peer.is_some() && create;
-        let ask = move || async move { hello(&again, &all, is_one).await };
-        let found = client::at_opening(rpc.at(), HELLO, ask)?;
+        let ask = move || async move { handshake(&again, &all, is_one).await };
+        let found = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, ask)?;
         let copies = settings.copies();
         if let Some(peer) = settings.peer.as_ref().filter(|_| create) {
             check_peer(peer, settings.fetch, &found, rpc.at())?;
@@ -195,7 +195,7 @@ impl ClusterBackend {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         let loses = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
-        let mut places = Vec::new();
+        let mut nodes = Vec::new();
         let mut failed = None;
         for (rpc, known) in reads.into_iter().zip(found.kubos) {
             let id = match known {
@@ -206,9 +206,9 @@ impl ClusterBackend {
                     None
                 }
             };
-            places.push(Place { rpc, id: Mutex::new(id) });
+            nodes.push(KuboNode { rpc, id: Mutex::new(id) });
         }
-        if let Some(error) = failed.filter(|_| places.iter().all(|place| place.id().is_none())) {
+        if let Some(error) = failed.filter(|_| nodes.iter().all(|node| node.id().is_none())) {
             let message = format!(
                 "{}; blocks are read from there: name the Kubos of the peers with \
                  kubo=ipfs://HOST:5001, or start the peer's IPFS proxy (port 9095)",
@@ -221,7 +221,7 @@ impl ClusterBackend {
             Some(peer) if found.peers > 1 && found.id != *peer => 2,
             _ => copies.0,
         };
-        let durable = address.durable || Self::keeps(loses, knowing, rpc.at(), create)?;
+        let durable = address.durable || Self::is_durable(loses, knowing, rpc.at(), create)?;
         let domain = settings
             .peer
             .as_ref()
@@ -235,18 +235,18 @@ impl ClusterBackend {
             durable: durable && !settings.expires(),
             fetch: settings.fetch,
             rpc,
-            places,
+            nodes,
             options,
             copies,
             listings: Listings::default(),
-            room: Room::default(),
-            turns: Turns::default(),
+            room: FreeSpace::default(),
+            put_locks: PutLocks::default(),
             alerts: Mutex::default(),
         })
     }
 
     /// Whether what was put survives a crash, as far as is known.
-    fn keeps(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
+    fn is_durable(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
         let why = if loses {
             "the flatfs of a Kubo has `sync: false`, Kubo's default, so a power cut may take what \
              it acknowledged: set it to true in Datastore.Spec and datastore_spec"
@@ -271,9 +271,9 @@ impl ClusterBackend {
     }
 
     /// Learns the ids of Kubos that did not answer before.
-    pub(super) async fn know_places(&self) -> Result<(), BackendError> {
-        for place in &self.places {
-            place.learn().await?;
+    pub(super) async fn identify_nodes(&self) -> Result<(), BackendError> {
+        for node in &self.nodes {
+            node.learn().await?;
         }
         Ok(())
     }
@@ -306,7 +306,7 @@ impl Pinned for ClusterBackend {
 }
 
 #[async_trait]
-impl Named for ClusterBackend {
+impl NameStore for ClusterBackend {
     fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -333,13 +333,13 @@ impl Named for ClusterBackend {
             let answer = self.rpc.request(Method::POST, &path, &options, None).await?;
             answer.whole(1 << 20).await?;
         }
-        self.settle(std::slice::from_ref(holder)).await
+        self.wait_until_pinned(std::slice::from_ref(holder)).await
     }
 
     async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
         let was = self.end(holder).await?;
         if was {
-            self.settle_gone(std::slice::from_ref(holder)).await?;
+            self.wait_until_unpinned(std::slice::from_ref(holder)).await?;
         }
         Ok(was)
     }
@@ -376,7 +376,7 @@ impl Backend for ClusterBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        let _alone = self.turns.alone_with(blocks).await;
+        let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -387,7 +387,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.look(cids).await
+        self.check_block(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
@@ -425,15 +425,15 @@ impl Backend for ClusterBackend {
         self.listings.forget_old();
         self.rpc.renew().await?;
         let mut failed = None;
-        for place in &self.places {
-            place.rpc.renew().await?;
-            match place.rpc.ask::<KuboIdentity>("id", &[]).await {
-                Ok(KuboIdentity { id }) => *place.id.lock() = Some(id),
+        for node in &self.nodes {
+            node.rpc.renew().await?;
+            match node.rpc.ask::<KuboIdentity>("id", &[]).await {
+                Ok(KuboIdentity { id }) => *node.id.lock() = Some(id),
                 Err(error) => failed = Some(error),
             }
         }
         // Away when there is nothing to read from; what it costs to write is told by writing.
-        if self.places.len() == 1
+        if self.nodes.len() == 1
             && let Some(error) = failed
         {
             return Err(error);

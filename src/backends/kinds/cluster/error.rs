@@ -8,9 +8,9 @@ use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::http::error::{Words, of_status};
+use crate::backends::http::error::{ErrorHints, of_status};
 
-pub(super) static WORDS: Words = Words {
+pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "an IPFS Cluster",
     message: of_message,
     answer: of_answer,
@@ -94,7 +94,7 @@ fn of_answer(
             return BackendError::new(ErrorKind::Invalid, told.message);
         }
     }
-    of_status(&WORDS, at, status, retry_after_ms)
+    of_status(&HINTS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -16,6 +16,5 @@ mod store;
 mod tests;
 mod usage;
 
-pub use self::settings::ClusterSettings;
-
 pub use self::backend::ClusterBackend;
+pub use self::settings::ClusterSettings;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use url::Url;
 
-use super::error::WORDS;
-use crate::backends::http::address::{Address, GIVES, Scheme};
+use super::error::HINTS;
+use crate::backends::http::address::{AUTH_HELP, Address, Scheme};
 use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
@@ -19,7 +19,7 @@ static CLUSTER: Scheme = Scheme {
     root: "/",
     usage: "write ipfs-cluster://HOST:9094, the address of a cluster peer's REST API",
     id: "cluster",
-    words: &WORDS,
+    words: &HINTS,
     key_header: None,
 };
 
@@ -72,7 +72,7 @@ impl ClusterSettings {
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
-            "kubo_auth" => client::auth(value, GIVES)
+            "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
                 .map_err(|why| format!("kubo_{why}")),
             "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),

@@ -15,27 +15,27 @@ use crate::types::Cid;
 
 /// Pins of one request: their CIDs of 110 characters have to fit into the 4 KiB that the
 /// server takes of a head.
-const ASKED: usize = 30;
+const CIDS_PER_REQUEST: usize = 30;
 /// Requests for them at the same time.
-const AT_ONCE: usize = 4;
+const CONCURRENCY: usize = 4;
 /// A pin that is asked for is not waited for longer; the caller's own deadline is mostly
 /// shorter.
-const SETTLED: Duration = Duration::from_mins(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// First and longest time between two looks.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
 
 /// A line of `/pins`.
 #[derive(Deserialize)]
-struct Line {
+struct StatusLine {
     cid: String,
     #[serde(default)]
     metadata: Option<BTreeMap<String, String>>,
     #[serde(default)]
-    peer_map: Option<BTreeMap<String, Said>>,
+    peer_map: Option<BTreeMap<String, PeerInfo>>,
 }
 
 #[derive(Deserialize)]
-struct Said {
+struct PeerInfo {
     #[serde(default)]
     peername: String,
     #[serde(default)]
@@ -77,7 +77,7 @@ pub(super) struct Peer {
 
 /// What is known of a pin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct PinStatus {
     /// The length of its block.
     pub len: Option<u64>,
     pub peers: Vec<Peer>,
@@ -94,8 +94,8 @@ fn state(status: &str) -> State {
     }
 }
 
-impl Line {
-    fn seen(self) -> Seen {
+impl StatusLine {
+    fn into_status(self) -> PinStatus {
         let len = self.metadata.and_then(|all| all.get(LENGTH)?.parse().ok());
         let peers = self.peer_map.unwrap_or_default().into_iter().map(|(id, said)| Peer {
             name: if said.peername.is_empty() { id.clone() } else { said.peername },
@@ -104,11 +104,11 @@ impl Line {
             state: state(&said.status),
             error: said.error,
         });
-        Seen { len, peers: peers.collect() }
+        PinStatus { len, peers: peers.collect() }
     }
 }
 
-impl Seen {
+impl PinStatus {
     /// What one peer says, where it alone counts.
     fn of(mut self, peer: Option<&str>) -> Self {
         if let Some(peer) = peer {
@@ -169,47 +169,51 @@ impl Seen {
 
 impl ClusterBackend {
     /// What the peers say of each.
-    pub(super) async fn seen(&self, holders: &[Cid]) -> Result<HashMap<Cid, Seen>, BackendError> {
-        let asks: Vec<_> = holders.chunks(ASKED).map(|some| self.ask_of(some)).collect();
-        let answers: Vec<_> = iter(asks).buffered(AT_ONCE).try_collect().await?;
+    pub(super) async fn statuses(
+        &self,
+        holders: &[Cid],
+    ) -> Result<HashMap<Cid, PinStatus>, BackendError> {
+        let asks: Vec<_> =
+            holders.chunks(CIDS_PER_REQUEST).map(|some| self.fetch_statuses(some)).collect();
+        let answers: Vec<_> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
         Ok(answers.into_iter().flatten().collect())
     }
 
     /// What the peers say of one.
-    pub(super) async fn seen_one(&self, holder: &Cid) -> Result<Seen, BackendError> {
-        let mut all = self.ask_of(std::slice::from_ref(holder)).await?;
-        all.pop().map(|(_, seen)| seen).ok_or_else(|| self.said_nothing(1))
+    pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus, BackendError> {
+        let mut all = self.fetch_statuses(std::slice::from_ref(holder)).await?;
+        all.pop().map(|(_, seen)| seen).ok_or_else(|| self.no_status_error(1))
     }
 
-    async fn ask_of(&self, holders: &[Cid]) -> Result<Vec<(Cid, Seen)>, BackendError> {
+    async fn fetch_statuses(&self, holders: &[Cid]) -> Result<Vec<(Cid, PinStatus)>, BackendError> {
         let mut left: HashSet<Cid> = holders.iter().copied().collect();
         let mut texts: Vec<String> = left.iter().map(Cid::to_string).collect();
         texts.sort_unstable();
         let cids = texts.join(",");
         let mut answer = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
         let mut all = Vec::with_capacity(left.len());
-        while let Some(line) = answer.line::<Line>().await? {
+        while let Some(line) = answer.line::<StatusLine>().await? {
             if let Ok(id) = line.cid.parse::<Cid>()
                 && left.remove(&id)
             {
-                all.push((id, line.seen().of(self.peer.as_deref())));
+                all.push((id, line.into_status().of(self.peer.as_deref())));
             }
         }
-        if left.is_empty() { Ok(all) } else { Err(self.said_nothing(left.len())) }
+        if left.is_empty() { Ok(all) } else { Err(self.no_status_error(left.len())) }
     }
 
-    fn said_nothing(&self, pins: usize) -> BackendError {
+    fn no_status_error(&self, pins: usize) -> BackendError {
         let message = format!("{} did not say how {pins} pins are", self.rpc.at());
         BackendError::new(ErrorKind::Other, message)
     }
 
     /// Waits until enough peers have each; a pin that failed is tried once more.
-    pub(super) async fn settle(&self, holders: &[Cid]) -> Result<(), BackendError> {
+    pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
         let (mut left, mut recovered) = (holders.to_vec(), HashSet::new());
-        let (since, mut pause) = (Instant::now(), LOOKS.0);
+        let (since, mut pause) = (Instant::now(), POLL_INTERVALS.0);
         let (min, _) = self.copies;
         loop {
-            let seen = self.seen(&left).await?;
+            let seen = self.statuses(&left).await?;
             left.retain(|holder| !seen.get(holder).is_some_and(|seen| seen.is_enough(min)));
             let Some(first) = left.first().and_then(|holder| seen.get(holder)) else {
                 return Ok(());
@@ -221,16 +225,16 @@ impl ClusterBackend {
                 } else if self.peer.is_some() && seen.count(State::Elsewhere) > 0 {
                     // Asked for again, the cluster would leave it where it is.
                     self.end(holder).await?;
-                    return Err(self.not_there());
+                    return Err(self.misallocated_error());
                 } else if let Some(error) = seen.failure(self.rpc.at(), seen.needed(min)) {
                     return Err(error);
                 }
             }
-            if since.elapsed() >= SETTLED {
+            if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: after {} s {} of {} peers that are needed have a pin, of {}",
                     self.rpc.at(),
-                    SETTLED.as_secs(),
+                    SETTLE_TIMEOUT.as_secs(),
                     first.count(State::Pinned),
                     first.needed(min),
                     left.len()
@@ -238,31 +242,32 @@ impl ClusterBackend {
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOKS.1);
+            pause = (pause * 2).min(POLL_INTERVALS.1);
         }
     }
 
     /// Waits until the cluster knows of none of them: with batches it takes a while.
-    pub(super) async fn settle_gone(&self, holders: &[Cid]) -> Result<(), BackendError> {
-        let (mut left, since, mut pause) = (holders.to_vec(), Instant::now(), LOOKS.0);
+    pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
+        let (mut left, since, mut pause) = (holders.to_vec(), Instant::now(), POLL_INTERVALS.0);
         loop {
-            let seen = self.seen(&left).await?;
-            let is_gone = |seen: &Seen| seen.peers.iter().all(|peer| peer.state == State::None);
+            let seen = self.statuses(&left).await?;
+            let is_gone =
+                |seen: &PinStatus| seen.peers.iter().all(|peer| peer.state == State::None);
             left.retain(|holder| !seen.get(holder).is_some_and(is_gone));
             if left.is_empty() {
                 return Ok(());
             }
-            if since.elapsed() >= SETTLED {
+            if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!("{}: {} pins did not end in time", self.rpc.at(), left.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOKS.1);
+            pause = (pause * 2).min(POLL_INTERVALS.1);
         }
     }
 
     /// The cluster chose another peer than the one that is to have all.
-    fn not_there(&self) -> BackendError {
+    fn misallocated_error(&self) -> BackendError {
         let message = format!(
             "{}: the cluster gives nothing to peer {} now: is it up, with its Kubo, and has it room?",
             self.rpc.at(),
@@ -283,7 +288,7 @@ impl ClusterBackend {
 mod tests {
     use super::*;
 
-    fn seen(states: &[&str]) -> Seen {
+    fn seen(states: &[&str]) -> PinStatus {
         let peers = states.iter().enumerate().map(|(number, status)| {
             let error = if *status == "pin_error" { "no space left on device" } else { "" };
             format!(
@@ -293,7 +298,7 @@ mod tests {
         let peers = peers.collect::<Vec<_>>().join(",");
         let text =
             format!(r#"{{"cid":"x","metadata":{{"cairn-length":"7"}},"peer_map":{{{peers}}}}}"#);
-        serde_json::from_str::<Line>(&text).unwrap().seen()
+        serde_json::from_str::<StatusLine>(&text).unwrap().into_status()
     }
 
     #[test]

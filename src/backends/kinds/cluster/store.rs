@@ -13,9 +13,9 @@ use futures_util::stream::{StreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::backend::{ClusterBackend, Place};
+use super::backend::{ClusterBackend, KuboNode};
 use super::error::is_not_pinned;
-use super::status::{Seen, State};
+use super::status::{PinStatus, State};
 use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -25,11 +25,11 @@ use crate::backends::ipfs::listing::{LENGTH, Pin};
 use crate::types::{Block, Cid, cid};
 
 /// Small requests at the same time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Blocks that are sent at the same time.
-const SENT_AT_ONCE: usize = 8;
+const UPLOAD_CONCURRENCY: usize = 8;
 /// Kubo looks for a block at other peers for so long (`fetch=1`).
-const FETCHED: Duration = Duration::from_secs(20);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A part of the answer to `/add`.
 #[derive(Deserialize)]
@@ -80,8 +80,8 @@ impl ClusterBackend {
             }
             self.refuse_beyond_capacity(&due).await?;
             let adds: Vec<_> = due.iter().map(|block| self.add(block)).collect();
-            let holders = all(SENT_AT_ONCE, adds).await?;
-            self.settle(&holders).await?;
+            let holders = all(UPLOAD_CONCURRENCY, adds).await?;
+            self.wait_until_pinned(&holders).await?;
         }
         Ok(())
     }
@@ -89,26 +89,26 @@ impl ClusterBackend {
     /// Those of the blocks that too few peers have.
     async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>, BackendError> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
-        let seen = self.seen(&holders).await?;
-        let none = Seen::default();
+        let seen = self.statuses(&holders).await?;
+        let none = PinStatus::default();
         let looks: Vec<_> = blocks
             .iter()
             .zip(&holders)
-            .map(|(block, holder)| self.is_due(block, seen.get(holder).unwrap_or(&none)))
+            .map(|(block, holder)| self.needs_put(block, seen.get(holder).unwrap_or(&none)))
             .collect();
-        let due: Vec<Option<&Block>> = all(AT_ONCE, looks).await?;
+        let due: Vec<Option<&Block>> = all(CONCURRENCY, looks).await?;
         Ok(due.into_iter().flatten().collect())
     }
 
-    async fn is_due<'b>(
+    async fn needs_put<'b>(
         &self,
         block: &'b Block,
-        seen: &Seen,
+        seen: &PinStatus,
     ) -> Result<Option<&'b Block>, BackendError> {
         if seen.is_enough(self.copies.0) {
             let mut whole = true;
-            for place in self.places_of(seen) {
-                whole &= match place.rpc.length(&block.cid).await {
+            for node in self.nodes_with(seen) {
+                whole &= match node.rpc.length(&block.cid).await {
                     Ok(len) => len == Some(block.data.len() as u64),
                     Err(error) if error.kind == ErrorKind::Corrupt => false,
                     Err(error) if is_away(&error) => true,
@@ -120,8 +120,8 @@ impl ClusterBackend {
             }
         }
         // Bytes that others brought, or that we gave up: Kubo writes over nothing.
-        for place in &self.places {
-            match place.rpc.make_way_for(block).await {
+        for node in &self.nodes {
+            match node.rpc.remove_if_corrupt(block).await {
                 Err(error) if !is_away(&error) => return Err(error),
                 _ => {}
             }
@@ -148,24 +148,24 @@ impl ClusterBackend {
     }
 
     /// Kubos that are read from and belong to peers that have it.
-    fn places_of<'s>(&'s self, seen: &'s Seen) -> impl Iterator<Item = &'s Place> + 's {
-        let has = |place: &&Place| {
-            let id = place.id();
+    fn nodes_with<'s>(&'s self, seen: &'s PinStatus) -> impl Iterator<Item = &'s KuboNode> + 's {
+        let has = |node: &&KuboNode| {
+            let id = node.id();
             seen.peers
                 .iter()
                 .any(|peer| peer.state == State::Pinned && Some(&peer.kubo) == id.as_ref())
         };
-        self.places.iter().filter(has)
+        self.nodes.iter().filter(has)
     }
 
     /// Its bytes, from the first of the Kubos that has them right.
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let (mut wrong, mut failed) = (None, None);
-        for place in &self.places {
-            match place.rpc.bytes(id).await {
+        for node in &self.nodes {
+            match node.rpc.bytes(id).await {
                 // Another one may have it right: where there is none, the caller is told.
                 Ok(bytes)
-                    if self.places.len() > 1
+                    if self.nodes.len() > 1
                         && cid::verify(id, &bytes) == cid::Verdict::Mismatch =>
                 {
                     wrong = Some(bytes);
@@ -186,10 +186,10 @@ impl ClusterBackend {
 
     /// Of a block that none of the Kubos that are read from has.
     async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes, BackendError> {
-        self.know_places().await?;
-        let seen = self.seen_one(&self.holder(id)?).await?;
+        self.identify_nodes().await?;
+        let seen = self.status_of_one(&self.holder(id)?).await?;
         let is_read =
-            |kubo: &String| self.places.iter().any(|place| place.id().as_ref() == Some(kubo));
+            |kubo: &String| self.nodes.iter().any(|node| node.id().as_ref() == Some(kubo));
         let elsewhere =
             seen.peers.iter().filter(|peer| peer.state == State::Pinned && !is_read(&peer.kubo));
         let names: Vec<&str> = elsewhere.map(|peer| peer.name.as_str()).collect();
@@ -206,9 +206,9 @@ impl ClusterBackend {
         }
         let names = names.join(", ");
         if self.fetch
-            && let Some(place) = self.places.first()
+            && let Some(node) = self.nodes.first()
         {
-            return place.rpc.fetch(id, FETCHED).await.map_err(|error| {
+            return node.rpc.fetch(id, FETCH_TIMEOUT).await.map_err(|error| {
                 let kind = if is_absent(&error) { ErrorKind::Unavailable } else { error.kind };
                 let message = format!("{}; block {id} lies at {names}", error.message);
                 BackendError::new(kind, message)
@@ -221,21 +221,21 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    pub(super) async fn look(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let holders = self.holders_of(cids)?;
-        let seen = self.seen(&holders).await?;
-        let none = Seen::default();
+        let seen = self.statuses(&holders).await?;
+        let none = PinStatus::default();
         let looks: Vec<_> = cids
             .iter()
             .zip(&holders)
             .map(|(id, holder)| self.presence_of(id, seen.get(holder).unwrap_or(&none)))
             .collect();
-        all(AT_ONCE, looks).await
+        all(CONCURRENCY, looks).await
     }
 
     /// There when one peer at least has it pinned, and each Kubo of those that can be asked
     /// has its bytes or is not the only one.
-    async fn presence_of(&self, id: &Cid, seen: &Seen) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, id: &Cid, seen: &PinStatus) -> Result<Presence, BackendError> {
         let mut copies = seen.count(State::Pinned);
         let mut unsure = seen.count(State::Silent) > 0;
         let mut len = seen.len;
@@ -244,8 +244,8 @@ impl ClusterBackend {
             len = self.length_of(&self.holder(id)?).await?;
         }
         if let Some(len) = len {
-            for place in self.places_of(seen) {
-                match place.rpc.length(id).await {
+            for node in self.nodes_with(seen) {
+                match node.rpc.length(id).await {
                     Ok(found) if found == Some(len) => return Ok(Presence::Present(len)),
                     Ok(_) => copies -= 1,
                     Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
@@ -282,10 +282,10 @@ impl ClusterBackend {
         let mut seen = HashSet::new();
         let new: Vec<Cid> = holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
         let ends: Vec<_> = new.iter().map(|holder| self.end(holder)).collect();
-        let ended: Vec<bool> = all(AT_ONCE, ends).await?;
+        let ended: Vec<bool> = all(CONCURRENCY, ends).await?;
         let ended: Vec<Cid> =
             new.into_iter().zip(ended).filter_map(|(holder, was)| was.then_some(holder)).collect();
-        if ended.is_empty() { Ok(()) } else { self.settle_gone(&ended).await }
+        if ended.is_empty() { Ok(()) } else { self.wait_until_unpinned(&ended).await }
     }
 
     /// Ends a pin; false when there was none.

@@ -84,7 +84,7 @@ fn fails<T>(
 fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
     let list = async |backend: Arc<dyn Backend>| backend.list(None, 100).await;
     let names = async |backend: Arc<dyn Backend>| backend.names("").await;
-    let look = async |backend: Arc<dyn Backend>| backend.presence(&[block().cid]).await;
+    let check_block = async |backend: Arc<dyn Backend>| backend.presence(&[block().cid]).await;
     let line = format!(
         "{{\"cid\":\"{}\",\"name\":\"n\",\"metadata\":{{\"cairn-length\":\"7\"}}}}\n",
         holder()
@@ -93,8 +93,8 @@ fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
     assert_eq!(fails("/allocations", chunked(&line, LATE), names).kind, ErrorKind::Full);
     assert_eq!(fails("/allocations", chunked(&line, ""), list).kind, ErrorKind::Other);
     assert_eq!(fails("/allocations", ok("<html>\n"), names).kind, ErrorKind::Other);
-    assert_eq!(fails("/pins", chunked(&pin(&["pinned"]), LATE), look).kind, ErrorKind::Full);
-    let silent = fails("/pins", answer("204 No Content", ""), look);
+    assert_eq!(fails("/pins", chunked(&pin(&["pinned"]), LATE), check_block).kind, ErrorKind::Full);
+    let silent = fails("/pins", answer("204 No Content", ""), check_block);
     assert!(silent.message.contains("did not say"), "{silent}");
     let whole = Canned::new(move |path| {
         if path.starts_with("/allocations") { chunked(&line, END) } else { well(path) }
@@ -114,8 +114,8 @@ fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
             return ok("{}");
         }
         if path.starts_with("/pins") {
-            let look = at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1);
-            return chunked(&pin(&looks[look]), END);
+            let check_block = at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1);
+            return chunked(&pin(&looks[check_block]), END);
         }
         well(path)
     })

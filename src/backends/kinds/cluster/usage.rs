@@ -41,7 +41,7 @@ fn room(mut free: Vec<u64>, copies: usize) -> u64 {
 
 impl ClusterBackend {
     /// One JSON value, of which nothing is written as `null`.
-    pub(super) async fn tells<T>(&self, path: &str) -> Result<T, BackendError>
+    pub(super) async fn get_json<T>(&self, path: &str) -> Result<T, BackendError>
     where
         T: DeserializeOwned + Default,
     {
@@ -50,7 +50,7 @@ impl ClusterBackend {
     }
 
     async fn metrics(&self, name: &str) -> Result<Vec<Metric>, BackendError> {
-        let mut all: Vec<Metric> = self.tells(&format!("monitor/metrics/{name}")).await?;
+        let mut all: Vec<Metric> = self.get_json(&format!("monitor/metrics/{name}")).await?;
         let counts = |metric: &Metric| self.peer.as_ref().is_none_or(|peer| *peer == metric.peer);
         all.retain(|metric| metric.valid && counts(metric));
         Ok(all)
@@ -96,7 +96,7 @@ impl ClusterBackend {
 
     /// Whether enough peers are up for a block to be put; alerts are logged.
     pub(super) async fn health(&self) -> Result<(), BackendError> {
-        let alerts: Vec<Metric> = self.tells("health/alerts").await?;
+        let alerts: Vec<Metric> = self.get_json("health/alerts").await?;
         let mut told: Vec<String> =
             alerts.iter().map(|alert| format!("{} of {}", alert.name, alert.peer)).collect();
         told.sort_unstable();

@@ -1,3 +1,5 @@
+//! Reads the existing files of a directory for the `as_is` layout.
+
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -11,10 +13,10 @@ use tokio::sync::{Semaphore, mpsc};
 use super::blocking::{THREADS, run};
 use super::errno;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::as_is::{Each, Files};
+use crate::backends::layout::as_is::{FileVisitor, Files};
 
 /// Files that a listing is ahead of who takes them.
-const AHEAD: usize = 1024;
+const LISTING_BUFFER: usize = 1024;
 
 /// A folder whose files are others'.
 pub(crate) struct Folder {
@@ -91,8 +93,8 @@ impl Files for Folder {
         self.domain.clone()
     }
 
-    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
-        let (sender, mut found) = mpsc::channel(AHEAD);
+    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
+        let (sender, mut found) = mpsc::channel(LISTING_BUFFER);
         let walked = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
         let taken = async {
             while let Some((path, len)) = found.recv().await {

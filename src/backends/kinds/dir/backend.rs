@@ -12,13 +12,12 @@ use uuid::Uuid;
 
 use super::blocking::{THREADS, run};
 use super::blocks::Blocks;
-use super::root::Place;
+use super::root::Root;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
-use crate::runtime::Room;
-use crate::runtime::Worker;
+use crate::runtime::{Room, Worker};
 use crate::types::{Block, Cid};
 
 /// Why a place may be read-only without being set so.
@@ -33,7 +32,7 @@ const LEAVES_FROM: u64 = 256 << 10;
 
 /// A directory that stores blocks.
 pub struct DirBackend {
-    pub(crate) blocks: Arc<Blocks>,
+    pub(super) blocks: Arc<Blocks>,
     pub(super) domain: String,
     pub(super) read_only: Option<&'static str>,
     pub(super) threads: Arc<Semaphore>,
@@ -54,7 +53,7 @@ impl DirBackend {
             (false, true) => Some(MOUNTED_READ_ONLY),
             (false, false) => None,
         };
-        let place = Place::open(&path, create, read_only.is_none())?;
+        let place = Root::open(&path, create, read_only.is_none())?;
         let (major, minor) = (rustix::fs::major(place.device), rustix::fs::minor(place.device));
         let domain = options
             .domain

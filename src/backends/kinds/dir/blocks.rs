@@ -1,3 +1,5 @@
+//! Block files in a directory: durable writes, reads, listing and deletion.
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::ops::Range;
@@ -11,7 +13,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::errno::errno_of;
-use super::root::{Place, Temporary, entries, make_dir, open_dir};
+use super::root::{Root, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
 use crate::backends::backend::{ListPage, Presence};
 use crate::backends::check;
@@ -40,7 +42,7 @@ enum Bulk {
 
 /// The block files: `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
-    pub place: Place,
+    pub place: Root,
     pub counter: Counter,
     pub capacity: Option<u64>,
     /// Bytes of packs, which count as used, too.
@@ -62,7 +64,7 @@ struct ShardState {
 }
 
 impl Blocks {
-    pub(super) fn new(place: Place, capacity: Option<u64>) -> Self {
+    pub(super) fn new(place: Root, capacity: Option<u64>) -> Self {
         Self {
             place,
             counter: Counter::default(),
@@ -242,7 +244,7 @@ impl Blocks {
                 if bulk == Bulk::Yes {
                     file.uncache();
                 }
-                self.show(shard, dir, name, file, len).map_err(fail)?;
+                self.publish(shard, dir, name, file, len).map_err(fail)?;
                 failpoint::reach("backend.put.shown");
             }
             unsynced.insert(shard.as_str(), dir);
@@ -256,7 +258,7 @@ impl Blocks {
     }
 
     /// Gives a file its name.
-    fn show(
+    fn publish(
         &self,
         shard: &str,
         dir: &OwnedFd,

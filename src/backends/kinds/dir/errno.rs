@@ -1,3 +1,5 @@
+//! Maps errno values to backend errors.
+
 use std::path::Path;
 
 use rustix::io::Errno;

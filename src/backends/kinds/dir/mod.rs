@@ -29,6 +29,5 @@ mod tests;
 mod usage;
 
 pub(crate) use self::as_is::Folder;
-pub(crate) use self::settings::DirSettings;
-
 pub use self::backend::DirBackend;
+pub(crate) use self::settings::DirSettings;

@@ -1,3 +1,5 @@
+//! Names in a directory, one small file each.
+
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
@@ -5,7 +7,7 @@ use std::os::fd::AsFd;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::root::{Place, entries, make_dir, open_dir};
+use super::root::{Root, entries, make_dir, open_dir};
 use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::runtime::failpoint;
@@ -18,7 +20,7 @@ const DEPTH_MAX: usize = 100;
 
 /// Points `name` at `cid`: a file `names/NAME` with the CID and a newline. One
 /// name may not be the folder of another (`a` and `a/b`).
-pub(super) fn put(place: &Place, name: &str, cid: &Cid) -> Result<(), BackendError> {
+pub(super) fn put(place: &Root, name: &str, cid: &Cid) -> Result<(), BackendError> {
     check::name(name)?;
     let fail = |errno| place.fail(&format!("write the name `{name}` in"), errno);
     let file = place.write_temporary(format!("{cid}\n").as_bytes())?;
@@ -43,7 +45,7 @@ pub(super) fn put(place: &Place, name: &str, cid: &Cid) -> Result<(), BackendErr
 }
 
 /// Names that begin with `prefix`, sorted.
-pub(super) fn list(place: &Place, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
+pub(super) fn list(place: &Root, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut found = Vec::new();
     walk(place, "", prefix, 0, &mut found)?;
     found.sort();
@@ -51,7 +53,7 @@ pub(super) fn list(place: &Place, prefix: &str) -> Result<Vec<(String, Cid)>, Ba
 }
 
 fn walk(
-    place: &Place,
+    place: &Root,
     folder: &str,
     prefix: &str,
     depth: usize,
@@ -91,7 +93,7 @@ fn walk(
     Ok(())
 }
 
-fn read(place: &Place, name: &str) -> Result<Option<Cid>, BackendError> {
+fn read(place: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(&place.names, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
@@ -105,7 +107,7 @@ fn read(place: &Place, name: &str) -> Result<Option<Cid>, BackendError> {
 }
 
 /// Removes a name; its folders stay.
-pub(super) fn delete(place: &Place, name: &str) -> Result<(), BackendError> {
+pub(super) fn delete(place: &Root, name: &str) -> Result<(), BackendError> {
     check::name(name)?;
     let fail = |errno| place.fail(&format!("remove the name `{name}` of"), errno);
     let (parents, leaf) = name.rsplit_once('/').unwrap_or((".", name));

@@ -21,7 +21,7 @@ use super::blocks::Blocks;
 use super::errno::{errno_of, explain, of_block};
 use super::root::{entries_after, identity, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 use crate::runtime::{buffers, failpoint};
 
 const FOLDER: &str = "packs";
@@ -82,7 +82,7 @@ impl Folder {
         self.blocks.place.fail(action, errno)
     }
 
-    /// As [`super::place::Place::check`]; and the folder is the one that was opened.
+    /// As [`super::place::Root::check`]; and the folder is the one that was opened.
     fn check(&self) -> Result<(), BackendError> {
         let place = &self.blocks.place;
         place.check()?;
@@ -216,7 +216,7 @@ impl Packs {
 }
 
 #[async_trait]
-impl Shelf for Packs {
+impl PackStore for Packs {
     fn location(&self) -> String {
         self.folder.blocks.place.path.join(FOLDER).display().to_string()
     }
@@ -258,8 +258,8 @@ impl Shelf for Packs {
         self.run(move |folder| folder.delete(&names)).await
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError> {
-        Ok(HeadNow::of(self.run(|folder| folder.read(HEAD, None)).await?, known))
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+        Ok(HeadState::of(self.run(|folder| folder.read(HEAD, None)).await?, known))
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {

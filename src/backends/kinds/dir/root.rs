@@ -1,3 +1,5 @@
+//! The open root directory of a backend, with its marker and temporary files.
+
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -16,13 +18,13 @@ use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::runtime::Writeback;
 
 /// What stands in a place; all that an unfinished creation may have left.
-const OURS: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
+const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
 /// Without locks, a temporary file of this age is taken to be left by a crash.
 const STALE_AGE: Duration = Duration::from_hours(24);
 
 /// The directory that was opened. All work is relative to its descriptors, so
 /// that nothing is ever written into another directory that took its path.
-pub(super) struct Place {
+pub(super) struct Root {
     pub path: PathBuf,
     pub id: Uuid,
     pub device: u64,
@@ -30,7 +32,7 @@ pub(super) struct Place {
     pub names: OwnedFd,
     pub sync: Syncer,
     tmp: OwnedFd,
-    root_identity: (u64, u64),
+    identity_at_open: (u64, u64),
     blocks_identity: (u64, u64),
 }
 
@@ -81,7 +83,7 @@ pub(super) fn entries_after(dir: impl AsFd, after: &str) -> Result<Vec<String>, 
     Ok(names)
 }
 
-impl Place {
+impl Root {
     /// Opens a place, or makes one.
     pub(super) fn open(path: &Path, create: bool, writable: bool) -> Result<Self, BackendError> {
         let fail = |action: &'static str| move |errno| explain(path, action, errno);
@@ -126,7 +128,7 @@ impl Place {
             id: marker.id,
             device: stat.st_dev,
             sync: Syncer::new(&blocks),
-            root_identity: identity(&stat),
+            identity_at_open: identity(&stat),
             blocks_identity: identity(&blocks_stat),
             blocks,
             names,
@@ -144,7 +146,7 @@ impl Place {
     pub(super) fn check(&self) -> Result<(), BackendError> {
         let same =
             |path: &Path, wanted| rustix::fs::stat(path).map(|stat| identity(&stat) == wanted);
-        let found = same(&self.path, self.root_identity)
+        let found = same(&self.path, self.identity_at_open)
             .and_then(|root| Ok(root && same(&self.path.join("blocks"), self.blocks_identity)?));
         match found {
             Ok(true) => Ok(()),
@@ -266,7 +268,7 @@ pub(super) struct Temporary<'a> {
 }
 
 struct TemporaryName<'a> {
-    place: &'a Place,
+    place: &'a Root,
     name: String,
     moved: bool,
 }
@@ -358,7 +360,7 @@ fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendErr
 fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
     let fail = |errno| explain(path, "make a backend in", errno);
     let strange =
-        entries(root).map_err(fail)?.into_iter().find(|name| !OURS.contains(&name.as_str()));
+        entries(root).map_err(fail)?.into_iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));
     if let Some(name) = strange {
         let message = format!(
             "{} is not a backend and not empty (it has `{}`): name an empty or a new directory",
@@ -367,7 +369,7 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
-    for folder in &OURS[..3] {
+    for folder in &OWN_ENTRIES[..3] {
         make_dir(root, folder).map_err(fail)?;
     }
     let tmp = open_dir(root, "tmp").map_err(fail)?;

@@ -1,3 +1,5 @@
+//! The URL settings of a directory backend.
+
 use std::path::PathBuf;
 
 use crate::backends::layout::pack;

@@ -15,9 +15,9 @@ use rustix::io::Errno;
 /// Syncs at once: more make a disk's journal commit no larger groups.
 const THREADS: usize = 8;
 /// Fewer are never worth a `syncfs`.
-const WHOLE_MIN: usize = 32;
+const SYNCFS_MIN: usize = 32;
 /// What one sync and a `syncfs` take until it is known.
-const GUESS: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
+const INITIAL_COSTS: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
 
 /// Syncs for one place.
 pub(super) struct Syncer {
@@ -30,8 +30,8 @@ pub(super) struct Syncer {
 
 impl Syncer {
     pub fn new(at: impl AsFd) -> Self {
-        let whole = knows_syncfs(at) && kernel_is_new();
-        Self { whole, costs: Mutex::new(GUESS), warned: AtomicBool::new(false) }
+        let whole = supports_syncfs(at) && kernel_is_new();
+        Self { whole, costs: Mutex::new(INITIAL_COSTS), warned: AtomicBool::new(false) }
     }
 
     /// Files with their bytes. They were opened before they were written, so
@@ -72,7 +72,7 @@ impl Syncer {
         let Some(first) = files.first() else { return Ok(()) };
         let count = u32::try_from(files.len()).unwrap_or(u32::MAX);
         let start = Instant::now();
-        if self.is_whole_cheaper(count) {
+        if self.is_syncfs_cheaper(count) {
             // After an error of somebody else's file each says for itself.
             if rustix::fs::syncfs(first).is_ok() {
                 let costs = &mut *self.costs.lock();
@@ -81,7 +81,7 @@ impl Syncer {
             }
         }
         let result = in_parallel(files, one);
-        if files.len() >= WHOLE_MIN {
+        if files.len() >= SYNCFS_MIN {
             let costs = &mut *self.costs.lock();
             costs.0 = (costs.0 * 3 + start.elapsed() / count) / 4;
             // So that it is tried again some time.
@@ -90,9 +90,9 @@ impl Syncer {
         result
     }
 
-    fn is_whole_cheaper(&self, count: u32) -> bool {
+    fn is_syncfs_cheaper(&self, count: u32) -> bool {
         let (one, whole) = *self.costs.lock();
-        self.whole && count as usize >= WHOLE_MIN && whole < one * count
+        self.whole && count as usize >= SYNCFS_MIN && whole < one * count
     }
 }
 
@@ -119,7 +119,7 @@ fn in_parallel(
 }
 
 /// Filesystems that are known to write everything on `syncfs`. FUSE does not.
-fn knows_syncfs(at: impl AsFd) -> bool {
+fn supports_syncfs(at: impl AsFd) -> bool {
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
     const BTRFS: u32 = 0x9123_683e;
@@ -164,10 +164,10 @@ mod tests {
             Syncer::new(&files[0]).files(&all[..count]).unwrap();
         }
         let syncer = Syncer { whole: true, ..Syncer::new(&files[0]) };
-        assert!(!syncer.is_whole_cheaper(16));
-        assert!(syncer.is_whole_cheaper(512));
+        assert!(!syncer.is_syncfs_cheaper(16));
+        assert!(syncer.is_syncfs_cheaper(512));
         syncer.costs.lock().1 = Duration::from_secs(1);
-        assert!(!syncer.is_whole_cheaper(512));
+        assert!(!syncer.is_syncfs_cheaper(512));
         // It does not stay out for ever.
         for _ in 0..200 {
             syncer.files(&all).unwrap();

@@ -1,3 +1,5 @@
+//! Counts the bytes in a directory while blocks are added and removed.
+
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,13 +13,13 @@ pub(super) struct Counter {
     used: AtomicU64,
     /// Read-locked while a file comes or goes; write-locked while one shard is
     /// counted. So each file is counted once: by the count or by its own change.
-    shards: RwLock<Counted>,
+    shards: RwLock<ShardCounts>,
     outcome: Mutex<Outcome>,
     ended: Condvar,
 }
 
 #[derive(Default)]
-struct Counted {
+struct ShardCounts {
     all: bool,
     shards: HashSet<String>,
 }
@@ -34,7 +36,7 @@ enum Outcome {
 pub(super) struct Change<'a> {
     counter: &'a Counter,
     counts: bool,
-    _guard: RwLockReadGuard<'a, Counted>,
+    _guard: RwLockReadGuard<'a, ShardCounts>,
 }
 
 impl Change<'_> {

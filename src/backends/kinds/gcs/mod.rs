@@ -9,14 +9,14 @@ use ::cid::multibase::Base;
 use opendal::services::Gcs;
 use url::Url;
 
-use super::object::settings::{Common, flag, is_plain};
-use super::object::{Description, Store, Tags};
+use super::object::settings::{CommonSettings, flag, is_plain};
+use super::object::{Description, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::types::Secret;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "the key of a service account, the JSON that \
+pub(crate) const AUTH_HELP: &str = "the key of a service account, the JSON that \
     Google made of it";
 
 /// Storage classes; what lies in each is read at once.
@@ -27,7 +27,7 @@ const HOST: &str = "storage.googleapis.com";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GoogleSettings {
     bucket: String,
-    pub common: Common,
+    pub common: CommonSettings,
     anonymous: bool,
     storage_class: Option<String>,
 }
@@ -36,7 +36,7 @@ impl GoogleSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let bucket = url.host_str().unwrap_or_default();
         // "About Cloud Storage buckets": names with dots have up to 222.
@@ -47,7 +47,7 @@ impl GoogleSettings {
                  gcs://BUCKET/PREFIX"
             ));
         }
-        let common = Common::of(url)?;
+        let common = CommonSettings::of(url)?;
         Ok(Self { bucket: bucket.to_owned(), common, anonymous: false, storage_class: None })
     }
 
@@ -62,7 +62,7 @@ impl GoogleSettings {
             "storage_class" => {
                 Err(format!("storage_class={value}: write one of {}", CLASSES.join(", ")))
             }
-            _ => return self.common.set(key, value, GIVES),
+            _ => return self.common.set(key, value, AUTH_HELP),
         })
     }
 
@@ -123,7 +123,7 @@ impl GoogleSettings {
                 domain: format!("gcs:{}/{}", self.host(), self.bucket),
             },
             conditional: self.common.conditional,
-            tags: Tags::Versions,
+            tags: VersionTags::Versions,
             durable: true,
             dav: None,
         })
@@ -140,13 +140,13 @@ impl GoogleSettings {
                 let found = found.map_err(|why| denied(format!("the key of auth=: {why}")))?;
                 let is_json = serde_json::from_str::<serde_json::Value>(found.expose())
                     .is_ok_and(|key| key.get("private_key").is_some());
-                let none = || denied(format!("{source} is not {GIVES}"));
+                let none = || denied(format!("{source} is not {AUTH_HELP}"));
                 if is_json { Ok(Some(found)) } else { Err(none()) }
             }
             // What a machine of Google is given is for Google alone.
             None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {
                 Err(denied(format!(
-                    "no credentials: write auth=file:PATH, which gives {GIVES}, or \
+                    "no credentials: write auth=file:PATH, which gives {AUTH_HELP}, or \
                      anonymous=1 for a store that asks for none"
                 )))
             }

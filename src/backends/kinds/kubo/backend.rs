@@ -12,31 +12,31 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::is_not_pinned;
-use super::inventory_index::Together;
+use super::inventory_index::InventoryIndex;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::admission::{Room, Turns};
+use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
 use crate::backends::ipfs::holder::{Holders, NamePin, index_key};
-use crate::backends::ipfs::listing::{Listings, Named, Pin, Pinned, Pins};
+use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
 use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// The oldest Kubo: before it, a listing kept its pins locked while it was read.
-pub(super) const OLDEST: (u64, u64) = (0, 41);
+pub(super) const MIN_VERSION: (u64, u64) = (0, 41);
 
 /// What it takes to be asked who it is.
-const HELLO: Duration = Duration::from_secs(4);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Begins the cursor of a listing among blocks that others share a pin with.
-const TOGETHER: &str = "+";
+const INVENTORY_CURSOR: &str = "+";
 
 /// Blocks that are known to be absent at most.
-const ABSENT: usize = 16_384;
+const ABSENT_CACHE_SIZE: usize = 16_384;
 
 /// Kubo's word for no limit, and what nobody reaches.
 const NO_LIMIT: u64 = 1 << 62;
@@ -64,14 +64,14 @@ struct Setting {
 pub struct KuboBackend {
     pub(super) rpc: Rpc,
     pub(super) holders: Holders,
-    pub(super) together: Together,
+    pub(super) inventories: InventoryIndex,
     options: PlaceOptions,
     domain: String,
     pub(super) durable: bool,
     listings: Listings,
-    room: Room,
+    room: FreeSpace,
     /// A pin that is made twice at a time is away for a moment.
-    turns: Turns,
+    put_locks: PutLocks,
     /// Blocks that did not lie there, and when.
     pub(super) absent: Cache<Cid, Instant>,
     /// Its token allows `dag/import` and no `dag/put`.
@@ -103,11 +103,15 @@ pub(super) fn is_durable(spec: &Value) -> bool {
 }
 
 /// Whether its blocks survive a crash. A token that may not ask is no reason to doubt.
-async fn hello(rpc: &Rpc) -> Result<bool, BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<bool, BackendError> {
     let Version { version } = rpc.ask("version", &[]).await?;
-    if is_too_old(&version, OLDEST) {
-        let message =
-            format!("{} is Kubo {version}: {}.{} or newer is needed", rpc.at(), OLDEST.0, OLDEST.1);
+    if is_too_old(&version, MIN_VERSION) {
+        let message = format!(
+            "{} is Kubo {version}: {}.{} or newer is needed",
+            rpc.at(),
+            MIN_VERSION.0,
+            MIN_VERSION.1
+        );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
     super::privacy::check(rpc).await;
@@ -140,9 +144,10 @@ impl KuboBackend {
         dir: Option<&Path>,
     ) -> Result<Self, BackendError> {
         let rpc = Rpc::new(address)?;
-        let again = rpc.anew(address)?;
-        let flushes =
-            client::at_opening(rpc.at(), HELLO, move || async move { hello(&again).await })?;
+        let again = rpc.with_new_client(address)?;
+        let flushes = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
+            handshake(&again).await
+        })?;
         let durable = flushes || address.durable;
         if !durable {
             let message = format!(
@@ -160,15 +165,15 @@ impl KuboBackend {
         let domain = options.domain_or(&address.failure_domain());
         Ok(Self {
             holders: Holders::new(&address.folder),
-            together: Together::open(&address.folder, dir)?,
+            inventories: InventoryIndex::open(&address.folder, dir)?,
             rpc,
             options,
             domain,
             durable,
             listings: Listings::default(),
-            room: Room::default(),
-            turns: Turns::default(),
-            absent: Cache::new(ABSENT),
+            room: FreeSpace::default(),
+            put_locks: PutLocks::default(),
+            absent: Cache::new(ABSENT_CACHE_SIZE),
             imports_only: AtomicBool::new(false),
         })
     }
@@ -241,7 +246,7 @@ impl Pinned for KuboBackend {
 }
 
 #[async_trait]
-impl Named for KuboBackend {
+impl NameStore for KuboBackend {
     fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -321,7 +326,7 @@ impl Backend for KuboBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        let _alone = self.turns.alone_with(blocks).await;
+        let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -332,8 +337,9 @@ impl Backend for KuboBackend {
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        let turn = self.turns.alone(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
-        match self.put_late(leaves).await {
+        let turn =
+            self.put_locks.lock_cids(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
+        match self.put_streamed(leaves).await {
             Err(error) if error.kind == ErrorKind::Denied => {
                 drop(turn);
                 leaves.put_by_parts(self).await?;
@@ -351,7 +357,7 @@ impl Backend for KuboBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.look(cids).await
+        self.check_block(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
@@ -365,26 +371,28 @@ impl Backend for KuboBackend {
 
     /// First those that have a pin for themselves, then all others.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
-        if from.is_none() || self.together.is_unsure() {
+        if from.is_none() || self.inventories.is_stale() {
             self.refresh().await?;
         }
         let mut from = from.map(str::to_owned);
         loop {
-            if let Some(after) = from.as_deref().and_then(|from| from.strip_prefix(TOGETHER)) {
-                let mut page = self.together.page(after, limit)?;
-                page.next = page.next.map(|next| format!("{TOGETHER}{next}"));
+            if let Some(after) =
+                from.as_deref().and_then(|from| from.strip_prefix(INVENTORY_CURSOR))
+            {
+                let mut page = self.inventories.page(after, limit)?;
+                page.next = page.next.map(|next| format!("{INVENTORY_CURSOR}{next}"));
                 return Ok(page);
             }
             let mut page = self.listings.page(self, from.as_deref(), limit).await?;
-            let mut alone = Vec::with_capacity(page.blocks.len());
+            let mut lock_cids = Vec::with_capacity(page.blocks.len());
             for block in page.blocks {
-                if !self.together.has(&block.0)? {
-                    alone.push(block);
+                if !self.inventories.has(&block.0)? {
+                    lock_cids.push(block);
                 }
             }
-            page.blocks = alone;
+            page.blocks = lock_cids;
             if page.next.is_none() {
-                page.next = Some(TOGETHER.to_owned());
+                page.next = Some(INVENTORY_CURSOR.to_owned());
             }
             if !page.blocks.is_empty() {
                 return Ok(page);

@@ -61,7 +61,7 @@ impl Rpc {
     }
 
     /// Sees to it that no wrong bytes lie where a block is to be put.
-    pub async fn make_way_for(&self, block: &Block) -> Result<(), BackendError> {
+    pub async fn remove_if_corrupt(&self, block: &Block) -> Result<(), BackendError> {
         for _ in 0..2 {
             match self.bytes(&block.cid).await {
                 Ok(bytes) if bytes == block.data => return Ok(()),

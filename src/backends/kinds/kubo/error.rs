@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::http::error::{Words, of_status};
+use crate::backends::http::error::{ErrorHints, of_status};
 
 /// Kubo's.
-pub(crate) static WORDS: Words = Words {
+pub(crate) static HINTS: ErrorHints = ErrorHints {
     server: "a Kubo",
     message: of_message,
     answer: of_answer,
@@ -84,7 +84,7 @@ pub(crate) fn of_answer(
         }
         return error;
     }
-    of_status(&WORDS, at, status, retry_after_ms)
+    of_status(&HINTS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::types::{Block, Cid, cid};
 const FORMAT: i128 = 1;
 /// Blocks of one: what a pin costs is shared by so many, and what is written anew when one
 /// of them is deleted stays a few kilobytes.
-pub(crate) const MOST: usize = 128;
+pub(crate) const BLOCKS_MAX: usize = 128;
 
 /// A block, and its length.
 pub(crate) type Row = (Cid, u64);

@@ -15,13 +15,13 @@ use crate::backends::layout::pack::{Index, label};
 use crate::types::{Cid, cid};
 
 /// What is known of a folder's inventories, by the CIDs of their holders.
-pub(crate) struct Together {
+pub(crate) struct InventoryIndex {
     pub(super) index: Index,
     place: Uuid,
     /// When Kubo's pins were last asked for. Held by who reads them, or changes inventories.
     pub(super) asked: Mutex<Option<Instant>>,
     /// Counts what may have changed without our knowing it.
-    pub(super) doubts: AtomicU64,
+    pub(super) invalidations: AtomicU64,
     /// How many of these were there when the pins were last read.
     pub(super) settled: AtomicU64,
 }
@@ -37,8 +37,8 @@ impl Change<'_> {
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        if let Some(doubts) = self.0 {
-            doubts.fetch_add(1, Ordering::AcqRel);
+        if let Some(invalidations) = self.0 {
+            invalidations.fetch_add(1, Ordering::AcqRel);
         }
     }
 }
@@ -47,7 +47,7 @@ fn local(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the index of what Kubo holds: {error}"))
 }
 
-impl Together {
+impl InventoryIndex {
     /// Of a folder. `dir`: where the index is kept.
     ///
     /// # Errors
@@ -58,18 +58,18 @@ impl Together {
         place.copy_from_slice(&hash[..16]);
         let place = Uuid::from_bytes(place);
         let index = Index::open(dir, place).map_err(|error| local(&error))?;
-        let (doubts, settled) = (AtomicU64::new(1), AtomicU64::new(0));
-        Ok(Self { index, place, asked: Mutex::default(), doubts, settled })
+        let (invalidations, settled) = (AtomicU64::new(1), AtomicU64::new(0));
+        Ok(Self { index, place, asked: Mutex::default(), invalidations, settled })
     }
 
     /// Begins a change.
     pub fn change(&self) -> Change<'_> {
-        Change(Some(&self.doubts))
+        Change(Some(&self.invalidations))
     }
 
     /// Whether something may be pinned that is not known here.
-    pub fn is_unsure(&self) -> bool {
-        self.settled.load(Ordering::Acquire) != self.doubts.load(Ordering::Acquire)
+    pub fn is_stale(&self) -> bool {
+        self.settled.load(Ordering::Acquire) != self.invalidations.load(Ordering::Acquire)
     }
 
     /// Takes in an inventory that is pinned.

@@ -33,7 +33,7 @@ use crate::content::car::{CarReader, encode_header};
 use crate::types::Cid;
 
 /// Bytes of an archive that are sent at once.
-const PIECE: usize = 1 << 18;
+const CHUNK_BYTES: usize = 1 << 18;
 /// The header of an archive with one root is shorter.
 const HEADER_MAX: u64 = 1024;
 
@@ -97,7 +97,7 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid, BackendError> {
 
 /// A form with an archive that comes through a pipe. Its end alone does not say that it is
 /// whole: whoever writes it does.
-struct Feed {
+struct PipeBody {
     head: Option<Bytes>,
     archive: pipe::Receiver,
     is_whole: oneshot::Receiver<()>,
@@ -105,7 +105,7 @@ struct Feed {
     buffer: Vec<u8>,
 }
 
-impl Body for Feed {
+impl Body for PipeBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -161,12 +161,12 @@ impl Publisher {
         let header =
             header.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let head = [form_head(&[]).into_bytes(), header].concat();
-        let feed = Feed {
+        let feed = PipeBody {
             head: Some(head.into()),
             archive,
             is_whole,
             end: Some(form_end().into()),
-            buffer: vec![0; PIECE],
+            buffer: vec![0; CHUNK_BYTES],
         };
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(feed)));
@@ -183,7 +183,7 @@ impl Publisher {
     }
 
     /// The roots that this publication has, each with what is pinned for it.
-    async fn there(&self) -> Result<Vec<(Cid, Cid)>, BackendError> {
+    async fn pinned_roots(&self) -> Result<Vec<(Cid, Cid)>, BackendError> {
         let arguments = [("type", "recursive"), ("stream", "true")];
         let mut pins = Pins(self.rpc.send("pin/ls", &arguments, None).await?);
         let mut found = Vec::new();
@@ -200,7 +200,7 @@ impl Publisher {
     pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize, BackendError> {
         let kept = root.map(|root| self.holder(root)).transpose()?;
         let mut ended = 0;
-        for (holder, _) in self.there().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
+        for (holder, _) in self.pinned_roots().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
             let argument = holder.to_string();
             match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
                 Ok(answer) => answer.whole(1 << 16).await.map(drop)?,
@@ -229,7 +229,7 @@ impl Publisher {
         }
         match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
-                let ours = self.there().await?;
+                let ours = self.pinned_roots().await?;
                 if !hash
                     .parse()
                     .is_ok_and(|id: Cid| ours.iter().any(|(_, r)| r.hash() == id.hash()))

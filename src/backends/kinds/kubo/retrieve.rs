@@ -15,11 +15,11 @@ use crate::backends::http::rpc::Rpc;
 use crate::types::Cid;
 
 /// Addresses that are told, and gone to, at most.
-const ADDRESSES: usize = 20;
+const ADDRESSES_MAX: usize = 20;
 /// To go to one.
-const CONNECTING: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Nothing comes for so long: nobody who has it is found.
-const SILENCE: Duration = Duration::from_mins(5);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A Kubo that fetches.
 pub struct Retriever {
@@ -53,7 +53,7 @@ impl Retriever {
         let told: Identity = self.rpc.ask("id", &[]).await?;
         let mut addresses = told.addresses.unwrap_or_default();
         addresses.sort_by_key(|one| one.starts_with("/ip4/127.") || one.starts_with("/ip6/::1/"));
-        addresses.truncate(ADDRESSES);
+        addresses.truncate(ADDRESSES_MAX);
         Ok(addresses)
     }
 
@@ -68,7 +68,7 @@ impl Retriever {
         origins: &[String],
         to: &mut (impl AsyncWrite + Unpin + Send),
     ) -> Result<(), BackendError> {
-        join_all(origins.iter().take(ADDRESSES).map(|origin| self.go_to(origin))).await;
+        join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
         let nobody = |_| {
             let text = format!("no peer that {} finds sends {root}", self.rpc.at());
@@ -76,19 +76,19 @@ impl Retriever {
         };
         let arguments = [("arg", root.as_str()), ("progress", "false")];
         let asked = self.rpc.request(Method::POST, "dag/export", &arguments, None);
-        let mut answer = tokio::time::timeout(SILENCE, asked).await.map_err(nobody)??;
+        let mut answer = tokio::time::timeout(IDLE_TIMEOUT, asked).await.map_err(nobody)??;
         while let Some(piece) =
-            tokio::time::timeout(SILENCE, answer.piece()).await.map_err(nobody)??
+            tokio::time::timeout(IDLE_TIMEOUT, answer.piece()).await.map_err(nobody)??
         {
             to.write_all(&piece).await.map_err(|error| written(&error))?;
         }
         to.flush().await.map_err(|error| written(&error))
     }
 
-    async fn go_to(&self, origin: &str) {
+    async fn connect_to(&self, origin: &str) {
         let arguments = [("arg", origin)];
         let asked = self.rpc.request(Method::POST, "swarm/connect", &arguments, None);
-        if !matches!(tokio::time::timeout(CONNECTING, asked).await, Ok(Ok(_))) {
+        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, asked).await, Ok(Ok(_))) {
             tracing::debug!(origin, "our Kubo does not reach who asks for a pin there");
         }
     }

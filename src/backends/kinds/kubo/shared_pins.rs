@@ -20,13 +20,13 @@ use uuid::Uuid;
 
 use super::backend::KuboBackend;
 use super::inventory::{self, Row};
-use super::store::AT_ONCE;
+use super::store::CONCURRENCY;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::listing::{Named, Pinned};
+use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid};
 
 /// How often a change is tried that others come before.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// What the index calls an inventory is the CID of its holder.
 fn holder(key: &str) -> Result<Cid, BackendError> {
@@ -37,7 +37,7 @@ impl KuboBackend {
     /// Asks Kubo which inventories are pinned, unless somebody asked since this was called.
     pub(crate) async fn refresh(&self) -> Result<(), BackendError> {
         let since = Instant::now();
-        let mut asked = self.together.asked.lock().await;
+        let mut asked = self.inventories.asked.lock().await;
         if asked.is_some_and(|asked| asked >= since) {
             return Ok(());
         }
@@ -45,32 +45,33 @@ impl KuboBackend {
     }
 
     async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<(), BackendError> {
-        let together = &self.together;
-        let (now, doubts) = (Instant::now(), together.doubts.load(Ordering::Acquire));
+        let inventories = &self.inventories;
+        let (now, invalidations) =
+            (Instant::now(), inventories.invalidations.load(Ordering::Acquire));
         // What is pinned from now on is in the index, and may not be in the answer.
-        let known = together.index.packs();
+        let known = inventories.index.packs();
         let mut gone: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
         let (mut pins, mut new) = (self.pins().await?, Vec::new());
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
             let key = holder.to_string();
-            if !gone.remove(&key) && !together.index.is_known(&key) {
+            if !gone.remove(&key) && !inventories.index.is_known(&key) {
                 new.push((holder, id));
             }
         }
         let take = |(holder, id): (Cid, Cid)| async move {
             match self.inventory(&id).await? {
-                Some(rows) => together.add(&holder, &rows),
+                Some(rows) => inventories.add(&holder, &rows),
                 None => Ok::<(), BackendError>(()),
             }
         };
         let takes: Vec<_> = new.into_iter().map(take).collect();
-        iter(takes).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
-        together.index.forget(gone.iter().map(String::as_str));
-        if let Err(error) = together.index.keep() {
+        iter(takes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        inventories.index.forget(gone.iter().map(String::as_str));
+        if let Err(error) = inventories.index.keep() {
             tracing::warn!(%error, "an index of what Kubo holds is not kept");
         }
         *asked = Some(now);
-        together.settled.store(doubts, Ordering::Release);
+        inventories.settled.store(invalidations, Ordering::Release);
         Ok(())
     }
 
@@ -110,10 +111,10 @@ impl KuboBackend {
         if blocks.is_empty() {
             return Ok(HashSet::new());
         }
-        if self.together.is_unsure() {
+        if self.inventories.is_stale() {
             self.refresh().await?;
         }
-        let mut held = self.held_together(blocks).await?;
+        let mut held = self.held_by_inventory(blocks).await?;
         let others = blocks.iter().filter(|(id, _)| !held.contains(id));
         let asks: Vec<_> = others
             .map(|(id, len)| async move {
@@ -121,21 +122,21 @@ impl KuboBackend {
                 Ok::<_, BackendError>(is_held.then_some(*id))
             })
             .collect();
-        let alone: Vec<Option<Cid>> = iter(asks).buffered(AT_ONCE).try_collect().await?;
-        held.extend(alone.into_iter().flatten());
+        let lock_cids: Vec<Option<Cid>> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
+        held.extend(lock_cids.into_iter().flatten());
         if surely && blocks.iter().any(|(id, _)| !held.contains(id)) {
             self.refresh().await?;
-            held.extend(self.held_together(blocks).await?);
+            held.extend(self.held_by_inventory(blocks).await?);
         }
         Ok(held)
     }
 
-    async fn held_together(&self, blocks: &[Row]) -> Result<HashSet<Cid>, BackendError> {
+    async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>, BackendError> {
         // Each turn but the last forgets an inventory.
         loop {
             let (mut held, mut keys) = (HashSet::new(), BTreeSet::new());
             for (id, len) in blocks {
-                for (key, _) in self.together.of(id, Some(*len))? {
+                for (key, _) in self.inventories.of(id, Some(*len))? {
                     held.insert(*id);
                     keys.insert(key);
                 }
@@ -144,31 +145,32 @@ impl KuboBackend {
                 .iter()
                 .map(|key| async move { Ok::<_, BackendError>((self.is_whole(key).await?, key)) })
                 .collect();
-            let found: Vec<(bool, &String)> = iter(asks).buffered(AT_ONCE).try_collect().await?;
+            let found: Vec<(bool, &String)> =
+                iter(asks).buffered(CONCURRENCY).try_collect().await?;
             let gone: Vec<&str> =
                 found.iter().filter(|(whole, _)| !whole).map(|(_, key)| key.as_str()).collect();
             if gone.is_empty() {
                 return Ok(held);
             }
-            self.together.index.forget(gone);
+            self.inventories.index.forget(gone);
         }
     }
 
     /// Takes blocks out of all inventories that have them. Comes back with the lengths of
     /// those that were in one.
-    pub(crate) async fn take_out(
+    pub(crate) async fn remove_from_inventories(
         &self,
         cids: &HashSet<Cid>,
     ) -> Result<HashMap<Cid, u64>, BackendError> {
-        let (together, mut lengths) = (&self.together, HashMap::new());
-        let mut asked = together.asked.lock().await;
-        for _ in 0..TRIES {
-            if together.is_unsure() {
+        let (inventories, mut lengths) = (&self.inventories, HashMap::new());
+        let mut asked = inventories.asked.lock().await;
+        for _ in 0..ATTEMPTS_MAX {
+            if inventories.is_stale() {
                 self.read_pins(&mut asked).await?;
             }
             let mut keys = BTreeSet::new();
             for id in cids {
-                for (key, len) in together.of(id, None)? {
+                for (key, len) in inventories.of(id, None)? {
                     lengths.insert(*id, len);
                     keys.insert(key);
                 }
@@ -177,7 +179,7 @@ impl KuboBackend {
                 return Ok(lengths);
             }
             let keys: Vec<String> = keys.into_iter().collect();
-            for part in keys.chunks(AT_ONCE) {
+            for part in keys.chunks(CONCURRENCY) {
                 self.shrink(part, cids).await?;
             }
         }
@@ -187,17 +189,18 @@ impl KuboBackend {
 
     /// Pins inventories without these blocks in the place of some.
     async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<(), BackendError> {
-        let change = self.together.change();
+        let change = self.inventories.change();
         let reads: Vec<_> = keys.iter().map(|key| self.without(key, cids)).collect();
-        let changes: Vec<Option<Smaller>> = iter(reads).buffered(AT_ONCE).try_collect().await?;
-        let changes: Vec<Smaller> = changes.into_iter().flatten().collect();
+        let changes: Vec<Option<ShrunkInventory>> =
+            iter(reads).buffered(CONCURRENCY).try_collect().await?;
+        let changes: Vec<ShrunkInventory> = changes.into_iter().flatten().collect();
         self.store_inventories(&changes).await?;
         let ends: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
-        let ends: Vec<bool> = iter(ends).buffered(AT_ONCE).try_collect().await?;
-        self.together.index.forget(keys.iter().map(String::as_str));
+        let ends: Vec<bool> = iter(ends).buffered(CONCURRENCY).try_collect().await?;
+        self.inventories.index.forget(keys.iter().map(String::as_str));
         for (smaller, _) in changes.iter().zip(&ends).filter(|(_, replaced)| **replaced) {
             if let Some((holder, _)) = &smaller.new {
-                self.together.add(holder, &smaller.rows)?;
+                self.inventories.add(holder, &smaller.rows)?;
             }
         }
         // Somebody else was first with one: what is there now is asked for.
@@ -212,13 +215,13 @@ impl KuboBackend {
         &self,
         key: &str,
         cids: &HashSet<Cid>,
-    ) -> Result<Option<Smaller>, BackendError> {
+    ) -> Result<Option<ShrunkInventory>, BackendError> {
         let old = holder(key)?;
         let Some(id) = self.holders.inventory_of(&old) else { return Ok(None) };
         let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };
         rows.retain(|(id, _)| !cids.contains(id));
         let new = if rows.is_empty() { None } else { Some(self.inventory_of(&rows)?) };
-        Ok(Some(Smaller { old, new, rows }))
+        Ok(Some(ShrunkInventory { old, new, rows }))
     }
 
     /// An inventory, and what is pinned for it.
@@ -229,14 +232,14 @@ impl KuboBackend {
         Ok((holder.ok_or_else(refuse)?, block))
     }
 
-    async fn store_inventories(&self, changes: &[Smaller]) -> Result<(), BackendError> {
+    async fn store_inventories(&self, changes: &[ShrunkInventory]) -> Result<(), BackendError> {
         let new: Vec<&Block> =
             changes.iter().filter_map(|change| change.new.as_ref()).map(|(_, new)| new).collect();
         self.import_unpinned(&new).await
     }
 
     /// False when the old one was not pinned any more.
-    async fn replace(&self, change: &Smaller) -> Result<bool, BackendError> {
+    async fn replace(&self, change: &ShrunkInventory) -> Result<bool, BackendError> {
         match &change.new {
             Some((new, _)) => self.move_pin(&change.old, new).await,
             None => self.unpin(&change.old).await,
@@ -245,7 +248,7 @@ impl KuboBackend {
 }
 
 /// An inventory that loses blocks.
-struct Smaller {
+struct ShrunkInventory {
     old: Cid,
     /// What is pinned instead, and its inventory, unless nothing is left.
     new: Option<(Cid, Block)>,

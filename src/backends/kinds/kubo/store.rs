@@ -18,13 +18,13 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::error::is_absent;
 use crate::backends::http::rpc::Answer;
 use crate::backends::ipfs::car::{form, generations};
-use crate::backends::ipfs::listing::{Named, Pinned};
+use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid, cid};
 
 /// Small requests at the same time.
-pub(crate) const AT_ONCE: usize = 16;
+pub(crate) const CONCURRENCY: usize = 16;
 /// Kubo is not asked again for so long for what it did not have.
-const ABSENT_FOR: Duration = Duration::from_mins(1);
+const ABSENT_TTL: Duration = Duration::from_mins(1);
 
 /// A line of the answer to `dag/import`.
 #[derive(Deserialize)]
@@ -86,7 +86,7 @@ impl KuboBackend {
     }
 
     /// Whether bytes of this name lie there, held or not.
-    async fn lies(&self, id: &Cid) -> Result<Presence, BackendError> {
+    async fn has_bytes(&self, id: &Cid) -> Result<Presence, BackendError> {
         let says_nothing =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
         let mut found = self.rpc.length(id).await;
@@ -105,14 +105,14 @@ impl KuboBackend {
         }
     }
 
-    pub(crate) async fn look(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let looks: Vec<_> = cids.iter().map(|id| self.lies(id)).collect();
-        let found: Vec<Presence> = iter(looks).buffered(AT_ONCE).try_collect().await?;
-        let there = cids.iter().zip(&found).filter_map(|(id, found)| match found {
+    pub(crate) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+        let looks: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
+        let found: Vec<Presence> = iter(looks).buffered(CONCURRENCY).try_collect().await?;
+        let pinned_roots = cids.iter().zip(&found).filter_map(|(id, found)| match found {
             Presence::Present(len) => Some((*id, *len)),
             Presence::Absent | Presence::Unknown => None,
         });
-        let held = self.held(&there.collect::<Vec<_>>(), true).await?;
+        let held = self.held(&pinned_roots.collect::<Vec<_>>(), true).await?;
         let answer = |(id, found): (&Cid, Presence)| match found {
             Presence::Present(_) if !held.contains(id) => Presence::Absent,
             found => found,
@@ -148,41 +148,41 @@ impl KuboBackend {
         blocks.retain(|block| seen.insert(block.cid));
         // One by itself has a pin by its name, which is not to be made twice.
         let is_alone = blocks.len() == 1;
-        let look = |block: &&Block| {
+        let check_block = |block: &&Block| {
             let (id, known) = (block.cid, self.absent.remove(&block.cid));
-            let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_FOR);
+            let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
         };
-        let looks: Vec<_> = blocks.iter().map(look).collect();
-        let looks = iter(looks).buffered(AT_ONCE).map(|found| match found {
+        let looks: Vec<_> = blocks.iter().map(check_block).collect();
+        let looks = iter(looks).buffered(CONCURRENCY).map(|found| match found {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
             found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
         });
-        let lies: Vec<Presence> = looks.try_collect().await?;
-        let whole = blocks.iter().zip(&lies).filter_map(|(block, lies)| {
+        let has_bytes: Vec<Presence> = looks.try_collect().await?;
+        let whole = blocks.iter().zip(&has_bytes).filter_map(|(block, has_bytes)| {
             let len = block.data.len() as u64;
-            (*lies == Presence::Present(len)).then_some((block.cid, len))
+            (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
         });
         let held = self.held(&whole.collect::<Vec<_>>(), false).await?;
         let due: Vec<_> = blocks
             .into_iter()
-            .zip(lies)
+            .zip(has_bytes)
             .filter(|(block, _)| !held.contains(&block.cid))
-            .map(|(block, lies)| async move {
-                if lies != Presence::Absent {
+            .map(|(block, has_bytes)| async move {
+                if has_bytes != Presence::Absent {
                     // Bytes that others brought, or that we gave up.
-                    self.rpc.make_way_for(block).await?;
+                    self.rpc.remove_if_corrupt(block).await?;
                 }
                 Ok::<_, BackendError>(block)
             })
             .collect();
-        iter(due).buffered(AT_ONCE).try_collect().await
+        iter(due).buffered(CONCURRENCY).try_collect().await
     }
 
     /// One pin keeps many: it costs as much as a few small blocks.
     async fn import(&self, blocks: &[&Block]) -> Result<(), BackendError> {
         let (mut holders, mut inventories) = (Vec::new(), Vec::new());
-        for part in blocks.chunks(inventory::MOST) {
+        for part in blocks.chunks(inventory::BLOCKS_MAX) {
             let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
             if let [(id, len)] = rows.as_slice() {
                 holders.push(self.holders.of(id, *len)?);
@@ -194,10 +194,10 @@ impl KuboBackend {
         }
         let lists = inventories.iter().map(|(_, _, inventory)| inventory);
         let all: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
-        let change = self.together.change();
+        let change = self.inventories.change();
         self.import_pinned(&holders, &all).await?;
         for (holder, rows, _) in &inventories {
-            self.together.add(holder, rows)?;
+            self.inventories.add(holder, rows)?;
         }
         change.ended();
         Ok(())
@@ -222,9 +222,9 @@ impl KuboBackend {
     /// CID, and not at all at files of MFS.
     pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let cids: HashSet<Cid> = cids.iter().copied().collect();
-        let lengths = self.take_out(&cids).await?;
-        let ends: Vec<_> = cids.iter().map(|id| self.let_go(id, lengths.get(id))).collect();
-        let left: Vec<Option<Cid>> = iter(ends).buffered(AT_ONCE).try_collect().await?;
+        let lengths = self.remove_from_inventories(&cids).await?;
+        let ends: Vec<_> = cids.iter().map(|id| self.unpin_block(id, lengths.get(id))).collect();
+        let left: Vec<Option<Cid>> = iter(ends).buffered(CONCURRENCY).try_collect().await?;
         let left: HashSet<Cid> = left.into_iter().flatten().collect();
         if left.is_empty() {
             return Ok(());
@@ -241,7 +241,7 @@ impl KuboBackend {
 
     /// Ends the pin that a block has for itself; comes back with its CID when that has to be
     /// looked for. `len`: it was in an inventory, with this length.
-    async fn let_go(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>, BackendError> {
+    async fn unpin_block(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>, BackendError> {
         if let Some(len) = len {
             return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
         }

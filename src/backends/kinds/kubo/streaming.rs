@@ -21,15 +21,15 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
 use crate::backends::ipfs::car::form;
 use crate::backends::ipfs::holder::raw;
-use crate::backends::ipfs::listing::Named;
-use crate::backends::leaves::{Leaves, landed};
+use crate::backends::ipfs::listing::NameStore;
+use crate::backends::leaves::{Leaves, join_read};
 use crate::content::car::{CarError, encode_header, put_section_head};
 use crate::types::{Block, Cid};
 
 /// Blocks that are read before the connection takes them.
-const AHEAD: usize = 2;
+const READAHEAD: usize = 2;
 /// How often a collection may come between an inventory and its pin.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 /// No pin and no immediate announcement. Kubo still announces blocks by its `Provide.Strategy`.
 const UNPINNED: [(&str, &str); 3] =
     [("pin-roots", "false"), ("fast-provide-root", "false"), ("fast-provide-dag", "false")];
@@ -55,20 +55,20 @@ struct Stats {
 
 impl KuboBackend {
     /// Stores leaves that did not lie there: what is there already stays as it is.
-    pub(crate) async fn put_late(&self, leaves: &Leaves) -> Result<(), BackendError> {
+    pub(crate) async fn put_streamed(&self, leaves: &Leaves) -> Result<(), BackendError> {
         self.refuse_beyond_capacity(leaves.bytes()).await?;
-        for rows in leaves.rows().chunks(inventory::MOST) {
-            let change = self.together.change();
+        for rows in leaves.rows().chunks(inventory::BLOCKS_MAX) {
+            let change = self.inventories.change();
             let (holder, inventory) = self.inventory_of(rows)?;
             self.pin_first(&holder, &inventory).await?;
-            if let Err(error) = self.import_late(&inventory.cid, rows, leaves).await {
+            if let Err(error) = self.import_streamed(&inventory.cid, rows, leaves).await {
                 // What came is for Kubo's collector.
                 if let Err(left) = self.unpin(&holder).await {
                     tracing::debug!(%left, %holder, "a pin of what did not come stays for now");
                 }
                 return Err(error);
             }
-            self.together.add(&holder, rows)?;
+            self.inventories.add(&holder, rows)?;
             change.ended();
         }
         Ok(())
@@ -76,7 +76,7 @@ impl KuboBackend {
 
     /// Stores an inventory and pins it, whether its blocks are there or not.
     async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<(), BackendError> {
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             self.import_unpinned(&[inventory]).await?;
             self.pin(holder).await?;
             // The collector stops at a pin whose inventory is not there: it may have come in
@@ -118,7 +118,7 @@ impl KuboBackend {
         answer.whole(1 << 16).await.map(drop)
     }
 
-    async fn import_late(
+    async fn import_streamed(
         &self,
         root: &Cid,
         rows: &[Row],
@@ -185,7 +185,7 @@ impl Body for Archive {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BackendError>>> {
-        while self.reads.len() < AHEAD
+        while self.reads.len() < READAHEAD
             && let Some(row) = self.rows.pop_front()
         {
             let read = self.leaves.begin(row);
@@ -202,7 +202,7 @@ impl Body for Archive {
                     return Poll::Pending;
                 };
                 self.reads.pop_front();
-                landed(read)
+                join_read(read)
             }
         };
         Poll::Ready(Some(data.map(|data| {

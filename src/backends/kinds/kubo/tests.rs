@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::backend::{OLDEST, is_durable, is_too_old};
+use super::backend::{MIN_VERSION, is_durable, is_too_old};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::holder::Holders;
@@ -231,7 +231,7 @@ fn who_does_not_answer_or_is_too_old_is_not_opened() {
     assert_eq!(opened(&old.url()).kind, ErrorKind::Unsupported);
     let gateway = Canned::new(|_| answer("404 Not Found", "404 page not found"));
     assert!(opened(&gateway.url()).message.contains("Addresses.API"));
-    assert!(["0.42.0-dev", "1.0", "mine"].iter().all(|one| !is_too_old(one, OLDEST)));
+    assert!(["0.42.0-dev", "1.0", "mine"].iter().all(|one| !is_too_old(one, MIN_VERSION)));
     for (spec, durable) in [
         (r#"{"mounts":[{"child":{"type":"flatfs","sync":true}}]}"#, true),
         (r#"{"mounts":[{"child":{"type":"flatfs","sync":false}}]}"#, false),

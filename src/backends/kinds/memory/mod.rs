@@ -1,3 +1,5 @@
+//! An in-memory backend with fault injection, for tests.
+
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
 use std::time::Duration;

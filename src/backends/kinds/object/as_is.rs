@@ -1,3 +1,5 @@
+//! Reads the existing objects under a prefix for the `as_is` layout.
+
 use std::ops::Range;
 
 use async_trait::async_trait;
@@ -9,7 +11,7 @@ use super::error::{explain, status_of};
 use super::store::{OPEN_DEADLINE, Store};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::layout::as_is::{Each, Files};
+use crate::backends::layout::as_is::{FileVisitor, Files};
 
 /// Objects that others put under a prefix.
 pub(crate) struct Objects(Store);
@@ -25,7 +27,7 @@ impl Objects {
         let store = make()?;
         // Connections end with the runtime that they were made in: a store of its own.
         let ask = move || async move { Self(make()?).check().await };
-        client::at_opening(&store.about.location, OPEN_DEADLINE, ask)?;
+        client::block_on_open(&store.about.location, OPEN_DEADLINE, ask)?;
         Ok(Self(store))
     }
 
@@ -58,7 +60,7 @@ impl Files for Objects {
         self.0.about.domain.clone()
     }
 
-    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { recursive: true, ..ListOptions::default() };
         let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;

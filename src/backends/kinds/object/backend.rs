@@ -8,10 +8,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::bucket::{Place, settle};
-use super::listing::Paused;
-use super::names::Known;
-use super::store::{AT_ONCE, OPEN_DEADLINE, Store};
+use super::bucket::{Bucket, open_or_create};
+use super::listing::PausedListings;
+use super::names::NameCache;
+use super::store::{CONCURRENCY, OPEN_DEADLINE, Store};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::capacity;
 use crate::backends::capacity::Counter;
@@ -22,7 +22,7 @@ use crate::types::{Block, Cid};
 
 /// An object store that stores blocks.
 pub(crate) struct ObjectBackend {
-    pub(super) place: Arc<Place>,
+    pub(super) bucket: Arc<Bucket>,
     pub(super) options: PlaceOptions,
 }
 
@@ -42,42 +42,43 @@ impl ObjectBackend {
         let writable = !options.read_only;
         let store = make()?;
         // Connections end with the runtime that they were made in: a store of its own.
-        let settle = move || async move { settle(&make()?, create && writable).await };
-        let id = client::at_opening(&store.about.location, OPEN_DEADLINE, settle)?;
+        let open_or_create =
+            move || async move { open_or_create(&make()?, create && writable).await };
+        let id = client::block_on_open(&store.about.location, OPEN_DEADLINE, open_or_create)?;
         let conditional = AtomicBool::new(store.conditional);
         let counter = Counter::new(options.capacity);
-        let (known, paused) = (Known::default(), Paused::default());
-        let place = Place { store, id, conditional, known, paused, counter };
-        Ok(Self { place: Arc::new(place), options })
+        let (known, paused) = (NameCache::default(), PausedListings::default());
+        let bucket = Bucket { store, id, conditional, known, paused, counter };
+        Ok(Self { bucket: Arc::new(bucket), options })
     }
 
     /// Of the place's marker.
     pub fn id(&self) -> Uuid {
-        self.place.id
+        self.bucket.id
     }
 
     /// Where small blocks share objects.
     pub fn packs(&self) -> Arc<super::packs::Packs> {
-        Arc::new(super::packs::Packs(Arc::clone(&self.place)))
+        Arc::new(super::packs::Packs(Arc::clone(&self.bucket)))
     }
 
     fn refuse_writes(&self) -> Result<(), BackendError> {
-        self.options.refuse_writes(&self.place.store.about.location)
+        self.options.refuse_writes(&self.bucket.store.about.location)
     }
 }
 
 #[async_trait]
 impl Backend for ObjectBackend {
     fn kind(&self) -> &'static str {
-        self.place.store.about.kind
+        self.bucket.store.about.kind
     }
 
     fn location(&self) -> String {
-        self.place.store.about.location.clone()
+        self.bucket.store.about.location.clone()
     }
 
     fn id(&self) -> Option<Uuid> {
-        Some(self.place.id)
+        Some(self.bucket.id)
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -88,10 +89,10 @@ impl Backend for ObjectBackend {
             delete: true,
             // It compares a checksum of the bytes that came, not their CID.
             verifies: false,
-            durable: self.place.store.durable,
+            durable: self.bucket.store.durable,
             read_only: self.options.read_only,
-            failure_domain: self.options.domain_or(&self.place.store.about.domain),
-            parallel_puts: AT_ONCE,
+            failure_domain: self.options.domain_or(&self.bucket.store.about.domain),
+            parallel_puts: CONCURRENCY,
         }
     }
 
@@ -101,15 +102,15 @@ impl Backend for ObjectBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.put_all(blocks).await
+        self.bucket.put_all(blocks).await
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        self.place.get(cid, range).await
+        self.bucket.get(cid, range).await
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.place.presence(cids).await
+        self.bucket.presence(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
@@ -118,40 +119,40 @@ impl Backend for ObjectBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.delete_all(cids).await
+        self.bucket.delete_all(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
-        let page = self.place.list(from, limit).await?;
-        self.place.check().await?;
+        let page = self.bucket.list(from, limit).await?;
+        self.bucket.check().await?;
         Ok(page)
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.put_name(name, cid).await
+        self.bucket.put_name(name, cid).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
-        let found = self.place.names(prefix).await?;
-        self.place.check().await?;
+        let found = self.bucket.names(prefix).await?;
+        self.bucket.check().await?;
         Ok(found)
     }
 
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        self.place.delete_name(name).await
+        self.bucket.delete_name(name).await
     }
 
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.place.check().await?;
-        let (size, free) = self.place.room().await?;
+        self.bucket.check().await?;
+        let (size, free) = self.bucket.room().await?;
         let Some(capacity) = self.options.capacity else {
             // Others use it, too: what is ours is known from the records.
             return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });
         };
-        capacity::start(&self.place);
-        let used = self.place.counter.known();
+        capacity::start(&self.bucket);
+        let used = self.bucket.counter.known();
         let least = |limit: u64, there: Option<u64>| there.map_or(limit, |bytes| limit.min(bytes));
         let left = used.map(|used| least(capacity.saturating_sub(used), free));
         let capacity_bytes = Some(least(capacity, size));
@@ -159,7 +160,7 @@ impl Backend for ObjectBackend {
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
-        self.place.check().await?;
-        if self.options.read_only { Ok(()) } else { self.place.try_write().await }
+        self.bucket.check().await?;
+        if self.options.read_only { Ok(()) } else { self.bucket.try_write().await }
     }
 }

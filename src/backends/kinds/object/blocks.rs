@@ -1,3 +1,5 @@
+//! Block operations on an object store.
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,12 +8,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
-use super::bucket::Place;
+use super::bucket::Bucket;
 use super::error::{is_broken, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
-use super::store::{AT_ONCE, Tags};
+use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::backend::{ListPage, Presence};
-use crate::backends::capacity::make_room;
+use crate::backends::capacity::check_capacity;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid, printable};
@@ -23,12 +25,12 @@ fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
 }
 
-impl Place {
+impl Bucket {
     /// Stores blocks. Raw ones between two nodes go side by side, a node when all
     /// before it are there: what a crash leaves is a prefix in the trait's sense.
     pub(crate) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
-        make_room(self, blocks).await?;
+        check_capacity(self, blocks).await?;
         let mut rest = blocks;
         while !rest.is_empty() {
             let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
@@ -37,7 +39,7 @@ impl Place {
             let mut seen = BTreeSet::new();
             let distinct = now.iter().filter(|block| seen.insert(block.cid));
             let puts: Vec<_> = distinct.map(|block| self.put_one(block)).collect();
-            stream::iter(puts).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+            stream::iter(puts).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             rest = later;
         }
         Ok(())
@@ -52,7 +54,7 @@ impl Place {
             let options = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
             match self.store.blocks.write_options(&key, block.data.clone(), options).await {
                 Ok(_) => {
-                    self.counter.came(&key, len);
+                    self.counter.added(&key, len);
                     return Ok(());
                 }
                 Err(error) => match status_of(&error) {
@@ -78,9 +80,9 @@ impl Place {
             if self.counter.counts() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
         if let Some(before) = before {
-            self.counter.went(&key, before);
+            self.counter.removed(&key, before);
         }
-        self.counter.came(&key, len);
+        self.counter.added(&key, len);
         Ok(())
     }
 
@@ -178,7 +180,7 @@ impl Place {
     /// Whether each is there.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
-        let found: Vec<Presence> = stream::iter(asked).buffered(AT_ONCE).try_collect().await?;
+        let found: Vec<Presence> = stream::iter(asked).buffered(CONCURRENCY).try_collect().await?;
         // After the questions: what they say holds if the place is there now.
         if found.contains(&Presence::Absent) {
             self.check().await?;
@@ -197,7 +199,8 @@ impl Place {
         let mut lengths = Vec::new();
         if self.counter.counts() {
             let asked: Vec<_> = keys.iter().map(|key| self.length(key)).collect();
-            lengths = stream::iter(asked).buffered(AT_ONCE).try_collect().await.map_err(fail)?;
+            lengths =
+                stream::iter(asked).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;
         }
         match self.remove(keys.clone()).await {
             // One that is not there is gone; a bucket that is not there says so.
@@ -205,7 +208,7 @@ impl Place {
             other => other.map_err(fail)?,
         }
         for (key, len) in keys.iter().zip(lengths) {
-            self.counter.went(key, len.unwrap_or(0));
+            self.counter.removed(key, len.unwrap_or(0));
         }
         Ok(())
     }
@@ -213,12 +216,12 @@ impl Place {
     /// Removes objects, as many with a request as the store takes.
     pub(crate) async fn remove(&self, keys: Vec<String>) -> Result<(), opendal::Error> {
         let operator = &self.store.blocks;
-        if self.store.tags == Tags::Etags {
+        if self.store.tags == VersionTags::Etags {
             return operator.delete_iter(keys).await;
         }
         // Google counts what is in a batch one by one, and fake-gcs-server takes none.
         let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
-        let ended: Vec<_> = stream::iter(removed).buffer_unordered(AT_ONCE).collect().await;
+        let ended: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
         let (missing, failed): (Vec<_>, Vec<_>) =
             ended.into_iter().filter_map(Result::err).partition(is_missing);
         // All were asked; that one was not there may be said of the whole place.

@@ -1,3 +1,5 @@
+//! An open bucket prefix, identified by its marker.
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::TryStreamExt;
@@ -6,8 +8,8 @@ use opendal::options::{ListOptions, WriteOptions};
 use uuid::Uuid;
 
 use super::error::{explain, status_of};
-use super::listing::Paused;
-use super::names::Known;
+use super::listing::PausedListings;
+use super::names::NameCache;
 use super::store::Store;
 use crate::backends::backend::ListPage;
 use crate::backends::capacity::{Counted, Counter};
@@ -19,7 +21,7 @@ use crate::types::{Cid, printable};
 const PROBE: &str = "tmp/probe";
 
 /// The id of the place; made where there is nothing, if `create`.
-pub(crate) async fn settle(store: &Store, create: bool) -> Result<Uuid, BackendError> {
+pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
     let (operator, location) = (&store.small, store.about.location.as_str());
     if let Some(id) = marker(operator, location).await? {
         return Ok(id);
@@ -32,7 +34,7 @@ pub(crate) async fn settle(store: &Store, create: bool) -> Result<Uuid, BackendE
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));
     }
-    refuse_others(operator, location).await?;
+    reject_foreign_objects(operator, location).await?;
     let text = Marker::new().encode()?;
     let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
     let written = match operator.write_options(MARKER, text.clone(), if_new).await {
@@ -55,7 +57,7 @@ pub(crate) async fn settle(store: &Store, create: bool) -> Result<Uuid, BackendE
 }
 
 /// What lies under the prefix and is not ours: nobody's bucket is taken for a place.
-async fn refuse_others(operator: &Operator, location: &str) -> Result<(), BackendError> {
+async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(), BackendError> {
     let fail = |error| explain(location, "list", error);
     let options = ListOptions { limit: Some(10), recursive: true, ..ListOptions::default() };
     let mut lister = operator.lister_options("", options).await.map_err(fail)?;
@@ -86,7 +88,7 @@ async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>, Bac
     }
 }
 
-impl Place {
+impl Bucket {
     /// Fails unless the place that was opened is still there: a bucket that was deleted,
     /// emptied or made anew says nothing about what is absent. One small read.
     pub(crate) async fn check(&self) -> Result<(), BackendError> {
@@ -107,17 +109,17 @@ impl Place {
 }
 
 /// A place that was opened.
-pub(super) struct Place {
+pub(super) struct Bucket {
     pub(super) store: Store,
     /// Of the marker: the same for two ways to one place.
     pub(super) id: Uuid,
     pub(super) conditional: AtomicBool,
-    pub(super) known: Known,
-    pub(super) paused: Paused,
+    pub(super) known: NameCache,
+    pub(super) paused: PausedListings,
     pub(super) counter: Counter,
 }
 
-impl Counted for Place {
+impl Counted for Bucket {
     fn counter(&self) -> &Counter {
         &self.counter
     }
@@ -140,7 +142,7 @@ impl Counted for Place {
     }
 }
 
-impl Place {
+impl Bucket {
     /// Whether writes ask for what is there before.
     pub(super) fn is_conditional(&self) -> bool {
         self.conditional.load(Ordering::Relaxed)

@@ -6,15 +6,15 @@ use reqwest::header::HeaderMap;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::http::client::{Cut, said};
+use crate::backends::http::client::{TransportFailure, said};
 
 /// Where a request ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum Cause {
     /// The store said no: HTTP status, and its own word (`AccessDenied`), often empty.
     Status(u16, String),
     /// No answer came.
-    NoAnswer(Cut),
+    NoAnswer(TransportFailure),
     /// The answer broke off.
     Short,
     /// The answer is longer than any that was asked for.
@@ -25,7 +25,7 @@ pub(crate) enum What {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct Failure {
-    pub what: What,
+    pub what: Cause,
     /// What the store or the system says, without secrets, on one line.
     pub text: String,
     pub retry_after_ms: Option<u64>,
@@ -38,20 +38,20 @@ fn causes<'e>(
 }
 
 impl Failure {
-    pub fn new(what: What, text: &str) -> Self {
+    pub fn new(what: Cause, text: &str) -> Self {
         Self { what, text: said(text), retry_after_ms: None }
     }
 
     /// The request or its answer's head did not come through.
     pub fn of_sending(error: reqwest::Error) -> Self {
-        let (cut, text) = Cut::of(error);
-        Self { what: What::NoAnswer(cut), text, retry_after_ms: None }
+        let (cut, text) = TransportFailure::of(error);
+        Self { what: Cause::NoAnswer(cut), text, retry_after_ms: None }
     }
 
     /// The answer's body did not come through.
     pub fn of_reading(error: reqwest::Error) -> Self {
-        let (cut, text) = Cut::of(error);
-        let what = if cut == Cut::Late { What::NoAnswer(cut) } else { What::Short };
+        let (cut, text) = TransportFailure::of(error);
+        let what = if cut == TransportFailure::Late { Cause::NoAnswer(cut) } else { Cause::Short };
         Self { what, text, retry_after_ms: None }
     }
 
@@ -69,7 +69,7 @@ impl Failure {
         }
         // Azure's goes on with what only its support reads.
         let first = text.trim().lines().next().unwrap_or_default();
-        let mut failure = Self::new(What::Status(status, said(&code)), first);
+        let mut failure = Self::new(Cause::Status(status, said(&code)), first);
         failure.retry_after_ms = client::retry_after_ms(headers);
         failure
     }
@@ -78,11 +78,11 @@ impl Failure {
     pub fn into_library(self) -> opendal::Error {
         use opendal::ErrorKind as Kind;
         let kind = match &self.what {
-            What::Status(401 | 403, _) => Kind::PermissionDenied,
-            What::Status(404, code) if is_about_the_object(code) => Kind::NotFound,
-            What::Status(304 | 412, _) => Kind::ConditionNotMatch,
-            What::Status(416, _) => Kind::RangeNotSatisfied,
-            What::Status(429 | 503, _) => Kind::RateLimited,
+            Cause::Status(401 | 403, _) => Kind::PermissionDenied,
+            Cause::Status(404, code) if is_about_the_object(code) => Kind::NotFound,
+            Cause::Status(304 | 412, _) => Kind::ConditionNotMatch,
+            Cause::Status(416, _) => Kind::RangeNotSatisfied,
+            Cause::Status(429 | 503, _) => Kind::RateLimited,
             _ => Kind::Unexpected,
         };
         opendal::Error::new(kind, self.text.clone()).set_source(self)
@@ -91,21 +91,21 @@ impl Failure {
     /// What it means for the place.
     fn kind(&self) -> ErrorKind {
         match &self.what {
-            What::Status(status, code) => of_status(*status, code).0,
-            What::NoAnswer(cut) => cut.kind(),
-            What::Short | What::TooLong => ErrorKind::Corrupt,
+            Cause::Status(status, code) => of_status(*status, code).0,
+            Cause::NoAnswer(cut) => cut.kind(),
+            Cause::Short | Cause::TooLong => ErrorKind::Corrupt,
         }
     }
 
     fn hint(&self) -> &'static str {
         match &self.what {
-            What::Status(status, code) => of_status(*status, code).1,
-            What::NoAnswer(Cut::Refused) => {
+            Cause::Status(status, code) => of_status(*status, code).1,
+            Cause::NoAnswer(TransportFailure::Refused) => {
                 "nobody listens there: is the store running, is the endpoint right?"
             }
-            What::NoAnswer(cut) => cut.hint(),
-            What::Short => "the answer broke off: it is asked again, and the copy is looked at",
-            What::TooLong => "that is no answer of a store: is the endpoint right?",
+            Cause::NoAnswer(cut) => cut.hint(),
+            Cause::Short => "the answer broke off: it is asked again, and the copy is looked at",
+            Cause::TooLong => "that is no answer of a store: is the endpoint right?",
         }
     }
 }
@@ -239,31 +239,32 @@ pub(crate) fn failure_of(error: &opendal::Error) -> Option<&Failure> {
 /// The store's status, when it gave one.
 pub(crate) fn status_of(error: &opendal::Error) -> Option<u16> {
     match failure_of(error)?.what {
-        What::Status(status, _) => Some(status),
+        Cause::Status(status, _) => Some(status),
         _ => None,
     }
 }
 
 /// Whether something was there that was not to be written over. Of a 409 it is Azure's word
 /// that says so; S3's means that somebody else writes just now.
-pub(crate) fn was_there(error: &opendal::Error) -> bool {
+pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     failure_of(error).is_some_and(|failure| match &failure.what {
-        What::Status(412, _) => true,
-        What::Status(409, code) => code == "BlobAlreadyExists",
+        Cause::Status(412, _) => true,
+        Cause::Status(409, code) => code == "BlobAlreadyExists",
         _ => false,
     })
 }
 
 /// Whether the connection ended before the answer: nobody knows what was done.
 pub(crate) fn is_broken(error: &opendal::Error) -> bool {
-    failure_of(error).is_some_and(|failure| failure.what == What::NoAnswer(Cut::Broken))
+    failure_of(error)
+        .is_some_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
 }
 
 /// The error of a backend: `cannot ACTION PLACE: what happened; what to do`.
 pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> BackendError {
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
         let told = match &failure.what {
-            What::Status(status, code) => {
+            Cause::Status(status, code) => {
                 let parts = [format!("HTTP {status}"), code.clone(), failure.text.clone()];
                 let parts: Vec<String> =
                     parts.into_iter().filter(|part| !part.is_empty()).collect();
@@ -272,7 +273,7 @@ pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> Backe
             _ => failure.text.clone(),
         };
         let (kind, hint) = match &failure.what {
-            What::Status(status, _) if place.starts_with("webdav") => meaning(*status),
+            Cause::Status(status, _) if place.starts_with("webdav") => webdav_status(*status),
             _ => None,
         }
         .unwrap_or_else(|| (failure.kind(), failure.hint()));
@@ -348,7 +349,7 @@ fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
 }
 
 /// What a server's refusal means where it is not what stores mean by it, and what to do.
-pub(crate) fn meaning(status: u16) -> Option<(ErrorKind, &'static str)> {
+pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
     Some(match status {
         300..=399 => (
             ErrorKind::Invalid,
@@ -463,15 +464,15 @@ mod tests {
     fn what_breaks_on_the_way_has_its_kind_and_says_what_to_do() {
         use ErrorKind::{Corrupt, Invalid, Other, Timeout, Unavailable};
         for (what, kind, hint) in [
-            (What::NoAnswer(Cut::Refused), Unavailable, "running"),
-            (What::NoAnswer(Cut::Name), Unavailable, "DNS"),
-            (What::NoAnswer(Cut::Tls), Unavailable, "ca="),
-            (What::NoAnswer(Cut::Plain), Unavailable, "speaks no TLS"),
-            (What::NoAnswer(Cut::Late), Timeout, "network"),
-            (What::NoAnswer(Cut::Broken), Other, "tried again"),
-            (What::Short, Corrupt, "asked again"),
-            (What::TooLong, Corrupt, "endpoint"),
-            (What::NoAnswer(Cut::Unsent), Invalid, "settings"),
+            (Cause::NoAnswer(TransportFailure::Refused), Unavailable, "running"),
+            (Cause::NoAnswer(TransportFailure::Name), Unavailable, "DNS"),
+            (Cause::NoAnswer(TransportFailure::Tls), Unavailable, "ca="),
+            (Cause::NoAnswer(TransportFailure::Plain), Unavailable, "speaks no TLS"),
+            (Cause::NoAnswer(TransportFailure::Late), Timeout, "network"),
+            (Cause::NoAnswer(TransportFailure::Broken), Other, "tried again"),
+            (Cause::Short, Corrupt, "asked again"),
+            (Cause::TooLong, Corrupt, "endpoint"),
+            (Cause::NoAnswer(TransportFailure::Unsent), Invalid, "settings"),
         ] {
             let failure = Failure::new(what.clone(), "system's\nword");
             let error = explain("p", "reach", failure.into_library());

@@ -7,23 +7,23 @@ use opendal::options::ListOptions;
 use opendal::{Entry, Lister};
 use parking_lot::Mutex;
 
-use super::bucket::Place;
+use super::bucket::Bucket;
 
 /// Objects on a page of the store's own.
 const STORE_PAGE: usize = 1000;
 /// Listings that wait for somebody to go on.
 const PAUSED_MAX: usize = 4;
 /// One that waited for longer says too little of what is there now.
-const PAUSED: Duration = Duration::from_mins(10);
+const PAUSED_TTL: Duration = Duration::from_mins(10);
 
 /// Where listings stopped at a page's end, as the store's own mark of it.
 #[derive(Default)]
-pub(crate) struct Paused(Mutex<Vec<(String, Instant, Lister)>>);
+pub(crate) struct PausedListings(Mutex<Vec<(String, Instant, Lister)>>);
 
-impl Paused {
+impl PausedListings {
     fn take(&self, key: &str) -> Option<Lister> {
         let mut paused = self.0.lock();
-        paused.retain(|(_, since, _)| since.elapsed() < PAUSED);
+        paused.retain(|(_, since, _)| since.elapsed() < PAUSED_TTL);
         let at = paused.iter().position(|(of, ..)| of == key)?;
         Some(paused.remove(at).2)
     }
@@ -42,7 +42,7 @@ pub(crate) struct Listing<'p> {
     lister: Lister,
     /// What comes up to here was on pages before.
     skip: Option<String>,
-    paused: Option<&'p Paused>,
+    paused: Option<&'p PausedListings>,
 }
 
 impl Listing<'_> {
@@ -63,7 +63,7 @@ impl Listing<'_> {
     }
 }
 
-impl Place {
+impl Bucket {
     /// What is in a folder after a key, on pages of about so many.
     pub(crate) async fn after(
         &self,

@@ -30,7 +30,5 @@ mod tests;
 pub(super) mod transport;
 
 pub(crate) use self::as_is::Objects;
-
-pub(crate) use self::store::{Description, Store, Tags};
-
 pub(crate) use self::backend::ObjectBackend;
+pub(crate) use self::store::{Description, Store, VersionTags};

@@ -1,12 +1,14 @@
+//! Names in an object store, one small object each.
+
 use std::collections::HashMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ListOptions, WriteOptions};
 use parking_lot::Mutex;
 
-use super::bucket::Place;
-use super::error::{status_of, was_there};
-use super::store::AT_ONCE;
+use super::bucket::Bucket;
+use super::error::{already_exists, status_of};
+use super::store::CONCURRENCY;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid, printable};
@@ -17,14 +19,14 @@ const OBJECT_MAX: u64 = 4096;
 /// Names in one answer; volumes keep some tens each.
 const NAMES_MAX: usize = 100_000;
 /// Names whose value is remembered.
-const KNOWN_MAX: usize = 4096;
+const NAME_CACHE_MAX: usize = 4096;
 
 /// What names held when they were last read, with the store's tag of that version: a
 /// listing shows whether one has changed, and what has not is not read again.
 #[derive(Default)]
-pub(crate) struct Known(Mutex<HashMap<String, (String, Cid)>>);
+pub(crate) struct NameCache(Mutex<HashMap<String, (String, Cid)>>);
 
-impl Known {
+impl NameCache {
     fn get(&self, name: &str, tag: &str) -> Option<Cid> {
         let known = self.0.lock();
         known.get(name).filter(|(of, _)| of == tag).map(|(_, cid)| *cid)
@@ -32,14 +34,14 @@ impl Known {
 
     fn put(&self, name: &str, tag: String, cid: Cid) {
         let mut known = self.0.lock();
-        if known.len() >= KNOWN_MAX {
+        if known.len() >= NAME_CACHE_MAX {
             known.clear();
         }
         known.insert(name.to_owned(), (tag, cid));
     }
 }
 
-impl Place {
+impl Bucket {
     /// Points a name at a CID. A new one is made only where none is; another value only
     /// over the one that was read: of two that write one name at a time, one fails.
     pub(crate) async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
@@ -52,7 +54,7 @@ impl Place {
             match self.store.small.write_options(&key, text.clone(), new).await {
                 Ok(_) => return Ok(()),
                 Err(error) => match status_of(&error) {
-                    Some(409 | 412) if was_there(&error) => {
+                    Some(409 | 412) if already_exists(&error) => {
                         match self.replace_name(name, &key, cid).await? {
                             Replaced::Done => return Ok(()),
                             Replaced::NoTag => {}
@@ -159,7 +161,7 @@ impl Place {
             Ok::<_, BackendError>(found.map(|cid| (name, cid)))
         });
         let reads: Vec<_> = reads.collect();
-        let read: Vec<_> = stream::iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
         found.sort();
         Ok(found)

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
-use super::bucket::Place;
+use super::bucket::Bucket;
 use super::error::{is_broken, status_of};
-use super::store::{AT_ONCE, Tags};
+use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
@@ -27,7 +27,7 @@ fn is_missing(error: &opendal::Error) -> bool {
 }
 
 /// The packs of a place.
-pub(crate) struct Packs(pub(crate) Arc<Place>);
+pub(crate) struct Packs(pub(super) Arc<Bucket>);
 
 impl Packs {
     fn fail(&self, action: &str, name: &str, error: opendal::Error) -> BackendError {
@@ -36,7 +36,7 @@ impl Packs {
 }
 
 #[async_trait]
-impl Shelf for Packs {
+impl PackStore for Packs {
     fn location(&self) -> String {
         self.0.store.about.location.clone()
     }
@@ -73,7 +73,8 @@ impl Shelf for Packs {
         let starts = (range.start..range.end).step_by(PART as usize);
         let parts = starts.map(|start| self.part(name, start..range.end.min(start + PART)));
         let parts: Vec<_> = parts.collect();
-        let found: Vec<Option<Bytes>> = stream::iter(parts).buffered(AT_ONCE).try_collect().await?;
+        let found: Vec<Option<Bytes>> =
+            stream::iter(parts).buffered(CONCURRENCY).try_collect().await?;
         let Some(mut found) = found.into_iter().collect::<Option<Vec<Bytes>>>() else {
             return Ok(None);
         };
@@ -119,27 +120,27 @@ impl Shelf for Packs {
         }
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError> {
-        if self.0.store.tags == Tags::None {
-            return Ok(HeadNow::of(self.head_or_next().await?, known));
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+        if self.0.store.tags == VersionTags::None {
+            return Ok(HeadState::of(self.head_or_next().await?, known));
         }
         // Of one version: another one may come between two questions.
         for _ in 0..8 {
             let found = match self.0.store.small.stat(HEAD).await {
                 Err(error) if is_missing(&error) => {
-                    return self.0.check().await.map(|()| HeadNow::None);
+                    return self.0.check().await.map(|()| HeadState::None);
                 }
                 other => other.map_err(|error| self.fail("ask for", "head", error))?,
             };
             let tags = self.0.store.tags;
             let tag = tags.of(&found);
             if tag.is_some() && known.map(|Tag(known)| known) == tag.as_ref() {
-                return Ok(HeadNow::Same);
+                return Ok(HeadState::Same);
             }
             let options = tags.read(tag.clone());
             match self.0.store.small.read_options(HEAD, options).await {
                 Ok(data) => {
-                    return Ok(HeadNow::Is(data.to_bytes(), Tag(tag.unwrap_or_default())));
+                    return Ok(HeadState::Is(data.to_bytes(), Tag(tag.unwrap_or_default())));
                 }
                 Err(error) if is_missing(&error) || status_of(&error) == Some(412) => {}
                 Err(error) => return Err(self.fail("read", "head", error)),
@@ -150,20 +151,20 @@ impl Shelf for Packs {
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
-        let place = &self.0;
-        if place.store.tags == Tags::None && before.is_some() {
+        let bucket = &self.0;
+        if bucket.store.tags == VersionTags::None && before.is_some() {
             return self.replace_head(before, head).await;
         }
         let condition = match before {
             None => WriteOptions { if_not_exists: true, ..WriteOptions::default() },
-            Some(Tag(tag)) => place.store.tags.write(tag.clone()),
+            Some(Tag(tag)) => bucket.store.tags.write(tag.clone()),
         };
         let compares = before.is_none_or(|Tag(tag)| !tag.is_empty());
-        if place.is_conditional() && compares {
-            match place.store.small.write_options(HEAD, head.clone(), condition).await {
+        if bucket.is_conditional() && compares {
+            match bucket.store.small.write_options(HEAD, head.clone(), condition).await {
                 Ok(_) => return Ok(true),
                 Err(error) => match status_of(&error) {
-                    Some(501) => place.without_conditions(),
+                    Some(501) => bucket.without_conditions(),
                     // It is this one when an earlier try was done and its answer got lost.
                     Some(404 | 409 | 412) => return self.is_head(&head).await,
                     None if is_broken(&error) => {
@@ -177,7 +178,7 @@ impl Shelf for Packs {
             }
         }
         // The fence of names has to do: see decision 0012.
-        let written = place.store.small.write(HEAD, head).await;
+        let written = bucket.store.small.write(HEAD, head).await;
         written.map(|_| true).map_err(|error| self.fail("write", "head", error))
     }
 
@@ -232,6 +233,6 @@ impl Packs {
     }
 
     async fn is_head(&self, wanted: &Bytes) -> Result<bool, BackendError> {
-        Ok(matches!(self.head(None).await?, HeadNow::Is(found, _) if found == *wanted))
+        Ok(matches!(self.head(None).await?, HeadState::Is(found, _) if found == *wanted))
     }
 }

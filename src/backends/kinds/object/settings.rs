@@ -29,9 +29,9 @@ pub(crate) fn prefix(url: &Url) -> Result<String, String> {
     Err(format!("`{prefix}` is not a prefix: use letters, digits, -_.= and single slashes"))
 }
 
-/// A host of a store. `gives`: what `auth=` reads, for who writes a secret there.
-pub(crate) fn endpoint(value: &str, gives: &str) -> Result<Url, String> {
-    let url = server(value, gives)?;
+/// A host of a store. `auth_help`: what `auth=` reads, for who writes a secret there.
+pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
+    let url = server(value, auth_help)?;
     if url.path() == "/" {
         return Ok(url);
     }
@@ -39,10 +39,10 @@ pub(crate) fn endpoint(value: &str, gives: &str) -> Result<Url, String> {
 }
 
 /// The same where a path may be behind it.
-fn server(value: &str, gives: &str) -> Result<Url, String> {
+fn server(value: &str, auth_help: &str) -> Result<Url, String> {
     let Ok(url) = Url::parse(value) else { return Err(wrong("is no URL")) };
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(client::no_place_for_secrets(gives));
+        return Err(client::secret_in_url_error(auth_help));
     }
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
         return Err(wrong("is not http or https"));
@@ -65,7 +65,7 @@ pub(crate) fn host(url: &Url) -> String {
 
 /// What the URLs of stores other than S3 have in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Common {
+pub(crate) struct CommonSettings {
     /// Without a slash at either end; may be empty.
     pub prefix: String,
     pub endpoint: Option<Url>,
@@ -77,7 +77,7 @@ pub(crate) struct Common {
     pub pack_size: usize,
 }
 
-impl Common {
+impl CommonSettings {
     pub fn of(url: &Url) -> Result<Self, String> {
         Ok(Self {
             prefix: prefix(url)?,
@@ -91,11 +91,11 @@ impl Common {
     }
 
     /// Takes a parameter; `None` when it is none of these.
-    pub fn set(&mut self, key: &str, value: &str, gives: &str) -> Option<Result<(), String>> {
+    pub fn set(&mut self, key: &str, value: &str, auth_help: &str) -> Option<Result<(), String>> {
         Some(match key {
-            "endpoint" => server(value, gives).map(|url| self.endpoint = Some(url)),
+            "endpoint" => server(value, auth_help).map(|url| self.endpoint = Some(url)),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
-            "auth" => client::auth(value, gives).map(|source| self.auth = Some(source)),
+            "auth" => client::auth(value, auth_help).map(|source| self.auth = Some(source)),
             "conditional" => flag(key, value).map(|yes| self.conditional = yes),
             "packs" => flag(key, value).map(|yes| self.packs = yes),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),

@@ -9,7 +9,7 @@ use opendal::{Metadata, Operator};
 use crate::backends::kinds::webdav::service::Dav;
 
 /// Blocks that are sent, asked for or read at a time within one call.
-pub(crate) const AT_ONCE: usize = 16;
+pub(crate) const CONCURRENCY: usize = 16;
 
 /// A place that is not found in this time is not in reach.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(9);
@@ -33,7 +33,7 @@ pub(crate) struct Store {
     pub about: Description,
     /// Whether the store is asked to write only what is not there or not changed.
     pub conditional: bool,
-    pub tags: Tags,
+    pub tags: VersionTags,
     /// What it acknowledged survives a crash there.
     pub durable: bool,
     /// The server itself, where it is one of `WebDAV`.
@@ -42,7 +42,7 @@ pub(crate) struct Store {
 
 /// What tells two versions of an object apart, and what conditions are about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tags {
+pub(crate) enum VersionTags {
     Etags,
     /// Numbers of its versions.
     Versions,
@@ -50,7 +50,7 @@ pub(crate) enum Tags {
     None,
 }
 
-impl Tags {
+impl VersionTags {
     /// Of what was looked at or listed.
     pub(crate) fn of(self, found: &Metadata) -> Option<String> {
         let tag = match self {

@@ -14,9 +14,9 @@ use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext
 use reqwest::{Client, Method, Url};
 use tokio::sync::Semaphore;
 
-use super::error::{Failure, What};
+use super::error::{Cause, Failure};
 use crate::backends::http::client;
-use crate::backends::http::client::Cut;
+use crate::backends::http::client::TransportFailure;
 
 /// Requests under way at a time, of one backend.
 const REQUESTS: usize = 32;
@@ -25,7 +25,7 @@ const ANSWER_MAX: usize = 4 << 20;
 /// The same of a folder that comes whole (WebDAV): 100,000 files.
 const FOLDER_MAX: usize = 64 << 20;
 /// What is read of an answer that says no.
-const REFUSAL_MAX: usize = 64 << 10;
+const ERROR_BODY_MAX: usize = 64 << 10;
 
 /// A client with a bounded number of requests under way.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ impl Transport {
         request: http::Request<Buffer>,
     ) -> Result<http::Response<Bytes>, Failure> {
         let (parts, body) = request.into_parts();
-        let unsent = |text: String| Failure::new(What::NoAnswer(Cut::Unsent), &text);
+        let unsent = |text: String| Failure::new(Cause::NoAnswer(TransportFailure::Unsent), &text);
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
         let is_head = parts.method == Method::HEAD;
         let body = body.to_bytes();
@@ -64,7 +64,10 @@ impl Transport {
         };
         let _turn = self.turns.acquire().await.map_err(|error| unsent(error.to_string()))?;
         let mut answer = send().await.map_err(Failure::of_sending);
-        if answer.as_ref().is_err_and(|failure| failure.what == What::NoAnswer(Cut::Broken)) {
+        if answer
+            .as_ref()
+            .is_err_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
+        {
             // Who hangs up after an answer without a word (s3s-fs does, when it says no before
             // it has read all) does not hear the next request. All ours may be done twice.
             answer = send().await.map_err(Failure::of_sending);
@@ -76,7 +79,7 @@ impl Transport {
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
         if refused {
             // What it says is for people; without it the status has to do.
-            let said = read(answer, REFUSAL_MAX).await.unwrap_or_default();
+            let said = read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
             return Err(Failure::of_status(status.as_u16(), &said, &headers));
         }
         let most = if parts.method == "PROPFIND" { FOLDER_MAX } else { ANSWER_MAX };
@@ -90,7 +93,7 @@ impl Transport {
 /// The whole body, at most so many bytes of it.
 async fn read(mut answer: reqwest::Response, most: usize) -> Result<Bytes, Failure> {
     let too_long =
-        || Failure::new(What::TooLong, &format!("the answer is longer than {most} bytes"));
+        || Failure::new(Cause::TooLong, &format!("the answer is longer than {most} bytes"));
     let said = answer.content_length();
     if said.is_some_and(|said| said > most as u64) {
         return Err(too_long());
@@ -170,7 +173,7 @@ mod tests {
         transport.answer(request).await.map(http::Response::into_body)
     }
 
-    async fn fails(url: &str) -> What {
+    async fn fails(url: &str) -> Cause {
         ask(url).await.unwrap_err().what
     }
 
@@ -181,15 +184,15 @@ mod tests {
         let chunks = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nch\r\n4\r\nunks\r\n0\r\n\r\n";
         assert_eq!(ask(&once(chunks, false).await).await.unwrap(), "chunks");
         let short = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", false).await;
-        assert_eq!(fails(&short).await, What::Short);
+        assert_eq!(fails(&short).await, Cause::Short);
         let reset = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", true).await;
-        assert_eq!(fails(&reset).await, What::Short);
+        assert_eq!(fails(&reset).await, Cause::Short);
         let long = once(b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", false).await;
-        assert_eq!(fails(&long).await, What::TooLong);
-        assert_eq!(fails(&once(b"", false).await).await, What::NoAnswer(Cut::Broken));
+        assert_eq!(fails(&long).await, Cause::TooLong);
+        assert_eq!(fails(&once(b"", false).await).await, Cause::NoAnswer(TransportFailure::Broken));
         assert_eq!(
             fails(&once(b"SSH-2.0-OpenSSH\r\n", false).await).await,
-            What::NoAnswer(Cut::Broken)
+            Cause::NoAnswer(TransportFailure::Broken)
         );
     }
 
@@ -198,7 +201,7 @@ mod tests {
         let whole = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole".as_slice();
         assert_eq!(ask(&each(vec![b"", whole], false).await).await.unwrap(), "whole");
         let never = each(vec![b"", b"", whole], false).await;
-        assert_eq!(fails(&never).await, What::NoAnswer(Cut::Broken));
+        assert_eq!(fails(&never).await, Cause::NoAnswer(TransportFailure::Broken));
     }
 
     #[tokio::test]
@@ -206,18 +209,18 @@ mod tests {
         let said = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
             <Error><Code>SlowDown</Code><Message>Reduce your request rate</Message></Error>";
         let failure = ask(&once(said, false).await).await.unwrap_err();
-        assert_eq!(failure.what, What::Status(503, "SlowDown".into()));
+        assert_eq!(failure.what, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");
         // A redirect is not followed: the signature would go elsewhere.
         let moved = b"HTTP/1.1 307 no\r\nlocation: http://127.0.0.1:1/\r\nx-amz-bucket-region: r\r\ncontent-length: 0\r\n\r\n";
         let failure = ask(&once(moved, false).await).await.unwrap_err();
-        assert_eq!(failure.what, What::Status(307, String::new()));
+        assert_eq!(failure.what, Cause::Status(307, String::new()));
         assert!(failure.text.contains("region r"), "{failure}");
         // What it says breaks off: the status is enough.
         let cut = b"HTTP/1.1 403 no\r\ncontent-length: 100\r\n\r\n<Error>";
         let failure = ask(&once(cut, false).await).await.unwrap_err();
-        assert_eq!(failure.what, What::Status(403, String::new()));
+        assert_eq!(failure.what, Cause::Status(403, String::new()));
     }
 
     #[tokio::test]
@@ -225,11 +228,17 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let nobody = free.local_addr().unwrap();
         drop(free);
-        assert_eq!(fails(&format!("http://{nobody}/b")).await, What::NoAnswer(Cut::Refused));
+        assert_eq!(
+            fails(&format!("http://{nobody}/b")).await,
+            Cause::NoAnswer(TransportFailure::Refused)
+        );
         // A label of over 63 bytes cannot be put into a query, so the resolver sends none.
         let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
-        assert_eq!(fails(&unresolvable).await, What::NoAnswer(Cut::Name));
+        assert_eq!(fails(&unresolvable).await, Cause::NoAnswer(TransportFailure::Name));
         let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
-        assert_eq!(fails(&plain.replace("http:", "https:")).await, What::NoAnswer(Cut::Plain));
+        assert_eq!(
+            fails(&plain.replace("http:", "https:")).await,
+            Cause::NoAnswer(TransportFailure::Plain)
+        );
     }
 }

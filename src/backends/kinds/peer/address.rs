@@ -8,7 +8,7 @@ use crate::backends::http::client;
 use crate::runtime::SecretSource;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "the token that the node knows";
+pub(crate) const AUTH_HELP: &str = "the token that the node knows";
 /// Where a node listens by default.
 pub const PORT: u16 = 7180;
 
@@ -31,7 +31,7 @@ impl Address {
     /// What is wrong, and what to write instead.
     pub fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let write = "write cairn://HOST:7180, where `cairn serve` listens";
         let name = url.host_str().filter(|name| !name.is_empty()).ok_or(write)?;
@@ -46,7 +46,7 @@ impl Address {
     /// Takes a parameter of the URL; `None` when it is not one of a node's.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
-            "auth" => client::auth(value, GIVES).map(|source| self.auth = Some(source)),
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "ca" if !self.tls => Err("ca= goes with cairn+https://".into()),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
@@ -90,7 +90,7 @@ impl Address {
     }
 
     /// Whether who listens on the way can read what is sent.
-    pub(super) fn is_open_to_listeners(&self) -> bool {
+    pub(super) fn is_unencrypted(&self) -> bool {
         !self.tls && !self.is_loopback()
     }
 
@@ -127,8 +127,6 @@ mod tests {
         let one = address("cairn://localhost").unwrap();
         assert!(one.is_same_place(&address("cairn://127.0.0.1:7180").unwrap()));
         assert!(!one.is_same_place(&address("cairn://127.0.0.1:7181").unwrap()));
-        assert!(
-            !one.is_open_to_listeners() && address("cairn://nas").unwrap().is_open_to_listeners()
-        );
+        assert!(!one.is_unencrypted() && address("cairn://nas").unwrap().is_unencrypted());
     }
 }

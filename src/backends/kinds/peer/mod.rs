@@ -19,13 +19,13 @@ use url::Url;
 use uuid::Uuid;
 
 pub use self::address::PORT;
-pub(crate) use self::address::{Address, GIVES};
+pub(crate) use self::address::{AUTH_HELP, Address};
 use self::wire::{ASKED_MAX, About, BODY_MAX, CAR, FORMAT, Page, RAW, Role, STORE, Said, Stored};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
-use crate::backends::http::client::Cut;
+use crate::backends::http::client::TransportFailure;
 use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::types::{Block, Cid};
@@ -35,13 +35,13 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 /// Answers that are no blocks: a page of a listing has some 700 KiB.
 const ANSWER_MAX: usize = 4 << 20;
 /// What is read of an answer that says no.
-const REFUSAL_MAX: usize = 64 << 10;
+const ERROR_BODY_MAX: usize = 64 << 10;
 /// Blocks of one request.
-const SENT: usize = BODY_MAX / 2;
+const BYTES_PER_REQUEST: usize = BODY_MAX / 2;
 
 /// The way to one node.
 #[derive(Clone)]
-struct Way {
+struct NodeClient {
     client: Client,
     base: Url,
     at: String,
@@ -50,7 +50,7 @@ struct Way {
     store: Option<Uuid>,
 }
 
-impl Way {
+impl NodeClient {
     /// Reads the token (from a file or a program: this blocks) and asks for nothing.
     fn new(address: &Address) -> Result<Self, BackendError> {
         let at = address.shown();
@@ -66,7 +66,7 @@ impl Way {
                 value.map_err(|_| denied("it has characters that no header may have".into()))?;
             value.set_sensitive(true);
             token = Some(value);
-            if address.is_open_to_listeners() {
+            if address.is_unencrypted() {
                 tracing::warn!(backend = %at, "the token of auth= goes there unencrypted: use cairn+https://");
             }
         }
@@ -112,7 +112,7 @@ impl Way {
         let wait = client::retry_after_ms(answer.headers());
         let total = total_of(&answer);
         // Who cannot even tell what failed has failed all the same.
-        let said = self.read(answer, REFUSAL_MAX).await.unwrap_or_default();
+        let said = self.read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
         let mut error = self.refused(status, &said);
         error.retry_after_ms = wait;
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
@@ -124,7 +124,7 @@ impl Way {
     }
 
     fn cut(&self, error: reqwest::Error) -> BackendError {
-        let (cut, text) = Cut::of(error);
+        let (cut, text) = TransportFailure::of(error);
         BackendError::new(cut.kind(), format!("{}: {text}; {}", self.at, cut.hint()))
     }
 
@@ -169,7 +169,7 @@ impl Way {
 
     async fn about(&self) -> Result<About, BackendError> {
         let answer = self.send(Method::GET, "v1/node", ("", Bytes::new()), None).await?;
-        let about: About = self.parse(&self.read(answer, REFUSAL_MAX).await?)?;
+        let about: About = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
         if about.format > FORMAT {
             let message = format!(
                 "{} speaks format {}, and this cairn knows up to {FORMAT}: use a newer cairn",
@@ -188,7 +188,7 @@ fn total_of(answer: &Response) -> Option<u64> {
 
 /// A storage node.
 pub(crate) struct PeerBackend {
-    way: Way,
+    way: NodeClient,
     capabilities: Capabilities,
     options: PlaceOptions,
 }
@@ -200,15 +200,15 @@ impl PeerBackend {
     /// `Unavailable` when nobody answers, `Denied` without the right token, `Unsupported` for
     /// a newer node.
     pub fn open(address: &Address, options: PlaceOptions) -> Result<Self, BackendError> {
-        let way = Way::new(address)?;
+        let way = NodeClient::new(address)?;
         let (known, address) = (way.clone(), address.clone());
         // Connections end with the runtime that they were made in: a way of its own.
         let ask = move || async move {
             let client = client::client(address.ca.as_deref(), address.is_loopback());
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
-            Way { client, ..known }.about().await.map(|about| (about, address.machine()))
+            NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
         };
-        let (about, machine) = client::at_opening(&way.at, OPEN_DEADLINE, ask)?;
+        let (about, machine) = client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
         let capabilities = Capabilities {
             // It compares them with their CIDs.
@@ -220,7 +220,7 @@ impl PeerBackend {
             failure_domain: options.domain_or(&domain),
             ..about.capabilities
         };
-        Ok(Self { way: Way { store: Some(about.store), ..way }, capabilities, options })
+        Ok(Self { way: NodeClient { store: Some(about.store), ..way }, capabilities, options })
     }
 
     async fn ask(
@@ -316,7 +316,7 @@ impl Backend for PeerBackend {
             let mut bytes = 0;
             let fits = |block: &&Block| {
                 bytes += block.data.len() + 64;
-                bytes <= SENT
+                bytes <= BYTES_PER_REQUEST
             };
             let count = rest.iter().take(ASKED_MAX).take_while(fits).count().max(1);
             let (part, others) = rest.split_at(count);

@@ -11,14 +11,14 @@ use reqwest::header::ACCEPT;
 use super::api::{File, FileKind};
 use super::error::is_refused;
 use super::settings::PinataSettings;
-use super::upload::{Unendeds, Upload};
+use super::upload::{UnfinishedUploads, Upload};
 use crate::backends::backend::{Capabilities, Layout};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
 use crate::backends::ipfs::car::archive;
 use crate::backends::ipfs::holder::{Holders, NamePin};
-use crate::backends::ipfs::listing::Named;
+use crate::backends::ipfs::listing::NameStore;
 use crate::backends::kinds::peer::wire::RAW;
 use crate::backends::layout::bundle::{
     Account, Bundle, BundleBackend, Dead, Entry, EntryPage, LABEL,
@@ -27,10 +27,10 @@ use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// What it takes to be asked whether it lets us in.
-const HELLO: Duration = Duration::from_secs(8);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A gateway that refuses a new archive for longer does not know the account.
-const DENIED: Duration = Duration::from_secs(15);
+const GATEWAY_GRACE: Duration = Duration::from_secs(15);
 
 /// An account.
 pub(crate) struct PinataAccount {
@@ -42,10 +42,10 @@ pub(crate) struct PinataAccount {
     pub(super) shown: String,
     domain: String,
     options: PlaceOptions,
-    pub(super) unended: Unendeds,
+    pub(super) unended: UnfinishedUploads,
 }
 
-async fn hello(rpc: &Rpc) -> Result<(), BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
     let answer = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
     answer.json::<serde_json::Value>().await.map(drop)
 }
@@ -64,8 +64,12 @@ pub(crate) fn open(
     let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
     let address = settings.api();
     let api = Rpc::new(&address)?;
-    let again = api.anew(&address)?;
-    client::at_opening(api.at(), HELLO, move || async move { hello(&again).await })?;
+    let again = api.with_new_client(&address)?;
+    client::block_on_open(
+        api.at(),
+        HANDSHAKE_TIMEOUT,
+        move || async move { handshake(&again).await },
+    )?;
     let account = PinataAccount {
         uploads: Rpc::new(&settings.uploads())?,
         gateway: Rpc::new(&settings.gateway().map_err(invalid)?)?,
@@ -74,7 +78,7 @@ pub(crate) fn open(
         shown: settings.shown(),
         domain: options.domain_or(&settings.failure_domain()),
         options,
-        unended: Unendeds::default(),
+        unended: UnfinishedUploads::default(),
         api,
     };
     BundleBackend::new(account, dir)
@@ -90,8 +94,8 @@ impl PinataAccount {
 
     /// Waits until the gateway gives its label.
     async fn served(&self, bundle: &Bundle) -> Result<(), BackendError> {
-        let (mut wait, until) = Self::patience();
-        let denied_until = Instant::now() + DENIED;
+        let (mut wait, until) = Self::serve_timeout();
+        let denied_until = Instant::now() + GATEWAY_GRACE;
         loop {
             let refused = match self.read(&bundle.root, LABEL).await {
                 Ok(Some(bytes)) if bytes == bundle.label.data => return Ok(()),
@@ -108,7 +112,7 @@ impl PinataAccount {
 }
 
 #[async_trait]
-impl Named for PinataAccount {
+impl NameStore for PinataAccount {
     fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -190,7 +194,7 @@ impl Account for PinataAccount {
         Ok(EntryPage { entries, next })
     }
 
-    async fn look(&self, entry: &Entry) -> Result<Option<Entry>, BackendError> {
+    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError> {
         let file = self.file(&entry.handle).await?;
         Ok(file.as_ref().and_then(File::entry).filter(|now| now.root == entry.root))
     }
@@ -237,6 +241,6 @@ impl Account for PinataAccount {
         for rpc in [&self.api, &self.uploads, &self.gateway] {
             rpc.renew().await?;
         }
-        hello(&self.api).await
+        handshake(&self.api).await
     }
 }

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::http::error::{Words, of_gateway_status, of_message, of_status};
+use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
 
 /// Those of the API.
-pub(super) static API_WORDS: Words = Words {
+pub(super) static API_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's API",
     message: of_message,
     answer: of_answer,
@@ -26,17 +26,17 @@ pub(super) static API_WORDS: Words = Words {
 };
 
 /// Those of uploads.
-pub(super) static UPLOAD_WORDS: Words = Words {
+pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's uploads",
     refused: "nobody listens there: is uploads= right?",
     other: "that takes no uploads: name the address that has `files` below it with uploads=",
     elsewhere: "it sends us elsewhere: name the place itself with uploads=",
     long: "it takes no archive of this size: is it Pinata's upload API, is a proxy between?",
-    ..API_WORDS
+    ..API_HINTS
 };
 
 /// Those of a gateway.
-pub(super) static GATEWAY_WORDS: Words = Words {
+pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
     answer: of_gateway,
@@ -70,7 +70,7 @@ fn of_answer(
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut error = of_status(&API_WORDS, at, status, retry_after_ms);
+    let mut error = of_status(&API_HINTS, at, status, retry_after_ms);
     let Some(text) = told(body) else { return error };
     let lower = text.to_ascii_lowercase();
     let is_spent = ["limit", "quota", "storage", "exceed"].iter().any(|word| lower.contains(word));
@@ -104,7 +104,7 @@ fn of_answer(
 }
 
 fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    of_gateway_status(&GATEWAY_WORDS, at, status, retry_after_ms)
+    of_gateway_status(&GATEWAY_HINTS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ mod error;
 mod settings;
 mod upload;
 
-pub(crate) use self::settings::GIVES;
-pub use self::settings::PinataSettings;
-
 pub(crate) use self::account::open;
+pub(crate) use self::settings::AUTH_HELP;
+pub use self::settings::PinataSettings;

@@ -2,17 +2,17 @@
 
 use url::Url;
 
-use super::error::{API_WORDS, GATEWAY_WORDS, UPLOAD_WORDS};
+use super::error::{API_HINTS, GATEWAY_HINTS, UPLOAD_HINTS};
 use crate::backends::http::address::{Address, Scheme, folder};
 use crate::backends::http::client;
-use crate::backends::http::error::Words;
+use crate::backends::http::error::ErrorHints;
 use crate::runtime::SecretSource;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "the JWT of a key of the account";
+pub(crate) const AUTH_HELP: &str = "the JWT of a key of the account";
 
 const fn scheme(
-    words: &'static Words,
+    words: &'static ErrorHints,
     usage: &'static str,
     key_header: Option<&'static str>,
 ) -> Scheme {
@@ -30,16 +30,16 @@ const fn scheme(
 
 /// Files: listed, looked at, changed, deleted (Files API v3).
 static API: Scheme =
-    scheme(&API_WORDS, "write api=https://HOST/v3, the address that has `files` below it", None);
+    scheme(&API_HINTS, "write api=https://HOST/v3, the address that has `files` below it", None);
 /// Files: uploaded.
 static UPLOADS: Scheme = scheme(
-    &UPLOAD_WORDS,
+    &UPLOAD_HINTS,
     "write uploads=https://HOST/v3, the address that has `files` below it",
     None,
 );
 /// A gateway, at what comes before `ipfs/`.
 static GATEWAY: Scheme = scheme(
-    &GATEWAY_WORDS,
+    &GATEWAY_HINTS,
     "write gateway=https://NAME.mypinata.cloud, the gateway of the account",
     Some("x-pinata-gateway-token"),
 );
@@ -63,7 +63,7 @@ impl PinataSettings {
     /// What is wrong, and what to write instead.
     pub fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         if url.port().is_some() || !url.path().trim_matches('/').is_empty() {
             return Err("write pinata://FOLDER, or pinata:// alone; another address of Pinata's \
@@ -86,7 +86,7 @@ impl PinataSettings {
     /// Takes a parameter of the URL; `None` when it is not one of Pinata's.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
-            "auth" => client::auth(value, GIVES).map(|source| self.auth = Some(source)),
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "gateway_auth" => client::auth(value, "a key of the gateway")
                 .map(|source| self.gateway_auth = Some(source))
                 .map_err(|why| format!("gateway_{why}")),
@@ -105,7 +105,7 @@ impl PinataSettings {
     pub fn check(&self) -> Result<(), String> {
         if self.auth.is_none() {
             return Err(format!(
-                "it asks whose account: say where {GIVES} is with auth=file:/path (of mode 0600), \
+                "it asks whose account: say where {AUTH_HELP} is with auth=file:/path (of mode 0600), \
                  auth=env:NAME or auth=command:PROGRAM"
             ));
         }

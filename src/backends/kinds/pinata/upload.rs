@@ -16,21 +16,21 @@ use serde_json::Value;
 use super::account::PinataAccount;
 use super::api::{Data, File, FileKind};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::multipart::{CONTENT_TYPE, Pieces, in_form};
+use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
 use crate::types::Cid;
 
 /// More goes in pieces: the limit of Pinata's own client, below the 100 MB that they tell.
-pub(super) const WHOLE_MAX: u64 = 94_371_840;
+pub(super) const SINGLE_REQUEST_MAX: u64 = 94_371_840;
 /// Pieces are below 50 MB.
-const PIECE: u64 = 48_000_000;
+const CHUNK_BYTES: u64 = 48_000_000;
 /// How long it may take until an archive is served.
-const SETTLED: Duration = Duration::from_mins(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Between looks, from the first to the last.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
 /// Pieces that fail one after the other without anything arriving.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// Uploads that did not end and are remembered.
-const UNENDED: usize = 256;
+const UNFINISHED_MAX: usize = 256;
 
 const RESUMABLE: (HeaderName, &str) = (HeaderName::from_static("tus-resumable"), "1.0.0");
 const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
@@ -39,11 +39,11 @@ const UPLOAD_OFFSET: &str = "upload-offset";
 
 /// How far an upload of an earlier call came.
 #[derive(Debug, Clone)]
-pub(super) enum Unended {
+pub(super) enum UnfinishedUpload {
     /// It is there, as a file of this id.
     File(String),
     /// Where its pieces go.
-    Pieces(String),
+    ChunkedBody(String),
 }
 
 /// An archive, and what its file says of itself.
@@ -106,18 +106,20 @@ impl PinataAccount {
     pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File, BackendError> {
         let earlier = self.unended.lock().remove(&upload.root);
         let id = match earlier {
-            Some(Unended::File(id)) if self.file(&id).await?.is_some() => Some(id),
-            Some(Unended::Pieces(at)) => self.in_pieces(upload, Some(at)).await?,
-            _ if upload.len() > WHOLE_MAX => self.in_pieces(upload, None).await?,
+            Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
+            Some(UnfinishedUpload::ChunkedBody(at)) => {
+                self.upload_resumable(upload, Some(at)).await?
+            }
+            _ if upload.len() > SINGLE_REQUEST_MAX => self.upload_resumable(upload, None).await?,
             _ => Some(self.whole(upload).await?),
         };
-        let until = Instant::now() + SETTLED;
+        let until = Instant::now() + SETTLE_TIMEOUT;
         if let Some(id) = id {
-            self.remember(upload.root, Unended::File(id.clone()));
+            self.remember(upload.root, UnfinishedUpload::File(id.clone()));
             return self.follow(&id, &upload.root, until).await;
         }
         let file = self.find(upload, until).await?;
-        self.remember(upload.root, Unended::File(file.id.clone()));
+        self.remember(upload.root, UnfinishedUpload::File(file.id.clone()));
         Ok(file)
     }
 
@@ -126,10 +128,10 @@ impl PinataAccount {
         self.unended.lock().remove(root);
     }
 
-    fn remember(&self, root: Cid, how: Unended) {
+    fn remember(&self, root: Cid, how: UnfinishedUpload) {
         let mut unended = self.unended.lock();
         // Forgotten ones are sent again, and found to be there.
-        if unended.len() >= UNENDED {
+        if unended.len() >= UNFINISHED_MAX {
             unended.clear();
         }
         unended.insert(root, how);
@@ -152,7 +154,7 @@ impl PinataAccount {
     }
 
     /// In pieces, from where they stopped. The file's id is found later.
-    async fn in_pieces(
+    async fn upload_resumable(
         &self,
         upload: &Upload<'_>,
         earlier: Option<String>,
@@ -182,9 +184,9 @@ impl PinataAccount {
                     let is_passing = !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
                     // The next call goes on from here.
                     if is_passing {
-                        self.remember(upload.root, Unended::Pieces(at.clone()));
+                        self.remember(upload.root, UnfinishedUpload::ChunkedBody(at.clone()));
                     }
-                    if !is_passing || failed >= TRIES || error.retry_after_ms.is_some() {
+                    if !is_passing || failed >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
                         return Err(error);
                     }
                     let Some(now) = self.offset_of(&at).await? else { return Err(error) };
@@ -234,7 +236,7 @@ impl PinataAccount {
     async fn piece(&self, at: &str, upload: &Upload<'_>, offset: u64) -> Result<u64, BackendError> {
         let from = offset.to_string();
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
-        let body = Body::wrap(Pieces::new(part(&upload.archive, offset, PIECE)));
+        let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
         let body = Some(("application/offset+octet-stream", body));
         let answer = self.uploads.exchange(Method::PATCH, (at, &[]), &headers, body).await?;
         if let Some(told) = answer.header("upload-cid")
@@ -243,7 +245,7 @@ impl PinataAccount {
             return Err(self.other(&upload.root, told));
         }
         let next = answer.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
-        Ok(next.unwrap_or_else(|| (offset + PIECE).min(upload.len())))
+        Ok(next.unwrap_or_else(|| (offset + CHUNK_BYTES).min(upload.len())))
     }
 
     fn other(&self, root: &Cid, told: &str) -> BackendError {
@@ -258,7 +260,7 @@ impl PinataAccount {
 
     /// The file of an upload in pieces, which tell no id.
     async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File, BackendError> {
-        let mut wait = LOOKS.0;
+        let mut wait = POLL_INTERVALS.0;
         loop {
             let mut files = self.files_of(upload.kind, &upload.root).await?;
             if let Some(file) = files.pop() {
@@ -270,7 +272,7 @@ impl PinataAccount {
 
     /// Waits until its CID is known, which has to be this one.
     async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File, BackendError> {
-        let mut wait = LOOKS.0;
+        let mut wait = POLL_INTERVALS.0;
         loop {
             let Some(file) = self.file(id).await? else {
                 self.ended(root);
@@ -300,25 +302,25 @@ impl PinataAccount {
     ) -> Result<(), BackendError> {
         if Instant::now() + *wait > until {
             let message = format!(
-                "{} has the archive of {root}, and has not taken it in after {SETTLED:?}: it is \
+                "{} has the archive of {root}, and has not taken it in after {SETTLE_TIMEOUT:?}: it is \
                  looked for again",
                 self.shown
             );
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
         tokio::time::sleep(*wait).await;
-        *wait = (*wait * 2).min(LOOKS.1);
+        *wait = (*wait * 2).min(POLL_INTERVALS.1);
         Ok(())
     }
 
     /// How long `store` may wait for what it stored.
-    pub(super) fn patience() -> (Duration, Instant) {
-        (LOOKS.0, Instant::now() + SETTLED)
+    pub(super) fn serve_timeout() -> (Duration, Instant) {
+        (POLL_INTERVALS.0, Instant::now() + SETTLE_TIMEOUT)
     }
 }
 
 /// Uploads that did not end.
-pub(super) type Unendeds = parking_lot::Mutex<HashMap<Cid, Unended>>;
+pub(super) type UnfinishedUploads = parking_lot::Mutex<HashMap<Cid, UnfinishedUpload>>;
 
 #[cfg(test)]
 mod tests {

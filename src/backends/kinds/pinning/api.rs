@@ -14,12 +14,12 @@ use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Cid, Timestamp};
 
 /// All of them: without it a service tells of `pinned` only.
-const ALL: &str = "queued,pinning,pinned,failed";
+const ALL_STATUSES: &str = "queued,pinning,pinned,failed";
 /// CIDs of one request: the most that the API allows.
-const ASKED: usize = 10;
+const CIDS_PER_REQUEST: usize = 10;
 /// Requests of one answer: the most that the API allows. Some services (IPFS Cluster) tell
 /// times in whole seconds, and all of one have to fit.
-const LISTED: usize = 1000;
+const LIST_LIMIT: usize = 1000;
 /// The longest answer: with the addresses of the service a request has some kilobytes.
 const ANSWER_MAX: usize = 8 << 20;
 /// Addresses of ours that are sent: the most that the API allows.
@@ -29,11 +29,11 @@ const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 /// Nanoseconds around a window of time: a service may leave its ends out, or round them.
 const MARGIN: i64 = 1_000_000;
 /// A window that is not cut further.
-const NARROW: i64 = 4 * MARGIN;
+const WINDOW_MIN: i64 = 4 * MARGIN;
 
 /// What is to be pinned.
 #[derive(Serialize)]
-struct Wanted<'w> {
+struct NewPin<'w> {
     cid: String,
     name: &'w str,
     origins: &'w [String],
@@ -143,7 +143,7 @@ fn date(nanos: i64) -> String {
 }
 
 /// Which requests are listed.
-pub(super) struct Which<'w> {
+pub(super) struct Filter<'w> {
     pub name: &'w str,
     /// `exact` or `partial`.
     pub matching: &'static str,
@@ -152,7 +152,7 @@ pub(super) struct Which<'w> {
 
 impl PinningBackend {
     /// Asks for a pin.
-    pub(super) async fn ask_for(
+    pub(super) async fn request_pin(
         &self,
         holder: &Cid,
         name: &str,
@@ -160,7 +160,7 @@ impl PinningBackend {
     ) -> Result<Request, BackendError> {
         let origins = self.origins().await;
         let meta = len.map(|len| (LENGTH, len.to_string())).into_iter().collect();
-        let wanted = Wanted { cid: holder.to_string(), name, origins: &origins, meta };
+        let wanted = NewPin { cid: holder.to_string(), name, origins: &origins, meta };
         let request: Request = self.rpc.post_json("pins", &wanted).await?.json().await?;
         if request.cid().as_ref() != Some(holder) {
             let message = format!(
@@ -175,14 +175,14 @@ impl PinningBackend {
 
     /// Asks once more for what failed. Not in its place (`POST /pins/{requestid}`): where the
     /// id is the CID, as at IPFS Cluster, that ends what it has just made.
-    pub(super) async fn ask_anew(
+    pub(super) async fn retry_pin(
         &self,
         failed: &Request,
         holder: &Cid,
         (name, len): (&str, Option<u64>),
     ) -> Result<Request, BackendError> {
         self.end(failed).await?;
-        self.ask_for(holder, name, len).await
+        self.request_pin(holder, name, len).await
     }
 
     async fn listed(&self, arguments: &[(&str, &str)]) -> Result<Listed, BackendError> {
@@ -203,10 +203,11 @@ impl PinningBackend {
         holders: &[Cid],
     ) -> Result<HashMap<Cid, Vec<Request>>, BackendError> {
         let mut all: HashMap<Cid, Vec<Request>> = HashMap::new();
-        for some in holders.chunks(ASKED) {
+        for some in holders.chunks(CIDS_PER_REQUEST) {
             let cids = some.iter().map(Cid::to_string).collect::<Vec<_>>().join(",");
-            let limit = LISTED.to_string();
-            let arguments = [("cid", cids.as_str()), ("status", ALL), ("limit", limit.as_str())];
+            let limit = LIST_LIMIT.to_string();
+            let arguments =
+                [("cid", cids.as_str()), ("status", ALL_STATUSES), ("limit", limit.as_str())];
             let Listed { count, results } = self.listed(&arguments).await?;
             let results = results.unwrap_or_default();
             if count > results.len() as u64 {
@@ -244,14 +245,14 @@ impl PinningBackend {
     /// Cluster): so time is cut until all of a part come.
     pub(super) async fn list_from(
         &self,
-        which: &Which<'_>,
+        which: &Filter<'_>,
         from: i64,
         most: usize,
         mut counts: impl FnMut(i64, &Cid) -> bool,
     ) -> Result<Vec<(i64, Cid, Request)>, BackendError> {
         let soon = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(soon).as_nanos();
-        let (mut low, mut width) = (from, end.saturating_sub(from).max(NARROW));
+        let (mut low, mut width) = (from, end.saturating_sub(from).max(WINDOW_MIN));
         let mut found = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
@@ -262,15 +263,15 @@ impl PinningBackend {
                     break;
                 }
                 (low, width) = (high, width.saturating_mul(2));
-            } else if width <= NARROW {
+            } else if width <= WINDOW_MIN {
                 let message = format!(
-                    "{} has more than {LISTED} pins of {}: they cannot be told apart by time",
+                    "{} has more than {LIST_LIMIT} pins of {}: they cannot be told apart by time",
                     self.rpc.at(),
                     date(low)
                 );
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             } else {
-                width = (width / 2).max(NARROW);
+                width = (width / 2).max(WINDOW_MIN);
             }
         }
         Ok(found)
@@ -278,12 +279,12 @@ impl PinningBackend {
 
     async fn list_between(
         &self,
-        which: &Which<'_>,
+        which: &Filter<'_>,
         low: i64,
         high: i64,
     ) -> Result<(Vec<(i64, Cid, Request)>, bool), BackendError> {
         let (after, before) = (date(low - MARGIN), date(high.saturating_add(MARGIN)));
-        let limit = LISTED.to_string();
+        let limit = LIST_LIMIT.to_string();
         let arguments = [
             ("name", which.name),
             ("match", which.matching),

@@ -12,7 +12,7 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, CACHE_CONTROL};
 use tokio::sync::OnceCell;
 
-use super::api::Which;
+use super::api::Filter;
 use super::settings::PinningSettings;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -20,9 +20,9 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::Address;
 use crate::backends::http::client;
 use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::admission::Turns;
+use crate::backends::ipfs::admission::PutLocks;
 use crate::backends::ipfs::holder::{Holders, NamePin};
-use crate::backends::ipfs::listing::Named;
+use crate::backends::ipfs::listing::NameStore;
 use crate::backends::ipfs::names;
 use crate::backends::kinds::kubo::KuboBackend;
 use crate::backends::kinds::peer::wire::RAW;
@@ -30,7 +30,7 @@ use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
 /// What it takes to be asked whether it lets us in.
-const HELLO: Duration = Duration::from_secs(8);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The longest name of a pin.
 const NAME_MAX: usize = 255;
@@ -67,10 +67,10 @@ pub struct PinningBackend {
     pub(super) is_near: bool,
     /// When our Kubo went to the service.
     pub(super) met: Mutex<Option<Instant>>,
-    turns: Turns,
+    put_locks: PutLocks,
 }
 
-async fn hello(rpc: &Rpc) -> Result<(), BackendError> {
+async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
     let answer = rpc.request(Method::GET, "pins", &[("limit", "1")], None).await?;
     answer.json::<serde_json::Value>().await.map(drop)
 }
@@ -89,8 +89,10 @@ impl PinningBackend {
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
         let address = &settings.address;
         let rpc = Rpc::new(address)?;
-        let again = rpc.anew(address)?;
-        client::at_opening(rpc.at(), HELLO, move || async move { hello(&again).await })?;
+        let again = rpc.with_new_client(address)?;
+        client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
+            handshake(&again).await
+        })?;
         let kubo = settings.kubo().map_err(invalid)?;
         let gateway = Rpc::new(&settings.gateway().map_err(invalid)?)?;
         let peer = Rpc::new(&kubo)?;
@@ -106,7 +108,7 @@ impl PinningBackend {
             keep: settings.keep,
             is_near: address.is_loopback(),
             met: Mutex::default(),
-            turns: Turns::default(),
+            put_locks: PutLocks::default(),
             rpc,
             gateway,
             peer,
@@ -139,7 +141,7 @@ impl PinningBackend {
 }
 
 #[async_trait]
-impl Named for PinningBackend {
+impl NameStore for PinningBackend {
     fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -147,7 +149,7 @@ impl Named for PinningBackend {
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
         let filter = self.holders.pin_name(prefix);
         // One that is asked for says already what it points to.
-        let which = Which { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
+        let which = Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
         let requests = self.list_from(&which, 0, NAMES_MAX, |_, _| true).await?;
         if requests.len() > NAMES_MAX {
             let message = format!("{} has more than {NAMES_MAX} names", self.rpc.at());
@@ -168,13 +170,13 @@ impl Named for PinningBackend {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         if !is_listed {
-            self.ask_for(holder, pin_name, None).await?;
+            self.request_pin(holder, pin_name, None).await?;
         }
-        self.settle(&HashMap::from([(*holder, 0)]), pin_name).await
+        self.wait_until_pinned(&HashMap::from([(*holder, 0)]), pin_name).await
     }
 
     async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError> {
-        self.end_all(std::slice::from_ref(holder)).await
+        self.remove_requests(std::slice::from_ref(holder)).await
     }
 }
 
@@ -210,7 +212,7 @@ impl Backend for PinningBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        let _alone = self.turns.alone_with(blocks).await;
+        let _alone = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -221,7 +223,7 @@ impl Backend for PinningBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.look(cids).await
+        self.check_block(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
@@ -261,7 +263,7 @@ impl Backend for PinningBackend {
         for rpc in [&self.rpc, &self.gateway, &self.peer] {
             rpc.renew().await?;
         }
-        hello(&self.rpc).await?;
+        handshake(&self.rpc).await?;
         // The empty block in its own CID: what every gateway answers (Trustless Gateway,
         // dedicated probe paths). Writing tells of our Kubo.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];

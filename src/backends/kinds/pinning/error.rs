@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
-use crate::backends::http::error::{Words, of_gateway_status, of_message, of_status};
+use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
 
 /// Those of a service.
-pub(super) static WORDS: Words = Words {
+pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "a pinning service",
     message: of_message,
     answer: of_answer,
@@ -24,7 +24,7 @@ pub(super) static WORDS: Words = Words {
 };
 
 /// Those of a gateway.
-pub(super) static GATEWAY_WORDS: Words = Words {
+pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
     answer: of_gateway,
@@ -59,7 +59,7 @@ fn of_answer(
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut error = of_status(&WORDS, at, status, retry_after_ms);
+    let mut error = of_status(&HINTS, at, status, retry_after_ms);
     let Ok(Answer { error: Reason { reason, details } }) = serde_json::from_slice(body) else {
         return error;
     };
@@ -86,7 +86,7 @@ fn of_answer(
 }
 
 fn of_gateway(at: &str, status: StatusCode, retry_after_ms: Option<u64>, _: &[u8]) -> BackendError {
-    of_gateway_status(&GATEWAY_WORDS, at, status, retry_after_ms)
+    of_gateway_status(&GATEWAY_HINTS, at, status, retry_after_ms)
 }
 
 #[cfg(test)]

@@ -14,6 +14,5 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use self::settings::PinningSettings;
-
 pub use self::backend::PinningBackend;
+pub use self::settings::PinningSettings;

@@ -2,8 +2,8 @@
 
 use url::Url;
 
-use super::error::{GATEWAY_WORDS, WORDS};
-use crate::backends::http::address::{Address, GIVES, Scheme, folder};
+use super::error::{GATEWAY_HINTS, HINTS};
+use crate::backends::http::address::{AUTH_HELP, Address, Scheme, folder};
 use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
@@ -16,7 +16,7 @@ static SERVICE: Scheme = Scheme {
     root: "/",
     usage: "write pinning+https://HOST/ROOT, the address that has `pins` below it",
     id: "pinning",
-    words: &WORDS,
+    words: &HINTS,
     key_header: None,
 };
 
@@ -28,7 +28,7 @@ static GATEWAY: Scheme = Scheme {
     root: "/",
     usage: "write gateway=https://HOST, which has /ipfs/ below it",
     id: "gateway",
-    words: &GATEWAY_WORDS,
+    words: &GATEWAY_HINTS,
     key_header: None,
 };
 
@@ -60,7 +60,7 @@ impl PinningSettings {
                 .map(|folder| self.address.folder = folder)
                 .map_err(|why| format!("folder={value}: it {why}")),
             "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
-            "kubo_auth" => client::auth(value, GIVES)
+            "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
                 .map_err(|why| format!("kubo_{why}")),
             "gateway" => gateway(value).map(|gateway| self.gateway = Some(gateway)),

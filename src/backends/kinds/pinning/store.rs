@@ -14,7 +14,7 @@ use reqwest::Method;
 use reqwest::header::{ACCEPT, CACHE_CONTROL};
 use serde::Deserialize;
 
-use super::api::{ORIGINS, Request, State, Which};
+use super::api::{Filter, ORIGINS, Request, State};
 use super::backend::{PinningBackend, Staging};
 use crate::backends::backend::{Backend, ListPage, Presence};
 use crate::backends::check;
@@ -25,15 +25,15 @@ use crate::backends::kinds::peer::wire::RAW;
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time: services count them.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 /// A pin that is asked for is not waited for longer; it stays asked for.
-const SETTLED: Duration = Duration::from_mins(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// First and longest time between two looks.
-const LOOKS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// Our Kubo keeps its connections to a service for so long at least.
-const CONNECTED: Duration = Duration::from_secs(30);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 /// To take up one.
-const CONNECTING: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Addresses of a service that our Kubo goes to, at most.
 const DELEGATES: usize = 8;
 /// The longest answer of a gateway.
@@ -53,7 +53,7 @@ async fn all<T, Work>(work: Vec<Work>) -> Result<Vec<T>, BackendError>
 where
     Work: Future<Output = Result<T, BackendError>>,
 {
-    let ended: Vec<_> = iter(work).buffered(AT_ONCE).collect().await;
+    let ended: Vec<_> = iter(work).buffered(CONCURRENCY).collect().await;
     ended.into_iter().collect()
 }
 
@@ -131,7 +131,7 @@ impl PinningBackend {
             .zip(holders)
             .map(|(block, holder)| (*block, holder))
             .partition(|(_, holder)| !is_pinned(seen.get(holder)));
-        self.let_go(there.iter().map(|(block, _)| block.cid).collect()).await;
+        self.release_staged(there.iter().map(|(block, _)| block.cid).collect()).await;
         if due.is_empty() {
             return Ok(());
         }
@@ -142,14 +142,14 @@ impl PinningBackend {
             .iter()
             .map(|(block, holder)| {
                 let known = seen.get(holder).map(Vec::as_slice).unwrap_or_default();
-                self.ask_again(holder, block.data.len() as u64, best(known))
+                self.ensure_requested(holder, block.data.len() as u64, best(known))
             })
             .collect();
         let requests = all(asks).await?;
-        self.meet(&requests).await;
+        self.connect_delegates(&requests).await;
         let wanted: HashMap<Cid, u64> =
             due.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
-        self.settle(&wanted, self.holders.block_name()).await?;
+        self.wait_until_pinned(&wanted, self.holders.block_name()).await?;
         if !self.keep {
             let cids: Vec<Cid> = staged.iter().map(|block| block.cid).collect();
             staging.delete_many(&cids).await.map_err(|error| Staging::says(error, &self.at()))?;
@@ -158,7 +158,7 @@ impl PinningBackend {
     }
 
     /// What our Kubo held for a put that gave up waiting is not needed there any more.
-    async fn let_go(&self, cids: Vec<Cid>) {
+    async fn release_staged(&self, cids: Vec<Cid>) {
         let Some(staging) = self.staging.get().filter(|_| !self.keep && !cids.is_empty()) else {
             return;
         };
@@ -168,7 +168,7 @@ impl PinningBackend {
     }
 
     /// Asks for a pin, unless it is asked for already; again for one that failed.
-    async fn ask_again(
+    async fn ensure_requested(
         &self,
         holder: &Cid,
         len: u64,
@@ -177,19 +177,19 @@ impl PinningBackend {
         let name = self.holders.block_name();
         match known {
             Some(request) if request.state() == State::Failed => {
-                self.ask_anew(request, holder, (name, Some(len))).await
+                self.retry_pin(request, holder, (name, Some(len))).await
             }
             Some(request) => Ok(request.clone()),
-            None => self.ask_for(holder, name, Some(len)).await,
+            None => self.request_pin(holder, name, Some(len)).await,
         }
     }
 
     /// Has our Kubo go to the addresses that the service names, so that it finds us behind
     /// whatever is between. That it does not come about is told by pins that do not end.
-    async fn meet(&self, requests: &[Request]) {
+    async fn connect_delegates(&self, requests: &[Request]) {
         {
             let mut last = self.met.lock();
-            if last.is_some_and(|at: Instant| at.elapsed() < CONNECTED) {
+            if last.is_some_and(|at: Instant| at.elapsed() < RECONNECT_INTERVAL) {
                 return;
             }
             *last = Some(Instant::now());
@@ -201,7 +201,7 @@ impl PinningBackend {
         let goes = addresses.into_iter().map(|address| async move {
             let arguments = [("arg", address.as_str())];
             let asked = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
-            let went = tokio::time::timeout(CONNECTING, asked).await;
+            let went = tokio::time::timeout(CONNECT_TIMEOUT, asked).await;
             if !matches!(went, Ok(Ok(_))) {
                 tracing::debug!(address, "our Kubo does not reach the service there");
             }
@@ -210,14 +210,14 @@ impl PinningBackend {
     }
 
     /// Waits until all are pinned; one that fails is asked for once more.
-    pub(super) async fn settle(
+    pub(super) async fn wait_until_pinned(
         &self,
         wanted: &HashMap<Cid, u64>,
         name: &str,
     ) -> Result<(), BackendError> {
         let mut left: Vec<Cid> = wanted.keys().copied().collect();
         left.sort_by_key(Cid::to_bytes);
-        let (mut again, since, mut pause) = (HashSet::new(), Instant::now(), LOOKS.0);
+        let (mut again, since, mut pause) = (HashSet::new(), Instant::now(), POLL_INTERVALS.0);
         loop {
             let seen = self.seen(&left).await?;
             left.retain(|holder| !is_pinned(seen.get(holder)));
@@ -239,22 +239,22 @@ impl PinningBackend {
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
                 let len = wanted.get(holder).copied().filter(|_| name == self.holders.block_name());
-                self.ask_anew(request, holder, (name, len)).await?;
+                self.retry_pin(request, holder, (name, len)).await?;
             }
-            if since.elapsed() >= SETTLED {
+            if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: after {} s it has not pinned {} of {} yet; what is asked for stays so, \
                      and is looked for again (it fetches from our Kubo: can it be reached from \
                      there?)",
                     self.at(),
-                    SETTLED.as_secs(),
+                    SETTLE_TIMEOUT.as_secs(),
                     left.len(),
                     wanted.len()
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOKS.1);
+            pause = (pause * 2).min(POLL_INTERVALS.1);
         }
     }
 
@@ -263,7 +263,7 @@ impl PinningBackend {
         if is_empty(id) {
             let holder = self.holder(id)?;
             let is_there = is_pinned(self.seen(&[holder]).await?.get(&holder));
-            return if is_there { Ok(Bytes::new()) } else { Err(self.lacks(id)) };
+            return if is_there { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
         }
         let path = format!("ipfs/{id}");
         // Trustless Gateway: what it would have to fetch, from us maybe, proves nothing.
@@ -277,7 +277,7 @@ impl PinningBackend {
         };
         let holder = self.holder(id)?;
         if !is_pinned(self.seen(&[holder]).await?.get(&holder)) {
-            return Err(self.lacks(id));
+            return Err(self.not_found(id));
         }
         let message = format!(
             "{} says that it has block {id} pinned, and the gateway does not have it ({}): is \
@@ -288,11 +288,11 @@ impl PinningBackend {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    fn lacks(&self, id: &Cid) -> BackendError {
+    fn not_found(&self, id: &Cid) -> BackendError {
         BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.at()))
     }
 
-    pub(super) async fn look(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
+    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let holders: Vec<Cid> = cids.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         let mut distinct = HashSet::new();
         let asked: Vec<Cid> =
@@ -330,7 +330,7 @@ impl PinningBackend {
         let mut distinct = HashSet::new();
         let new: Vec<Cid> = cids.iter().filter(|id| distinct.insert(**id)).copied().collect();
         let holders: Vec<Cid> = new.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
-        self.end_all(&holders).await?;
+        self.remove_requests(&holders).await?;
         match self.staging().await {
             Ok(staging) => {
                 staging.delete_many(&new).await.map_err(|e| Staging::says(e, &self.at()))
@@ -343,8 +343,8 @@ impl PinningBackend {
     }
 
     /// Ends all requests of these; true when there was one.
-    pub(super) async fn end_all(&self, holders: &[Cid]) -> Result<bool, BackendError> {
-        let (since, mut pause, mut was) = (Instant::now(), LOOKS.0, false);
+    pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool, BackendError> {
+        let (since, mut pause, mut was) = (Instant::now(), POLL_INTERVALS.0, false);
         loop {
             let seen = self.seen(holders).await?;
             let requests: Vec<&Request> = seen.values().flatten().collect();
@@ -353,12 +353,12 @@ impl PinningBackend {
             }
             was = true;
             all(requests.into_iter().map(|request| self.end(request)).collect()).await?;
-            if since.elapsed() >= SETTLED {
+            if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!("{}: {} pins did not end in time", self.at(), seen.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOKS.1);
+            pause = (pause * 2).min(POLL_INTERVALS.1);
         }
     }
 
@@ -370,7 +370,7 @@ impl PinningBackend {
     ) -> Result<ListPage, BackendError> {
         let limit = limit.clamp(1, PAGE_MAX);
         let last = from.map(cursor).transpose()?;
-        let which = Which { name: self.holders.block_name(), matching: "exact", status: "pinned" };
+        let which = Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
         let since = last.as_ref().map_or(0, |(at, _)| *at);
         // Those of one moment, thousands maybe, come with each page that begins within it: one
         // that was on a page before does not count, or the end would seem to be reached.

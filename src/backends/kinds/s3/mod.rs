@@ -20,7 +20,7 @@ use url::Url;
 
 use super::object::settings::{endpoint, flag, host, is_plain, prefix};
 use super::object::transport::Transport;
-use super::object::{Description, Store, Tags};
+use super::object::{Description, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::pack;
@@ -28,7 +28,7 @@ use crate::runtime::SecretSource;
 use crate::types::Secret;
 
 /// What `auth=` gives.
-pub(crate) const GIVES: &str = "the lines AWS_ACCESS_KEY_ID=... and \
+pub(crate) const AUTH_HELP: &str = "the lines AWS_ACCESS_KEY_ID=... and \
     AWS_SECRET_ACCESS_KEY=... (or set them in the environment, or write profile=NAME)";
 
 /// Storage classes from which a block can be read at once. Those of archives are left
@@ -95,7 +95,7 @@ impl S3Settings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         if url.port().is_some() {
             return Err("a bucket has no port: write s3://BUCKET/PREFIX?endpoint=http://HOST:PORT"
@@ -135,7 +135,7 @@ impl S3Settings {
     /// Takes a parameter; `None` when S3 has no such setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "endpoint" => endpoint(value, GIVES).map(|url| self.endpoint = Some(url)),
+            "endpoint" => endpoint(value, AUTH_HELP).map(|url| self.endpoint = Some(url)),
             "region" if !value.is_empty() && is_plain(value, "-_") => {
                 self.region = Some(value.to_owned());
                 Ok(())
@@ -150,7 +150,7 @@ impl S3Settings {
                 _ => Err(format!("style={value}: write path or virtual")),
             },
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
-            "auth" => client::auth(value, GIVES).map(|source| self.auth = Some(source)),
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "profile" if !value.is_empty() && is_plain(value, "-_.@+ ") => {
                 self.profile = Some(value.to_owned());
                 Ok(())
@@ -298,7 +298,7 @@ impl S3Settings {
                 domain: format!("s3:{}/{}", self.host(), self.bucket),
             },
             conditional: self.conditional,
-            tags: Tags::Etags,
+            tags: VersionTags::Etags,
             durable: true,
             dav: None,
         })

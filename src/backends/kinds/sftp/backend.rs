@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::connection::{Link, Links};
+use super::connection::{Connection, ConnectionPool};
 use super::error::explain;
-use super::root::{Place, settle};
+use super::root::{RemoteDir, open_or_create};
 use super::settings::SftpSettings;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::capacity;
@@ -25,7 +25,7 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
 /// A folder behind SFTP that stores blocks.
 pub(crate) struct SftpBackend {
-    pub(super) place: Arc<Place>,
+    pub(super) place: Arc<RemoteDir>,
     options: PlaceOptions,
     domain: String,
 }
@@ -50,12 +50,12 @@ impl SftpBackend {
         let writable = !options.read_only;
         // A connection ends with the runtime that it was made in: this is one of its own.
         let ask = move || async move {
-            let link = Link::connect(&first).await;
+            let link = Connection::connect(&first).await;
             let link = Arc::new(link.map_err(|failure| explain(&name, "reach", failure))?);
-            settle(&link, (&name, &folder), create, writable).await
+            open_or_create(&link, (&name, &folder), create, writable).await
         };
-        let id = client::at_opening(&at, OPEN_DEADLINE, ask)?;
-        let place = Place::new(Links::new(settings), (at, root), id, counter);
+        let id = client::block_on_open(&at, OPEN_DEADLINE, ask)?;
+        let place = RemoteDir::new(ConnectionPool::new(settings), (at, root), id, counter);
         Ok(Self { place: Arc::new(place), options, domain })
     }
 
@@ -74,7 +74,7 @@ impl SftpBackend {
     }
 }
 
-impl Counted for Place {
+impl Counted for RemoteDir {
     fn counter(&self) -> &Counter {
         &self.counter
     }
@@ -174,7 +174,7 @@ impl Backend for SftpBackend {
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.place.check().await?;
         let root = &self.place.root;
-        let ask = |link: Arc<Link>| async move {
+        let ask = |link: Arc<Connection>| async move {
             if link.can.statvfs { link.disk(root).await.map(Some) } else { Ok(None) }
         };
         let disk = self.place.links.on(ask).await;
@@ -201,7 +201,8 @@ impl Backend for SftpBackend {
         }
         let tmp = &self.place.path("tmp");
         // It goes with the answer.
-        let write = |link: Arc<Link>| async move { link.write(tmp, b"probe\n").await.map(drop) };
+        let write =
+            |link: Arc<Connection>| async move { link.write(tmp, b"probe\n").await.map(drop) };
         match self.place.links.on(write).await {
             Ok(()) => Ok(()),
             Err(failure) => Err(self.place.explain_write("write in", failure, 0).await),

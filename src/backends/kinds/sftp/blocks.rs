@@ -1,3 +1,5 @@
+//! Block operations over SFTP.
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -5,11 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 
-use super::connection::Link;
+use super::connection::Connection;
 use super::error::Failure;
-use super::root::Place;
+use super::root::RemoteDir;
 use crate::backends::backend::{ListPage, Presence};
-use crate::backends::capacity::make_room;
+use crate::backends::capacity::check_capacity;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::blocks::shard_of;
@@ -19,28 +21,28 @@ use crate::types::{Block, Cid, cid, printable};
 const PAGE_MAX: usize = 10_000;
 
 /// `blocks/<shard>`, and what the file is called.
-fn place_of(cid: &Cid) -> (String, String) {
+fn split_path(cid: &Cid) -> (String, String) {
     let text = cid.to_string();
     (format!("blocks/{}", shard_of(&text)), text)
 }
 
 /// `blocks/<shard>/<cid>`.
 pub(super) fn key_of(cid: &Cid) -> String {
-    let (folder, text) = place_of(cid);
+    let (folder, text) = split_path(cid);
     format!("{folder}/{text}")
 }
 
-async fn length(link: &Arc<Link>, path: &str) -> Result<Option<u64>, Failure> {
-    let found = link.look(path).await?;
+async fn length(link: &Arc<Connection>, path: &str) -> Result<Option<u64>, Failure> {
+    let found = link.lstat(path).await?;
     Ok(found.filter(|found| found.file_type().is_file()).and_then(|found| found.size))
 }
 
-impl Place {
+impl RemoteDir {
     /// Stores blocks. Raw ones between two nodes go side by side, a node when all before
     /// it are there: what a crash leaves is a prefix in the trait's sense.
     pub(super) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
-        make_room(self, blocks).await?;
+        check_capacity(self, blocks).await?;
         let mut rest = blocks;
         while !rest.is_empty() {
             let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
@@ -48,10 +50,10 @@ impl Place {
             let mut seen = BTreeSet::new();
             let distinct = now.iter().filter(|block| seen.insert(block.cid));
             let puts: Vec<_> = distinct.map(|block| self.put_one(block)).collect();
-            iter(puts).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
-            let folders: BTreeSet<String> = now.iter().map(|b| place_of(&b.cid).0).collect();
+            iter(puts).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+            let folders: BTreeSet<String> = now.iter().map(|b| split_path(&b.cid).0).collect();
             let syncs: Vec<_> = folders.iter().map(|folder| self.sync_folder(folder)).collect();
-            iter(syncs).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+            iter(syncs).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             rest = later;
         }
         Ok(())
@@ -66,24 +68,24 @@ impl Place {
     }
 
     async fn put_one(&self, block: &Block) -> Result<(), BackendError> {
-        let (folder, text) = &place_of(&block.cid);
+        let (folder, text) = &split_path(&block.cid);
         let path = &self.path(&format!("{folder}/{text}"));
         let len = block.data.len() as u64;
-        let put = |link: Arc<Link>| async move {
+        let put = |link: Arc<Connection>| async move {
             let before = length(&link, path).await?;
             if before == Some(len) && !self.is_suspect(folder) {
                 return Ok(None);
             }
             let file = link.write(&self.path("tmp"), &block.data).await?;
-            self.show(&link, file, folder, text).await?;
+            self.publish(&link, file, folder, text).await?;
             Ok(Some(before.unwrap_or(0)))
         };
         match self.links.on(put).await {
             Ok(None) => Ok(()),
             Ok(Some(before)) => {
                 let key = key_of(&block.cid);
-                self.counter.went(&key, before);
-                self.counter.came(&key, len);
+                self.counter.removed(&key, before);
+                self.counter.added(&key, len);
                 Ok(())
             }
             Err(failure) => {
@@ -106,7 +108,7 @@ impl Place {
     ) -> Result<Bytes, BackendError> {
         let path = &self.path(&key_of(cid));
         let asked = &range;
-        let read = |link: Arc<Link>| async move {
+        let read = |link: Arc<Connection>| async move {
             link.read(path, asked.clone(), Block::MAX_LEN as u64).await
         };
         let found = self.links.on(read).await;
@@ -122,9 +124,9 @@ impl Place {
     }
 
     async fn presence_of(&self, cid: &Cid) -> Result<Presence, BackendError> {
-        let (folder, text) = &place_of(cid);
+        let (folder, text) = &split_path(cid);
         let path = &self.path(&format!("{folder}/{text}"));
-        let look = |link: Arc<Link>| async move {
+        let lstat = |link: Arc<Connection>| async move {
             let Some(len) = length(&link, path).await? else { return Ok(Presence::Absent) };
             // One that is only read is not flushed: nobody else writes there, or does it.
             if link.can.fsync {
@@ -133,9 +135,9 @@ impl Place {
             let is_lost = self.is_suspect(folder);
             Ok(if is_lost { Presence::Unknown } else { Presence::Present(len) })
         };
-        match self.links.on(look).await {
+        match self.links.on(lstat).await {
             // Trouble with this one file says nothing of the others.
-            Err(failure) if failure.is_mute() => {
+            Err(failure) if failure.is_unexplained() => {
                 tracing::debug!(%failure, %cid, "presence is unknown");
                 Ok(Presence::Unknown)
             }
@@ -146,7 +148,7 @@ impl Place {
     /// Whether each is there, durably.
     pub(super) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
-        let found: Vec<Presence> = iter(asked).buffered(AT_ONCE).try_collect().await?;
+        let found: Vec<Presence> = iter(asked).buffered(CONCURRENCY).try_collect().await?;
         // After the look-ups: what they say holds if the place is there now.
         self.check().await?;
         Ok(found)
@@ -154,14 +156,14 @@ impl Place {
 
     async fn delete_one(&self, cid: &Cid) -> Result<(), BackendError> {
         let path = &self.path(&key_of(cid));
-        let remove = |link: Arc<Link>| async move {
+        let remove = |link: Arc<Connection>| async move {
             let before = if self.counter.counts() { length(&link, path).await? } else { None };
             link.remove(path).await?;
             Ok(before)
         };
         let removed = self.links.on(remove).await;
         let before = removed.map_err(|f| self.fail(&format!("remove block {cid} from"), f))?;
-        self.counter.went(&key_of(cid), before.unwrap_or(0));
+        self.counter.removed(&key_of(cid), before.unwrap_or(0));
         Ok(())
     }
 
@@ -169,9 +171,9 @@ impl Place {
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.check().await?;
         let distinct: BTreeSet<&Cid> = cids.iter().collect();
-        let folders: BTreeSet<String> = distinct.iter().map(|cid| place_of(cid).0).collect();
+        let folders: BTreeSet<String> = distinct.iter().map(|cid| split_path(cid).0).collect();
         let removed: Vec<_> = distinct.into_iter().map(|cid| self.delete_one(cid)).collect();
-        iter(removed).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+        iter(removed).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         // Also of what was not there: its removal may not be durable yet.
         let flush = |folder: String| async move {
             let path = &self.path(&folder);
@@ -181,7 +183,7 @@ impl Place {
             }
         };
         let synced: Vec<_> = folders.into_iter().map(flush).collect();
-        iter(synced).buffer_unordered(AT_ONCE).try_collect::<()>().await
+        iter(synced).buffer_unordered(CONCURRENCY).try_collect::<()>().await
     }
 
     /// A page of the listing, in order of shard and then of CID text; the cursor is the
@@ -209,7 +211,7 @@ impl Place {
             let found = self.folder(&format!("blocks/{shard}")).await?;
             Ok::<_, Failure>((shard, found))
         });
-        let mut listings = iter(listings).buffered(AT_ONCE);
+        let mut listings = iter(listings).buffered(CONCURRENCY);
         let mut page = ListPage::default();
         while let Some((shard, found)) = listings.try_next().await.map_err(fail)? {
             for (name, len) in found {
@@ -249,4 +251,4 @@ impl Place {
 }
 
 /// Blocks that are sent, asked for or read at a time within one call.
-pub(super) const AT_ONCE: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;

@@ -28,20 +28,20 @@ use super::settings::SftpSettings;
 
 /// Connections of one backend: the server does the work of one at a time, and waits for its
 /// disk in it.
-const LINKS: usize = 4;
+const POOL_SIZE: usize = 4;
 /// Seconds that an answer may take; callers have shorter deadlines of their own.
-const ANSWER: u64 = 60;
+const RESPONSE_TIMEOUT_S: u64 = 60;
 /// Bytes of a request or an answer where the server names no limit of its own (the draft's
 /// section 3: 34,000 with all that is around them).
 const CHUNK: u64 = 32 << 10;
 /// The most that is asked for at once; with its frame it fits into a packet of the library.
 const CHUNK_MAX: u64 = 255 << 10;
 /// Of one file at a time.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 /// Entries of one folder: 100 times what 10,000,000 blocks put into one.
 const ENTRIES_MAX: usize = 1_000_000;
 /// What is read of what `ssh` says.
-const SAID_MAX: usize = 4096;
+const STDERR_MAX: usize = 4096;
 /// Files and folders are their owner's.
 const FILE_MODE: u32 = 0o600;
 const FOLDER_MODE: u32 = 0o700;
@@ -49,7 +49,7 @@ const FOLDER_MODE: u32 = 0o700;
 /// What a server can do beyond version 3 (OpenSSH's PROTOCOL, section 4).
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Abilities {
+pub(super) struct Extensions {
     pub fsync: bool,
     pub posix_rename: bool,
     pub hard_link: bool,
@@ -57,16 +57,16 @@ pub(super) struct Abilities {
 }
 
 /// A connection that is up, or was.
-pub(super) struct Link {
+pub(super) struct Connection {
     session: RawSftpSession,
     child: Mutex<Child>,
     words: Mutex<Option<ChildStderr>>,
     chunk: u64,
-    pub can: Abilities,
+    pub can: Extensions,
     is_broken: AtomicBool,
 }
 
-impl Drop for Link {
+impl Drop for Connection {
     fn drop(&mut self) {
         let child = self.child.get_mut();
         if let Err(error) = child.kill().and_then(|()| child.wait()) {
@@ -87,7 +87,7 @@ fn unless<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
     }
 }
 
-impl Link {
+impl Connection {
     /// Connects, and asks what the server can do.
     pub async fn connect(settings: &SftpSettings) -> Result<Self, Failure> {
         let pair = || {
@@ -119,14 +119,14 @@ impl Link {
             child: Mutex::new(child),
             words: Mutex::new(words),
             chunk: CHUNK,
-            can: Abilities { fsync: false, posix_rename: false, hard_link: false, statvfs: false },
+            can: Extensions { fsync: false, posix_rename: false, hard_link: false, statvfs: false },
             is_broken: AtomicBool::new(false),
         };
         let version = link.session.init().await.map_err(|error| link.failed(error))?;
         let knows = |name: &str, version_: &str| {
             version.extensions.get(name).is_some_and(|known| known == version_)
         };
-        link.can = Abilities {
+        link.can = Extensions {
             fsync: knows("fsync@openssh.com", "1"),
             posix_rename: knows("posix-rename@openssh.com", "1"),
             hard_link: knows("hardlink@openssh.com", "1"),
@@ -137,7 +137,7 @@ impl Link {
             let both = limits.max_read_len.min(limits.max_write_len);
             link.chunk = if both == 0 { CHUNK } else { both.min(CHUNK_MAX) };
         }
-        link.session.set_timeout(ANSWER);
+        link.session.set_timeout(RESPONSE_TIMEOUT_S);
         Ok(link)
     }
 
@@ -146,8 +146,8 @@ impl Link {
     }
 
     /// What `ssh` said before it ended.
-    fn last_words(&self) -> String {
-        let mut said = vec![0; SAID_MAX];
+    fn exit_message(&self) -> String {
+        let mut said = vec![0; STDERR_MAX];
         let mut words = self.words.lock();
         let read = words.as_mut().and_then(|words| words.read(&mut said).ok()).unwrap_or(0);
         String::from_utf8_lossy(&said[..read]).trim().to_owned()
@@ -156,7 +156,7 @@ impl Link {
     fn failed(&self, error: Error) -> Failure {
         let broken = |text: String| {
             self.is_broken.store(true, Ordering::Relaxed);
-            let said = self.last_words();
+            let said = self.exit_message();
             Failure::Broken(if said.is_empty() { text } else { said })
         };
         match error {
@@ -176,7 +176,7 @@ impl Link {
     }
 
     /// What is at a path, a link itself; `None` when nothing is.
-    pub async fn look(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
+    pub async fn lstat(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
         let found = unless(self.session.lstat(path).await, StatusCode::NoSuchFile);
         Ok(self.done(found)?.map(|found| found.attrs))
     }
@@ -186,7 +186,7 @@ impl Link {
         match self.session.mkdir(path, attributes(FOLDER_MODE)).await {
             // Version 3 has no word for "it exists".
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
-                let found = self.look(path).await?;
+                let found = self.lstat(path).await?;
                 if found.is_some_and(|found| found.file_type().is_dir()) {
                     return Ok(());
                 }
@@ -223,7 +223,7 @@ impl Link {
     pub async fn link(&self, from: &str, to: &str) -> Result<bool, Failure> {
         match self.session.hardlink(from, to).await {
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
-                if self.look(to).await?.is_some() {
+                if self.lstat(to).await?.is_some() {
                     return Ok(false);
                 }
                 Err(Failure::Status(status.status_code, status.error_message))
@@ -294,7 +294,7 @@ impl Link {
         let parts = (start..end).step_by(self.chunk as usize);
         let reads = parts.map(|at| self.part(file.id(), at..end.min(at + self.chunk)));
         let reads: Vec<_> = reads.collect();
-        let parts: Vec<Bytes> = iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         file.close().await?;
         let mut parts = parts;
         let bytes = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
@@ -332,7 +332,7 @@ impl Link {
             async move { self.done(written.await) }
         });
         let writes: Vec<_> = writes.collect();
-        iter(writes).buffered(AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
+        iter(writes).buffered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
         self.done(self.session.fsync(file.id()).await)?;
         let temporary = Temporary { link: Arc::clone(self), path: Some(path) };
         file.temporary = None;
@@ -366,7 +366,7 @@ pub(super) struct Disk {
 /// Something open there. When whoever has it is cancelled it is closed all the same: a
 /// server has few.
 struct Handle {
-    link: Arc<Link>,
+    link: Arc<Connection>,
     id: Option<String>,
     /// A file that nobody needs then.
     temporary: Option<String>,
@@ -406,7 +406,7 @@ impl Drop for Handle {
 
 /// A file in `tmp`; goes when it was not moved to its place.
 pub(super) struct Temporary {
-    link: Arc<Link>,
+    link: Arc<Connection>,
     path: Option<String>,
 }
 
@@ -442,31 +442,31 @@ impl Drop for Temporary {
 
 /// Room for a connection.
 #[derive(Default)]
-struct Line {
-    link: Option<Arc<Link>>,
+struct PoolEntry {
+    link: Option<Arc<Connection>>,
     /// When the last try to make one failed, and why.
     failed: Option<(Instant, Failure)>,
 }
 
 /// The connections of a place, made when they are needed.
-pub(super) struct Links {
+pub(super) struct ConnectionPool {
     settings: SftpSettings,
-    lines: [Slot<Line>; LINKS],
+    lines: [Slot<PoolEntry>; POOL_SIZE],
     next: AtomicUsize,
 }
 
-impl Links {
+impl ConnectionPool {
     pub fn new(settings: SftpSettings) -> Self {
         Self { settings, lines: Default::default(), next: AtomicUsize::new(0) }
     }
 
     /// Does it over a connection; once more over another one when that had ended while
     /// nobody used it, as all have when the server was away. What is asked may be done twice.
-    pub async fn on<T, Doing>(&self, work: impl Fn(Arc<Link>) -> Doing) -> Result<T, Failure>
+    pub async fn on<T, Doing>(&self, work: impl Fn(Arc<Connection>) -> Doing) -> Result<T, Failure>
     where
         Doing: Future<Output = Result<T, Failure>>,
     {
-        for _ in 0..LINKS {
+        for _ in 0..POOL_SIZE {
             let (link, is_new) = self.link().await?;
             match work(link).await {
                 Err(Failure::Broken(_)) if !is_new => {}
@@ -476,8 +476,8 @@ impl Links {
         work(self.link().await?.0).await
     }
 
-    async fn link(&self) -> Result<(Arc<Link>, bool), Failure> {
-        let (asked, at) = (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % LINKS);
+    async fn link(&self) -> Result<(Arc<Connection>, bool), Failure> {
+        let (asked, at) = (Instant::now(), self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE);
         let mut line = self.lines[at].lock().await;
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));
@@ -488,7 +488,7 @@ impl Links {
         }
         // Not before: two at a time would be one more than there are lines.
         line.link = None;
-        match Link::connect(&self.settings).await {
+        match Connection::connect(&self.settings).await {
             Ok(link) => {
                 let link = Arc::new(link);
                 line.link = Some(Arc::clone(&link));

@@ -32,7 +32,7 @@ pub(super) enum Failure {
 }
 
 /// What `ssh` says before it ends, what it means, and what to do.
-const WORDS: [(&str, ErrorKind, &str); 12] = [
+const SSH_ERRORS: [(&str, ErrorKind, &str); 12] = [
     (
         "REMOTE HOST IDENTIFICATION HAS CHANGED",
         ErrorKind::Denied,
@@ -101,7 +101,7 @@ impl Failure {
             ),
             Self::Late => (ErrorKind::Timeout, "is the network up, does its disk answer?"),
             Self::Broken(text) => {
-                let known = WORDS.iter().find(|(word, ..)| text.contains(word));
+                let known = SSH_ERRORS.iter().find(|(word, ..)| text.contains(word));
                 known.map_or(
                     (ErrorKind::Other, "the connection broke off: it is tried again"),
                     |(_, kind, hint)| (*kind, *hint),
@@ -121,7 +121,7 @@ impl Failure {
     }
 
     /// Whether the server gave no reason.
-    pub fn is_mute(&self) -> bool {
+    pub fn is_unexplained(&self) -> bool {
         matches!(self, Self::Status(StatusCode::Failure, _))
     }
 }

@@ -17,6 +17,5 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::settings::{GIVES, SftpSettings};
-
 pub(crate) use self::backend::SftpBackend;
+pub(crate) use self::settings::{AUTH_HELP, SftpSettings};

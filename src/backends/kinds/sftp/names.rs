@@ -1,12 +1,14 @@
+//! Names over SFTP, one small file each.
+
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 
-use super::blocks::AT_ONCE;
-use super::connection::Link;
+use super::blocks::CONCURRENCY;
+use super::connection::Connection;
 use super::error::Failure;
-use super::root::Place;
+use super::root::RemoteDir;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, printable};
@@ -19,24 +21,24 @@ const DEPTH_MAX: usize = 100;
 const NAMES_MAX: usize = 100_000;
 
 /// The folder of a name below the place, and what its file is called.
-fn place_of(name: &str) -> (String, &str) {
+fn split_path(name: &str) -> (String, &str) {
     match name.rsplit_once('/') {
         Some((folder, leaf)) => (format!("names/{folder}"), leaf),
         None => ("names".to_owned(), name),
     }
 }
 
-impl Place {
+impl RemoteDir {
     /// Points a name at a CID, as in a directory. One name may not be the folder of
     /// another (`a` and `a/b`).
     pub(super) async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         check::name(name)?;
         self.check().await?;
-        let (folder, leaf) = &place_of(name);
+        let (folder, leaf) = &split_path(name);
         let text = &format!("{cid}\n");
-        let put = |link: Arc<Link>| async move {
+        let put = |link: Arc<Connection>| async move {
             let file = link.write(&self.path("tmp"), text.as_bytes()).await?;
-            self.show(&link, file, folder, leaf).await?;
+            self.publish(&link, file, folder, leaf).await?;
             self.sync(&link, folder).await
         };
         match self.links.on(put).await {
@@ -58,7 +60,7 @@ impl Place {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         let reads: Vec<_> = listed.into_iter().map(|name| self.read_name(name)).collect();
-        let read: Vec<_> = iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let read: Vec<_> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let mut found: Vec<(String, Cid)> = read.into_iter().flatten().collect();
         found.sort();
         Ok(found)
@@ -102,7 +104,7 @@ impl Place {
 
     async fn read_name(&self, name: String) -> Result<Option<(String, Cid)>, BackendError> {
         let path = &self.path(&format!("names/{name}"));
-        let read = |link: Arc<Link>| async move { link.read(path, None, FILE_MAX).await };
+        let read = |link: Arc<Connection>| async move { link.read(path, None, FILE_MAX).await };
         let text = match self.links.on(read).await {
             Ok(None) => return Ok(None),
             Ok(Some((text, _))) => Some(text),
@@ -116,9 +118,9 @@ impl Place {
     pub(super) async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         check::name(name)?;
         self.check().await?;
-        let (folder, leaf) = place_of(name);
+        let (folder, leaf) = split_path(name);
         let folder = &self.path(&folder);
-        let remove = |link: Arc<Link>| async move {
+        let remove = |link: Arc<Connection>| async move {
             link.remove(&format!("{folder}/{leaf}")).await?;
             match link.sync_dir(folder).await {
                 Err(failure) if failure.is_missing() => Ok(()),

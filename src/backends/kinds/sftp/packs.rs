@@ -8,12 +8,12 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use super::connection::Link;
+use super::connection::Connection;
 use super::error::Failure;
-use super::root::Place;
+use super::root::RemoteDir;
 use crate::backends::capacity::refuse_beyond_capacity;
 use crate::backends::error::BackendError;
-use crate::backends::layout::pack::{HeadNow, Shelf, Tag, is_pack};
+use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 const FOLDER: &str = "packs";
 const HEAD: &str = "head";
@@ -21,7 +21,7 @@ const HEAD: &str = "head";
 const LENGTH_MAX: u64 = 4 << 30;
 
 /// The packs of a place.
-pub(crate) struct Packs(pub(super) Arc<Place>);
+pub(crate) struct Packs(pub(super) Arc<RemoteDir>);
 
 impl Packs {
     fn path(&self, name: &str) -> String {
@@ -34,16 +34,16 @@ impl Packs {
 }
 
 #[async_trait]
-impl Shelf for Packs {
+impl PackStore for Packs {
     fn location(&self) -> String {
         format!("{}/{FOLDER}", self.0.at)
     }
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
         let (place, data) = (&self.0, &bytes);
-        let put = |link: Arc<Link>| async move {
+        let put = |link: Arc<Connection>| async move {
             let file = link.write(&place.path("tmp"), data).await?;
-            place.show(&link, file, FOLDER, name).await?;
+            place.publish(&link, file, FOLDER, name).await?;
             place.sync(&link, FOLDER).await
         };
         match place.links.on(put).await {
@@ -62,7 +62,7 @@ impl Shelf for Packs {
     ) -> Result<Option<Bytes>, BackendError> {
         let (path, asked) = (&self.path(name), &range);
         let read =
-            |link: Arc<Link>| async move { link.read(path, asked.clone(), LENGTH_MAX).await };
+            |link: Arc<Connection>| async move { link.read(path, asked.clone(), LENGTH_MAX).await };
         match self.0.links.on(read).await {
             Ok(Some((bytes, _))) => Ok(Some(bytes)),
             // Absent only when the place itself is there.
@@ -73,8 +73,8 @@ impl Shelf for Packs {
 
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
         let path = &self.path(name);
-        let look = |link: Arc<Link>| async move { link.look(path).await };
-        match self.0.links.on(look).await {
+        let lstat = |link: Arc<Connection>| async move { link.lstat(path).await };
+        match self.0.links.on(lstat).await {
             Ok(Some(found)) if found.file_type().is_file() => Ok(found.size),
             Ok(_) => self.0.check().await.map(|()| None),
             Err(failure) => Err(self.fail("look at", name, failure)),
@@ -98,7 +98,7 @@ impl Shelf for Packs {
         }
         self.0.check().await?;
         let (paths, folder) = (&names.iter().map(|name| self.path(name)), &self.0.path(FOLDER));
-        let remove = |link: Arc<Link>| async move {
+        let remove = |link: Arc<Connection>| async move {
             for path in paths.clone() {
                 link.remove(&path).await?;
             }
@@ -108,8 +108,8 @@ impl Shelf for Packs {
         removed.map_err(|failure| self.0.fail("remove packs from", failure))
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError> {
-        Ok(HeadNow::of(self.read(HEAD, None).await?, known))
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
+        Ok(HeadState::of(self.read(HEAD, None).await?, known))
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {

@@ -1,3 +1,5 @@
+//! The remote root directory of a backend, identified by its marker.
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -5,7 +7,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::connection::{Link, Links, Temporary};
+use super::connection::{Connection, ConnectionPool, Temporary};
 use super::error::{Failure, explain};
 use crate::backends::capacity::Counter;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -13,15 +15,15 @@ use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::types::{Timestamp, printable};
 
 /// What stands in a place; all that an unfinished creation may have left.
-const OURS: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
+const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
 /// Seconds: what is older in `tmp` was left by a crash.
-const STALE: i64 = 24 * 3600;
+const STALE_AGE_S: i64 = 24 * 3600;
 /// A disk with less room than this and what is to be written says `Failure` for that.
-const ROOM: u64 = 1 << 20;
+const FREE_SPACE_MARGIN: u64 = 1 << 20;
 
 /// The folder that was opened.
-pub(super) struct Place {
-    pub links: Links,
+pub(super) struct RemoteDir {
+    pub links: ConnectionPool,
     /// For people.
     pub at: String,
     /// Where it is, as the server is told.
@@ -44,8 +46,8 @@ struct Shard {
 }
 
 /// The id of the place; made where there is nothing, if `create`.
-pub(super) async fn settle(
-    link: &Arc<Link>,
+pub(super) async fn open_or_create(
+    link: &Arc<Connection>,
     (at, root): (&str, &str),
     create: bool,
     writable: bool,
@@ -72,7 +74,7 @@ pub(super) async fn settle(
     };
     if writable {
         // A tool that copied the place may have left out empty folders.
-        for folder in &OURS[..3] {
+        for folder in &OWN_ENTRIES[..3] {
             let path = format!("{root}/{folder}");
             link.make_dir(&path).await.map_err(fail("make the folders of"))?;
         }
@@ -83,7 +85,11 @@ pub(super) async fn settle(
 }
 
 /// The id in the marker; `None` when there is none.
-async fn marker(link: &Arc<Link>, at: &str, root: &str) -> Result<Option<Uuid>, BackendError> {
+async fn marker(
+    link: &Arc<Connection>,
+    at: &str,
+    root: &str,
+) -> Result<Option<Uuid>, BackendError> {
     match link.read(&format!("{root}/{MARKER}"), None, MARKER_MAX as u64).await {
         Ok(Some((bytes, _))) => Marker::decode(&bytes, at).map(|marker| Some(marker.id)),
         Ok(None) => Ok(None),
@@ -92,10 +98,10 @@ async fn marker(link: &Arc<Link>, at: &str, root: &str) -> Result<Option<Uuid>, 
 }
 
 /// Makes the folder and what leads to it, durably.
-async fn make_path(link: &Arc<Link>, path: &str) -> Result<(), Failure> {
+async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
     let mut missing = Vec::new();
     let mut at = path;
-    while !at.is_empty() && link.look(at).await?.is_none() {
+    while !at.is_empty() && link.lstat(at).await?.is_none() {
         missing.push(at);
         at = at.rsplit_once('/').map_or("", |(parent, _)| parent);
     }
@@ -113,11 +119,11 @@ async fn make_path(link: &Arc<Link>, path: &str) -> Result<(), Failure> {
 
 /// Makes a place in an empty folder, or in one whose creation was cut short; the marker is
 /// the last step.
-async fn initialise(link: &Arc<Link>, at: &str, root: &str) -> Result<Uuid, BackendError> {
+async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid, BackendError> {
     let fail = |failure| explain(at, "make a backend in", failure);
     make_path(link, root).await.map_err(fail)?;
     let there = link.entries(root).await.map_err(fail)?.unwrap_or_default();
-    if let Some((name, _)) = there.iter().find(|(name, _)| !OURS.contains(&name.as_str())) {
+    if let Some((name, _)) = there.iter().find(|(name, _)| !OWN_ENTRIES.contains(&name.as_str())) {
         let message = format!(
             "{at} is not a backend and not empty (it has `{}`): name an empty or a new folder",
             printable(name)
@@ -143,11 +149,11 @@ async fn initialise(link: &Arc<Link>, at: &str, root: &str) -> Result<Uuid, Back
 }
 
 /// Removes files that a crash left in `tmp`. Nobody sees who uses one: it has a day.
-async fn remove_stale(link: &Arc<Link>, root: &str) -> Result<(), Failure> {
+async fn remove_stale(link: &Arc<Connection>, root: &str) -> Result<(), Failure> {
     let tmp = format!("{root}/tmp");
     let now = Timestamp::from_system(SystemTime::now()).seconds;
     for (name, found) in link.entries(&tmp).await?.unwrap_or_default() {
-        let is_old = found.mtime.is_some_and(|time| i64::from(time) + STALE < now);
+        let is_old = found.mtime.is_some_and(|time| i64::from(time) + STALE_AGE_S < now);
         if is_old && found.file_type().is_file() {
             tracing::info!(name = printable(&name), "removed a file that a crash left");
             link.remove(&format!("{tmp}/{name}")).await?;
@@ -156,8 +162,13 @@ async fn remove_stale(link: &Arc<Link>, root: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Place {
-    pub fn new(links: Links, (at, root): (String, String), id: Uuid, counter: Counter) -> Self {
+impl RemoteDir {
+    pub fn new(
+        links: ConnectionPool,
+        (at, root): (String, String),
+        id: Uuid,
+        counter: Counter,
+    ) -> Self {
         Self { links, at, root, id, counter, shards: Mutex::default() }
     }
 
@@ -173,7 +184,7 @@ impl Place {
     /// nothing about what is absent.
     pub async fn check(&self) -> Result<(), BackendError> {
         let path = self.path(MARKER);
-        let read = |link: Arc<Link>| {
+        let read = |link: Arc<Connection>| {
             let path = &path;
             async move { link.read(path, None, MARKER_MAX as u64).await }
         };
@@ -193,15 +204,15 @@ impl Place {
         let error = |kind, what: &str| {
             BackendError::new(kind, format!("cannot {action} {}: {what}", self.at))
         };
-        if failure.is_mute() {
-            let ask = |link: Arc<Link>| async move {
+        if failure.is_unexplained() {
+            let ask = |link: Arc<Connection>| async move {
                 if link.can.statvfs { link.disk(&self.root).await.map(Some) } else { Ok(None) }
             };
             match self.links.on(ask).await {
                 Ok(Some(disk)) if disk.is_read_only => {
                     return error(ErrorKind::ReadOnly, "its filesystem is mounted read-only there");
                 }
-                Ok(Some(disk)) if disk.available < len.saturating_add(ROOM) => {
+                Ok(Some(disk)) if disk.available < len.saturating_add(FREE_SPACE_MARGIN) => {
                     let what = "its disk is full: free space there, or add a backend";
                     return error(ErrorKind::Full, what);
                 }
@@ -219,9 +230,9 @@ impl Place {
 
     /// Gives a file its name in a folder below the place, which is made when it is not
     /// there; durable when the folder was synced.
-    pub async fn show(
+    pub async fn publish(
         &self,
-        link: &Arc<Link>,
+        link: &Arc<Connection>,
         file: Temporary,
         folder: &str,
         leaf: &str,
@@ -245,7 +256,7 @@ impl Place {
     }
 
     /// Brings a folder's entries to the medium, unless they are there.
-    pub async fn sync(&self, link: &Arc<Link>, folder: &str) -> Result<(), Failure> {
+    pub async fn sync(&self, link: &Arc<Connection>, folder: &str) -> Result<(), Failure> {
         let renames = {
             let mut shards = self.shards.lock();
             let shard = shards.entry(folder.to_owned()).or_default();

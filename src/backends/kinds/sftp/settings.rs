@@ -14,14 +14,14 @@ use crate::backends::http::client;
 const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder in the home of who \
     logs in there";
 /// Why a password, or `auth=`, has no place.
-pub(crate) const GIVES: &str = "nothing: SSH finds keys and agents by itself, or \
+pub(crate) const AUTH_HELP: &str = "nothing: SSH finds keys and agents by itself, or \
     write identity=/path/of/key";
 /// SSH's own.
 const PORT: u16 = 22;
 /// Seconds: who does not take a connection in this time is away.
-const CONNECT: u32 = 5;
+const CONNECT_TIMEOUT_S: u32 = 5;
 /// Who is silent for three times as many seconds is gone.
-const ALIVE: u32 = 10;
+const KEEPALIVE_S: u32 = 10;
 
 /// What a URL says of a place behind SFTP.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl SftpSettings {
                 "a URL is no place for a password, as process lists, logs and the volume's \
                  metadata show it, and SSH takes none without a person: give it {}; change what \
                  was given away",
-                GIVES.trim_start_matches("nothing: ")
+                AUTH_HELP.trim_start_matches("nothing: ")
             ));
         }
         let user = Some(url.username()).filter(|user| !user.is_empty());
@@ -173,8 +173,8 @@ impl SftpSettings {
         ] {
             option(&mut command, text.to_owned());
         }
-        option(&mut command, format!("ConnectTimeout={CONNECT}"));
-        option(&mut command, format!("ServerAliveInterval={ALIVE}"));
+        option(&mut command, format!("ConnectTimeout={CONNECT_TIMEOUT_S}"));
+        option(&mut command, format!("ServerAliveInterval={KEEPALIVE_S}"));
         if let Some(identity) = &self.identity {
             option(&mut command, "IdentitiesOnly=yes".to_owned());
             option(&mut command, format!("IdentityFile=\"{}\"", path(identity)));

@@ -14,10 +14,10 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 use self::service::Dav;
-use super::object::settings::{Common, flag};
-use super::object::{Description, Store, Tags};
+use super::object::settings::{CommonSettings, flag};
+use super::object::{Description, Store, VersionTags};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::address::GIVES;
+use crate::backends::http::address::AUTH_HELP;
 use crate::backends::http::client;
 use crate::backends::layout::pack;
 
@@ -29,7 +29,7 @@ const FOLDER_MAX: usize = 512;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WebdavSettings {
     /// Its prefix is the folder, decoded; its endpoint the server.
-    pub common: Common,
+    pub common: CommonSettings,
     durable: bool,
 }
 
@@ -37,7 +37,7 @@ impl WebdavSettings {
     /// What stands before the `?`.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(client::no_place_for_secrets(GIVES));
+            return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let scheme = if url.scheme() == "webdavs" { "https" } else { "http" };
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or(USAGE)?;
@@ -50,7 +50,7 @@ impl WebdavSettings {
         if !parts_fit || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
             return Err(format!("name a folder of its own: {USAGE}"));
         }
-        let common = Common {
+        let common = CommonSettings {
             prefix: folder.to_owned(),
             endpoint: Some(endpoint.map_err(|_| USAGE)?),
             ca: None,
@@ -68,7 +68,7 @@ impl WebdavSettings {
             "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
             // It is in the address, and each server has it.
             "endpoint" | "conditional" => None,
-            _ => self.common.set(key, value, GIVES),
+            _ => self.common.set(key, value, AUTH_HELP),
         }
     }
 
@@ -108,7 +108,7 @@ impl WebdavSettings {
     ///
     /// # Errors
     /// `Invalid` with what to write.
-    pub(crate) fn answer_for_flushes(&self, create: bool) -> Result<(), BackendError> {
+    pub(crate) fn check_durability(&self, create: bool) -> Result<(), BackendError> {
         if self.durable {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl WebdavSettings {
                 domain: format!("host:{name}"),
             },
             conditional: true,
-            tags: Tags::None,
+            tags: VersionTags::None,
             durable: self.durable,
             dav: Some(dav),
         })

@@ -36,14 +36,14 @@ const TMP: &str = "tmp/";
 /// is called so.
 const NEW: &str = "NEW-";
 /// What is older belongs to nobody: nobody sees who uses one.
-const STALE: Duration = Duration::from_hours(24);
+const STALE_AGE: Duration = Duration::from_hours(24);
 /// Folders that are listed at a time, before they are asked for.
-const AHEAD: usize = 4;
+const LIST_PREFETCH: usize = 4;
 /// So often a name that somebody else holds just now is tried again, each time later.
-const BUSY: u32 = 8;
-const WAIT: Duration = Duration::from_millis(20);
-const LISTED: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
-const ROOM: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
+const LOCKED_RETRIES: u32 = 8;
+const LOCKED_BACKOFF: Duration = Duration::from_millis(20);
+const LIST_QUERY: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
+const QUOTA_QUERY: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
 
 /// A folder on a server.
 #[derive(Clone, Default)]
@@ -180,9 +180,9 @@ impl Dav {
             let done = self.put_once(ctx, path, data.clone(), is_new).await;
             match done.as_ref().err().and_then(status_of) {
                 // Somebody else gives or takes that name just now.
-                Some(423) if busy < BUSY => {
+                Some(423) if busy < LOCKED_RETRIES => {
                     busy += 1;
-                    tokio::time::sleep(WAIT * busy).await;
+                    tokio::time::sleep(LOCKED_BACKOFF * busy).await;
                 }
                 // A folder was taken away; or an earlier MOVE was done, and its answer got lost.
                 Some(403 | 404 | 409 | 500) if !is_again => {
@@ -237,7 +237,7 @@ impl Dav {
     /// What is in a folder of the place, in order of the keys; folders end with a slash.
     async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
         let at = self.at(path);
-        let found = match self.find(ctx, &at, ("1", LISTED)).await {
+        let found = match self.find(ctx, &at, ("1", LIST_QUERY)).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -268,7 +268,7 @@ impl Dav {
         let now = SystemTime::now();
         for (name, one) in new {
             let age = one.changed.and_then(|changed| now.duration_since(changed).ok());
-            if self.0.is_read_only || age.is_none_or(|age| age < STALE) {
+            if self.0.is_read_only || age.is_none_or(|age| age < STALE_AGE) {
                 continue;
             }
             let request = self.request("DELETE", &format!("{at}{name}"));
@@ -300,7 +300,7 @@ impl Dav {
                 Ok::<_, Error>((entry, within))
             }
         });
-        let looked = stream::iter(looks).buffered(AHEAD);
+        let looked = stream::iter(looks).buffered(LIST_PREFETCH);
         let files = looked.map_ok(move |(entry, within)| match within {
             Some(within) => self.clone().walk(ctx.clone(), within, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
@@ -311,7 +311,7 @@ impl Dav {
     /// Bytes that are used there, and those that are left, as far as the server tells
     /// (RFC 4331).
     pub async fn room(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
-        let found = self.find(ctx, &self.0.folder, ("0", ROOM)).await?;
+        let found = self.find(ctx, &self.0.folder, ("0", QUOTA_QUERY)).await?;
         Ok(found.first().map_or((None, None), |one| (one.used, one.available)))
     }
 }
@@ -397,7 +397,7 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let found = self.find(ctx, &self.at(path), ("0", LISTED)).await?;
+        let found = self.find(ctx, &self.at(path), ("0", LIST_QUERY)).await?;
         let found = found.first().map(|one| (one.is_folder, one.len));
         match found {
             Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),

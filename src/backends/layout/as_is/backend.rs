@@ -1,4 +1,4 @@
-//! [`FoundBackend`]: serves blocks from existing files, without writing to them.
+//! [`AsIsBackend`]: serves blocks from existing files, without writing to them.
 
 use std::ops::Range;
 use std::path::Path;
@@ -13,25 +13,25 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::files::Files;
-use super::scan::{Survey, WHOLE, is_by_hash, length_of, part_of, path_of};
+use super::scan::{SCAN_COMPLETE, Scan, is_by_hash, length_of, part_of, path_of};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::{At, Index};
+use crate::backends::layout::pack::{BlockLocation, Index};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
 
 /// Files that are asked for at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// So long a listing waits for the survey before it says that there is more to come.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SCAN_WAIT: Duration = Duration::from_secs(5);
 
 /// A survey that failed is made again after this, or when somebody asks for a listing.
-const AGAIN: Duration = Duration::from_mins(1);
+const RESCAN_DELAY: Duration = Duration::from_mins(1);
 
 /// The cursor of a listing that waits for it.
-const LOOKING: &str = "survey";
+const SCANNING_CURSOR: &str = "survey";
 
 /// How far the survey is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) enum Phase {
     Outdated,
 }
 
-pub(super) struct Place {
+pub(super) struct Location {
     pub(super) files: Arc<dyn Files>,
     pub(super) index: Index,
     pub(super) phase: watch::Sender<Phase>,
@@ -50,23 +50,23 @@ pub(super) struct Place {
     pub(super) failed: Mutex<Option<(Instant, ErrorKind, String)>>,
 }
 
-impl Place {
+impl Location {
     /// Why nothing is known: one that failed is not made again at each question.
     fn failure(&self) -> Option<BackendError> {
         let failed = self.failed.lock();
         let (at, kind, message) = failed.as_ref()?;
-        (at.elapsed() < AGAIN).then(|| BackendError::new(*kind, message.clone()))
+        (at.elapsed() < RESCAN_DELAY).then(|| BackendError::new(*kind, message.clone()))
     }
 }
 
 /// Others' files, as a backend that is read.
-pub(crate) struct FoundBackend {
-    pub(super) place: Arc<Place>,
+pub(crate) struct AsIsBackend {
+    pub(super) place: Arc<Location>,
     options: PlaceOptions,
 }
 
 /// Where a block is.
-enum Spot {
+enum Candidate {
     File { path: String, len: u64 },
     Section { archive: String, offset: u64, len: u64 },
 }
@@ -75,7 +75,7 @@ pub(super) fn local(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the index of what others put there: {error}"))
 }
 
-impl FoundBackend {
+impl AsIsBackend {
     /// `dir`: where the index is kept.
     ///
     /// # Errors
@@ -90,7 +90,7 @@ impl FoundBackend {
         place.copy_from_slice(&hash[..16]);
         let index = Index::open(dir, Uuid::from_bytes(place)).map_err(|error| local(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
-        let place = Place { files, index, phase, failed: Mutex::default() };
+        let place = Location { files, index, phase, failed: Mutex::default() };
         Ok(Self { place: Arc::new(place), options })
     }
 
@@ -103,7 +103,7 @@ impl FoundBackend {
     }
 
     /// Where a block may be; its file is to be asked.
-    fn spots(&self, id: &Cid) -> Result<Vec<Spot>, BackendError> {
+    fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>, BackendError> {
         let index = &self.place.index;
         let mut found = index.find_all(id).map_err(|error| local(&error))?;
         // A name that is a hash stands for the block of every CID with that hash.
@@ -113,38 +113,38 @@ impl FoundBackend {
             let raw = index.find_all(&cid::v1(cid::RAW, digest)).map_err(|error| local(&error))?;
             found.extend(raw.into_iter().filter(|at| is_by_hash(&at.pack)));
         }
-        let spot = |at: At| {
+        let spot = |at: BlockLocation| {
             let len = u64::from(at.len);
             if let Some((base, archive)) = part_of(&at.pack) {
-                return Some(Spot::Section { archive, offset: base + at.offset, len });
+                return Some(Candidate::Section { archive, offset: base + at.offset, len });
             }
-            path_of(&at.pack, id).map(|path| Spot::File { path, len })
+            path_of(&at.pack, id).map(|path| Candidate::File { path, len })
         };
         Ok(found.into_iter().filter_map(spot).collect())
     }
 
-    fn is_surveyed(&self) -> bool {
-        self.place.index.is_known(WHOLE)
+    fn is_scanned(&self) -> bool {
+        self.place.index.is_known(SCAN_COMPLETE)
     }
 
     /// What became of a block that no file has.
     async fn absent(&self) -> Result<Presence, BackendError> {
-        if !self.is_surveyed() {
+        if !self.is_scanned() {
             if let Some(error) = self.place.failure() {
                 return Err(error);
             }
-            Survey::start(&self.place);
+            Scan::start(&self.place);
             return Ok(Presence::Unknown);
         }
         self.place.files.check().await.map(|()| Presence::Absent)
     }
 
-    async fn look_for(&self, id: &Cid) -> Result<Presence, BackendError> {
+    async fn presence_of(&self, id: &Cid) -> Result<Presence, BackendError> {
         let files = &self.place.files;
-        for spot in self.spots(id)? {
+        for spot in self.candidates(id)? {
             let (found, wanted, len) = match &spot {
-                Spot::File { path, len } => (files.length(path).await?, Some(*len), *len),
-                Spot::Section { archive, len, .. } => {
+                Candidate::File { path, len } => (files.length(path).await?, Some(*len), *len),
+                Candidate::Section { archive, len, .. } => {
                     (files.length(archive).await?, length_of(&self.place.index, archive), *len)
                 }
             };
@@ -153,7 +153,7 @@ impl FoundBackend {
             }
             if found.is_some() {
                 // Somebody wrote it anew: it is looked at again, and nothing is said before.
-                self.place.index.forget([WHOLE]);
+                self.place.index.forget([SCAN_COMPLETE]);
             }
         }
         self.absent().await
@@ -163,7 +163,7 @@ impl FoundBackend {
     async fn ended(&self) -> Result<bool, BackendError> {
         let mut phase = self.place.phase.subscribe();
         let ended = phase.wait_for(|phase| *phase == Phase::Idle);
-        if tokio::time::timeout(PATIENCE, ended).await.is_err() {
+        if tokio::time::timeout(SCAN_WAIT, ended).await.is_err() {
             return Ok(false);
         }
         self.place.failure().map_or(Ok(true), Err)
@@ -171,7 +171,7 @@ impl FoundBackend {
 }
 
 #[async_trait]
-impl Backend for FoundBackend {
+impl Backend for AsIsBackend {
     fn kind(&self) -> &'static str {
         self.place.files.kind()
     }
@@ -190,7 +190,7 @@ impl Backend for FoundBackend {
             durable: true,
             read_only: true,
             failure_domain: self.options.domain_or(&self.place.files.domain()),
-            parallel_puts: AT_ONCE,
+            parallel_puts: CONCURRENCY,
         }
     }
 
@@ -200,10 +200,10 @@ impl Backend for FoundBackend {
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         let files = &self.place.files;
-        for spot in self.spots(cid)? {
+        for spot in self.candidates(cid)? {
             let (path, start, len) = match &spot {
-                Spot::File { path, len } => (path, 0, *len),
-                Spot::Section { archive, offset, len } => (archive, *offset, *len),
+                Candidate::File { path, len } => (path, 0, *len),
+                Candidate::Section { archive, offset, len } => (archive, *offset, *len),
             };
             let range = check::range(cid, range.clone(), len)?;
             let range = start + range.start..start + range.end;
@@ -222,8 +222,8 @@ impl Backend for FoundBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        let asked: Vec<_> = cids.iter().map(|id| self.look_for(id)).collect();
-        iter(asked).buffered(AT_ONCE).try_collect().await
+        let asked: Vec<_> = cids.iter().map(|id| self.presence_of(id)).collect();
+        iter(asked).buffered(CONCURRENCY).try_collect().await
     }
 
     async fn delete(&self, _cid: &Cid) -> Result<(), BackendError> {
@@ -234,11 +234,11 @@ impl Backend for FoundBackend {
     /// until that ended.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         if from.is_none() {
-            Survey::refresh(&self.place);
+            Scan::refresh(&self.place);
         }
-        let from = from.filter(|from| *from != LOOKING);
+        let from = from.filter(|from| *from != SCANNING_CURSOR);
         if from.is_none() && !self.ended().await? {
-            return Ok(ListPage { blocks: Vec::new(), next: Some(LOOKING.to_owned()) });
+            return Ok(ListPage { blocks: Vec::new(), next: Some(SCANNING_CURSOR.to_owned()) });
         }
         let refuse = |text: &str| {
             let message = format!("`{}` is not where a page ends", text.escape_debug());

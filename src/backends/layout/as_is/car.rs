@@ -11,8 +11,8 @@ use crate::types::{Block, Cid};
 /// Length and CID of a section; identity digests have up to 128 bytes.
 const HEAD: u64 = 10 + 160;
 /// What is read at a time: from a head alone to a stretch of small sections.
-const LEAST: u64 = 4 << 10;
-const MOST: u64 = 2 << 20;
+const READ_MIN: u64 = 4 << 10;
+const READ_MAX: u64 = 2 << 20;
 /// A header with more is none (go-car's limit).
 const HEADER_MAX: u64 = 33 << 20;
 
@@ -38,8 +38,8 @@ impl Window<'_> {
         let wanted = (at + HEAD).min(self.len);
         if at < self.start || wanted > end {
             // Sections that follow each other closely come together.
-            let is_near = at <= end + LEAST;
-            self.step = if is_near { (self.step * 2).min(MOST) } else { LEAST };
+            let is_near = at <= end + READ_MIN;
+            self.step = if is_near { (self.step * 2).min(READ_MAX) } else { READ_MIN };
             let range = at..(at + self.step).min(self.len);
             self.bytes = self.files.read(self.path, range).await?.unwrap_or_default();
             self.start = at;
@@ -54,11 +54,11 @@ async fn bounds(
     files: &dyn Files,
     (path, len): (&str, u64),
 ) -> Result<Result<(u64, u64), String>, BackendError> {
-    let (mut head, mut wanted) = (Vec::new(), LEAST);
+    let (mut head, mut wanted) = (Vec::new(), READ_MIN);
     loop {
         while (head.len() as u64) < wanted.min(len) {
             let from = head.len() as u64;
-            let part = files.read(path, from..wanted.min(len).min(from + MOST)).await?;
+            let part = files.read(path, from..wanted.min(len).min(from + READ_MAX)).await?;
             match part {
                 Some(part) if !part.is_empty() => head.extend_from_slice(&part),
                 _ => return Ok(Err("it is gone".into())),
@@ -92,7 +92,7 @@ pub(super) async fn sections(
         Ok(bounds) => bounds,
         Err(damage) => return Ok(Some(damage)),
     };
-    let mut window = Window { files, path, len, start: 0, bytes: Bytes::new(), step: LEAST };
+    let mut window = Window { files, path, len, start: 0, bytes: Bytes::new(), step: READ_MIN };
     while at < end {
         let head = window.at(at).await?;
         let damage = |what: &str| Ok(Some(format!("at byte {at}: {what}")));

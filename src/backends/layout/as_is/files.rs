@@ -8,12 +8,13 @@ use bytes::Bytes;
 use crate::backends::error::BackendError;
 
 /// Takes a file: its path below the place, and its length in bytes.
-pub(crate) type Each<'e> = &'e mut (dyn FnMut(String, u64) -> Result<(), BackendError> + Send);
+pub(crate) type FileVisitor<'e> =
+    &'e mut (dyn FnMut(String, u64) -> Result<(), BackendError> + Send);
 
 /// Files somewhere, read only.
 #[async_trait]
 pub(crate) trait Files: Send + Sync + 'static {
-    /// As [`Backend::kind`] of a place of ours there.
+    /// As [`Backend::kind`](crate::backends::Backend::kind) of a place of ours there.
     fn kind(&self) -> &'static str;
 
     /// Where they are, without secrets.
@@ -23,7 +24,7 @@ pub(crate) trait Files: Send + Sync + 'static {
     fn domain(&self) -> String;
 
     /// Each file at any depth, in any order.
-    async fn list(&self, each: Each<'_>) -> Result<(), BackendError>;
+    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError>;
 
     /// `None` when there is no such file.
     async fn length(&self, path: &str) -> Result<Option<u64>, BackendError>;

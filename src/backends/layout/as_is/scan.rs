@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ::cid::multibase::{self, Base};
 use ::cid::multihash::Multihash;
 
-use super::backend::{Phase, Place, local};
+use super::backend::{Location, Phase, local};
 use super::car;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::blocks::{BY_CID, block_paths};
@@ -25,7 +25,7 @@ use crate::backends::layout::pack::{Index, is_pack, label};
 use crate::types::{Block, Cid, cid};
 
 /// Known when a survey ended.
-pub(super) const WHOLE: &str = "*";
+pub(super) const SCAN_COMPLETE: &str = "*";
 /// Rows of a pack.
 const ROWS: usize = 32_768;
 /// Sections of one part of an archive begin within so many bytes: offsets have 32 bits.
@@ -84,7 +84,7 @@ fn named(path: &str) -> Option<(usize, Cid)> {
 
 /// Blocks by the names of their files, as they come.
 struct Groups<'p> {
-    place: &'p Place,
+    place: &'p Location,
     /// Sets those of this survey apart.
     when: u128,
     number: usize,
@@ -108,7 +108,7 @@ impl Groups<'_> {
     }
 }
 
-impl Place {
+impl Location {
     fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<(), BackendError> {
         let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };
         self.index.add(name, bytes, &label).map_err(|error| local(&error))
@@ -116,21 +116,21 @@ impl Place {
 }
 
 /// A survey that is under way.
-pub(super) struct Survey;
+pub(super) struct Scan;
 
-impl Survey {
+impl Scan {
     /// Starts a survey unless one is running. It is cancelled when the backend is dropped.
-    pub fn start(place: &Arc<Place>) {
+    pub fn start(place: &Arc<Location>) {
         Self::request(place, Phase::UnderWay);
     }
 
     /// Ensures that a survey starts after this call. A running one may have listed the files
     /// already, so it is followed by another.
-    pub fn refresh(place: &Arc<Place>) {
+    pub fn refresh(place: &Arc<Location>) {
         Self::request(place, Phase::Outdated);
     }
 
-    fn request(place: &Arc<Place>, if_running: Phase) {
+    fn request(place: &Arc<Location>, if_running: Phase) {
         let begins = |phase: &mut Phase| {
             let idle = *phase == Phase::Idle;
             *phase = match *phase {
@@ -145,7 +145,7 @@ impl Survey {
         }
     }
 
-    fn spawn(place: &Arc<Place>) {
+    fn spawn(place: &Arc<Location>) {
         let weak = Arc::downgrade(place);
         tokio::spawn(async move {
             let Some(place) = weak.upgrade() else { return };
@@ -156,7 +156,7 @@ impl Survey {
                 }
             };
             let result = tokio::select! {
-                result = survey(&place) => result,
+                result = scan(&place) => result,
                 () = closed => return,
             };
             if let Err(error) = result {
@@ -176,7 +176,7 @@ impl Survey {
     }
 }
 
-async fn survey(place: &Place) -> Result<(), BackendError> {
+async fn scan(place: &Location) -> Result<(), BackendError> {
     *place.failed.lock() = None;
     let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
     let mut groups = Groups { place, when, number: 0, forms: Vec::new() };
@@ -211,15 +211,15 @@ async fn survey(place: &Place) -> Result<(), BackendError> {
     forget_old(place, &archives, when);
     for (path, len) in archives {
         if length_of(&place.index, &path) != Some(len) {
-            look_into(place, &path, len).await?;
+            scan_archive(place, &path, len).await?;
         }
     }
-    place.add(WHOLE, 0, Vec::new())?;
+    place.add(SCAN_COMPLETE, 0, Vec::new())?;
     place.index.keep().map_err(|error| local(&error))
 }
 
 /// What earlier surveys found and this one did not, or found otherwise.
-fn forget_old(place: &Place, archives: &[(String, u64)], when: u128) {
+fn forget_old(place: &Location, archives: &[(String, u64)], when: u128) {
     let there: HashMap<&str, u64> =
         archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
     let stays = |path: &str| {
@@ -239,7 +239,7 @@ fn forget_old(place: &Place, archives: &[(String, u64)], when: u128) {
 }
 
 /// Finds the sections of an archive.
-async fn look_into(place: &Place, path: &str, len: u64) -> Result<(), BackendError> {
+async fn scan_archive(place: &Location, path: &str, len: u64) -> Result<(), BackendError> {
     let (mut base, mut rows) = (0, Vec::new());
     let mut each = |id: Cid, offset: u64, len: u32| {
         if !Index::takes(&id) {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::watch;
 
-use super::backend::FoundBackend;
-use super::files::{Each, Files};
+use super::backend::AsIsBackend;
+use super::files::{FileVisitor, Files};
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::settings::PlaceOptions;
@@ -184,7 +184,7 @@ impl Files for HeldListing {
         "held".to_owned()
     }
 
-    async fn list(&self, each: Each<'_>) -> Result<(), BackendError> {
+    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
         let files = self.files.borrow().clone();
         self.listings.send_modify(|count| *count += 1);
         self.release.acquire().await.unwrap().forget();
@@ -213,7 +213,7 @@ async fn listing_ignores_a_survey_that_started_earlier() {
         listings: watch::Sender::new(0),
         release: tokio::sync::Semaphore::new(0),
     });
-    let backend = FoundBackend::new(files.clone(), PlaceOptions::default(), None).unwrap();
+    let backend = AsIsBackend::new(files.clone(), PlaceOptions::default(), None).unwrap();
     assert_eq!(backend.presence(&[old.cid]).await.unwrap(), [Presence::Unknown]);
     files.listings.subscribe().wait_for(|count| *count == 1).await.unwrap();
     files.files.send_replace(vec![path(&new)]);

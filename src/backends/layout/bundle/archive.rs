@@ -46,7 +46,7 @@ fn broken(why: impl std::fmt::Display) -> BackendError {
 }
 
 /// What marks the bundles of a folder.
-pub(super) fn place_of(folder: &str) -> Uuid {
+pub(super) fn folder_id(folder: &str) -> Uuid {
     let hash = cid::sha256(format!("cairn bundles {folder}").as_bytes());
     let mut id = [0; 16];
     id.copy_from_slice(&hash[..16]);
@@ -166,7 +166,7 @@ mod tests {
             Block { cid: cid::of_dag_pb(&node), data: node.clone() },
             Block { cid: cid::v0(&cid::sha256(&node)), data: node.clone() },
         ];
-        let bundle = Bundle::of(place_of("f"), 0, &blocks).unwrap();
+        let bundle = Bundle::of(folder_id("f"), 0, &blocks).unwrap();
         let bytes: Vec<u8> = bundle.archive().unwrap().iter().flat_map(|p| p.to_vec()).collect();
         let mut reader = iroh_car::CarReader::new(&bytes[..]).await.unwrap();
         assert_eq!(reader.header().roots(), [bundle.root]);
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(found.len(), 5);
         assert!(blocks.iter().all(|block| found[&block.cid.to_string()] == block.data));
         let (place, _, rows) = label::parse(&found[LABEL], 2).unwrap();
-        assert_eq!(place, place_of("f"));
+        assert_eq!(place, folder_id("f"));
         let listed: Vec<(Cid, usize)> = rows.iter().map(|row| (row.0, row.1 as usize)).collect();
         let wanted: Vec<(Cid, usize)> = blocks.iter().map(|b| (b.cid, b.data.len())).collect();
         assert_eq!(listed, wanted);
@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn the_same_blocks_are_the_same_bundle_unless_it_has_a_number() {
         let blocks = [block(1, 10), block(2, 10)];
-        let of = |folder, number| Bundle::of(place_of(folder), number, &blocks).unwrap().root;
+        let of = |folder, number| Bundle::of(folder_id(folder), number, &blocks).unwrap().root;
         assert_eq!(of("f", 0), of("f", 0));
         assert!(of("f", 0) != of("f", 1) && of("f", 0) != of("g", 0));
         // What lies at accounts is looked for by this.
@@ -201,11 +201,11 @@ mod tests {
             of("f", 0).to_string(),
             "bafybeihz4ltbtsmlviyjltgfth6ts3lvihjvot4tlakah6v7pualvoa6y4"
         );
-        assert!(Bundle::of(place_of("f"), 0, &[]).is_err());
+        assert!(Bundle::of(folder_id("f"), 0, &[]).is_err());
         // All that may be in one fits into one node.
         let most: Vec<Block> =
             (0..BLOCKS_MAX).map(|n| Block::raw(n.to_le_bytes().to_vec().into())).collect();
-        assert!(Bundle::of(place_of("f"), 0, &most).is_ok());
+        assert!(Bundle::of(folder_id("f"), 0, &most).is_ok());
     }
 
     #[test]

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, RwLock};
 use uuid::Uuid;
 
-use self::archive::{parts, place_of};
+use self::archive::{folder_id, parts};
 use super::pack::{
     Index,
     label::{self, Label, Row},
@@ -32,16 +32,16 @@ use super::pack::{
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::admission::Turns;
-use crate::backends::ipfs::listing::Named;
+use crate::backends::ipfs::admission::PutLocks;
+use crate::backends::ipfs::listing::NameStore;
 use crate::backends::ipfs::names;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
 
 /// Requests at the same time.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 /// How often a change is tried that others come before.
-const TRIES: u32 = 8;
+const ATTEMPTS_MAX: u32 = 8;
 /// Bundles of one folder: some 500,000,000 blocks.
 const BUNDLES_MAX: usize = 1_000_000;
 
@@ -64,7 +64,7 @@ pub(crate) struct EntryPage {
 
 /// Who keeps bundles. Names are its own.
 #[async_trait]
-pub(crate) trait Account: Named {
+pub(crate) trait Account: NameStore {
     /// As [`Backend::kind`].
     fn kind(&self) -> &'static str;
     /// For people, without secrets.
@@ -75,7 +75,7 @@ pub(crate) trait Account: Named {
     fn capabilities(&self) -> Capabilities;
     async fn page(&self, from: Option<&str>) -> Result<EntryPage, BackendError>;
     /// It as it is now; `None` when it is not there.
-    async fn look(&self, entry: &Entry) -> Result<Option<Entry>, BackendError>;
+    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError>;
     /// Stores it, and waits until it is served; one that is there is found.
     async fn store(&self, bundle: &Bundle) -> Result<Entry, BackendError>;
     /// Writes down what is dead in it.
@@ -96,7 +96,7 @@ pub(crate) struct BundleBackend<A> {
     entries: Mutex<HashMap<String, Entry>>,
     opened: OnceCell<()>,
     refreshing: AsyncMutex<()>,
-    turns: Turns,
+    put_locks: PutLocks,
     /// Who takes blocks away is alone: what is found there meanwhile would be gone.
     changes: RwLock<()>,
 }
@@ -115,7 +115,7 @@ impl<A: Account> BundleBackend<A> {
     /// # Errors
     /// `Other` when there is no room for an index.
     pub fn new(account: A, dir: Option<&Path>) -> Result<Self, BackendError> {
-        let place = place_of(account.folder());
+        let place = folder_id(account.folder());
         let index = Index::open(dir, place).map_err(|error| local(&error))?;
         Ok(Self {
             account,
@@ -124,7 +124,7 @@ impl<A: Account> BundleBackend<A> {
             entries: Mutex::default(),
             opened: OnceCell::new(),
             refreshing: AsyncMutex::default(),
-            turns: Turns::default(),
+            put_locks: PutLocks::default(),
             changes: RwLock::default(),
         })
     }
@@ -134,7 +134,7 @@ impl<A: Account> BundleBackend<A> {
         BackendError::new(ErrorKind::Other, message)
     }
 
-    fn lacks(&self, id: &Cid) -> BackendError {
+    fn not_found(&self, id: &Cid) -> BackendError {
         let message = format!("{} has no block {id}", self.account.at());
         BackendError::new(ErrorKind::NotFound, message)
     }
@@ -168,8 +168,8 @@ impl<A: Account> BundleBackend<A> {
             }
             let ends = !all && count > 0 && new.is_empty();
             known.iter().for_each(|entry| self.learn(entry));
-            let takes: Vec<_> = new.iter().map(|entry| self.take_in(entry)).collect();
-            iter(takes).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+            let takes: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
+            iter(takes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             match page.next {
                 Some(next) if !ends && from.as_ref() != Some(&next) => from = Some(next),
                 _ => break,
@@ -181,7 +181,7 @@ impl<A: Account> BundleBackend<A> {
                 // A listing may be late, or skip what moves while it is read.
                 let entry = self.entries.lock().get(&key).cloned();
                 if let Some(entry) = entry
-                    && self.account.look(&entry).await?.is_some()
+                    && self.account.fetch_entry(&entry).await?.is_some()
                 {
                     continue;
                 }
@@ -197,7 +197,7 @@ impl<A: Account> BundleBackend<A> {
     /// What the account says of one whose blocks are known.
     fn learn(&self, entry: &Entry) {
         let key = entry.root.to_string();
-        self.index.bury(&key, entry.dead.0.iter().copied());
+        self.index.add_dead(&key, entry.dead.0.iter().copied());
         self.entries.lock().insert(key, entry.clone());
     }
 
@@ -232,7 +232,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(Some(rows.into_iter().map(|(id, len, _)| (id, len.into())).collect()))
     }
 
-    async fn take_in(&self, entry: &Entry) -> Result<(), BackendError> {
+    async fn load_bundle(&self, entry: &Entry) -> Result<(), BackendError> {
         if self.index.is_known(&entry.root.to_string()) {
             self.learn(entry);
             return Ok(());
@@ -259,7 +259,7 @@ impl<A: Account> BundleBackend<A> {
     async fn there(&self, keys: BTreeSet<String>) -> Result<bool, BackendError> {
         let looks = keys.into_iter().map(|key| async move {
             let now = match self.entry(&key) {
-                Some(entry) => self.account.look(&entry).await?,
+                Some(entry) => self.account.fetch_entry(&entry).await?,
                 None => None,
             };
             match &now {
@@ -268,13 +268,13 @@ impl<A: Account> BundleBackend<A> {
             }
             Ok::<_, BackendError>(now.is_some())
         });
-        let found: Vec<bool> = iter(looks).buffered(AT_ONCE).try_collect().await?;
+        let found: Vec<bool> = iter(looks).buffered(CONCURRENCY).try_collect().await?;
         Ok(found.into_iter().all(|is_there| is_there))
     }
 
     /// The lengths of those that live, their bundles asked for.
     async fn find(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>, BackendError> {
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let mut keys = BTreeSet::new();
             for id in cids {
                 keys.extend(self.at(id)?.map(|(key, _)| key));
@@ -296,7 +296,7 @@ impl<A: Account> BundleBackend<A> {
     async fn commit(&self, blocks: &[Block]) -> Result<(), BackendError> {
         let rows: Vec<(Cid, u64)> =
             blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
-        for number in 0..TRIES {
+        for number in 0..ATTEMPTS_MAX {
             let bundle = Bundle::of(self.place, number, blocks)?;
             let entry = self.account.store(&bundle).await?;
             self.add(&entry, &rows)?;
@@ -334,10 +334,10 @@ impl<A: Account> BundleBackend<A> {
 
     async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let mut asked_all = false;
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let Some((key, len)) = self.at(id)? else {
                 if asked_all {
-                    return Err(self.lacks(id));
+                    return Err(self.not_found(id));
                 }
                 // Another writer's bundle.
                 self.refresh(false).await?;
@@ -368,7 +368,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Takes blocks away; bundles of which nothing lives go.
-    async fn give_up(&self, cids: &[Cid]) -> Result<(), BackendError> {
+    async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let mut more: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for id in cids {
             for at in self.index.find_all(id).map_err(|error| local(&error))? {
@@ -380,7 +380,7 @@ impl<A: Account> BundleBackend<A> {
                 self.forget(&key);
                 return Ok(());
             };
-            let Some(mut entry) = self.account.look(&entry).await? else {
+            let Some(mut entry) = self.account.fetch_entry(&entry).await? else {
                 self.forget(&key);
                 return Ok(());
             };
@@ -394,7 +394,7 @@ impl<A: Account> BundleBackend<A> {
             }
             Ok::<(), BackendError>(())
         });
-        iter(changes).buffered(AT_ONCE).try_collect::<()>().await
+        iter(changes).buffered(CONCURRENCY).try_collect::<()>().await
     }
 
     /// Writes what lives in a bundle anew, of which half is dead. Whether there are more.
@@ -410,7 +410,7 @@ impl<A: Account> BundleBackend<A> {
         let Some(entry) = entry else { return Ok(false) };
         let _alone = self.changes.write().await;
         let key = entry.root.to_string();
-        let Some(entry) = self.account.look(&entry).await? else {
+        let Some(entry) = self.account.fetch_entry(&entry).await? else {
             self.forget(&key);
             return Ok(more);
         };
@@ -421,14 +421,14 @@ impl<A: Account> BundleBackend<A> {
         let (entry, this) = (&entry, self);
         let reads = living.into_iter().map(|id| async move {
             let data = this.account.read(&entry.root, &id.to_string()).await?;
-            let block = Block { cid: id, data: data.ok_or_else(|| this.lacks(&id))? };
+            let block = Block { cid: id, data: data.ok_or_else(|| this.not_found(&id))? };
             if block.is_intact() {
                 Ok(block)
             } else {
                 Err(corrupt(format!("block {id} from {} is not it", self.account.at())))
             }
         });
-        let blocks: Vec<Block> = iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for part in parts(blocks) {
             self.commit(&part).await?;
         }
@@ -464,7 +464,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         self.ready().await?;
-        let _alone = self.turns.alone_with(blocks).await;
+        let _alone = self.put_locks.lock_blocks(blocks).await;
         let _stays = self.changes.read().await;
         self.put_all(blocks).await
     }
@@ -496,7 +496,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.ready().await?;
         let _alone = self.changes.write().await;
         self.refresh(false).await?;
-        self.give_up(cids).await
+        self.mark_dead(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {

@@ -48,7 +48,7 @@ impl Memory {
 }
 
 #[async_trait]
-impl Named for Memory {
+impl NameStore for Memory {
     fn holders(&self) -> &Holders {
         &self.holders
     }
@@ -108,7 +108,7 @@ impl Account for Memory {
         Ok(EntryPage { entries, next })
     }
 
-    async fn look(&self, entry: &Entry) -> Result<Option<Entry>, BackendError> {
+    async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError> {
         let kept = self.kept.lock();
         Ok(kept.bundles.iter().find(|(e, _)| e.handle == entry.handle).map(|(e, _)| e.clone()))
     }

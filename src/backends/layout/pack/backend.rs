@@ -13,14 +13,14 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
 use uuid::Uuid;
 
 use super::commit::Waiting;
-use super::format::Form;
+use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, LISTS_MAX, Positions, dead_name, decode_dead, encode_dead};
-use super::index::{At, Index};
+use super::index::{BlockLocation, Index};
 use super::label::{BLOCKS_MAX, Label, NEWER, Read, Sealed};
-use super::limits::{Limits, TURNS};
+use super::limits::{Limits, UPLOADS_MAX};
 use super::name::{before, is_pack};
-use super::readahead::Pieces;
-use super::store::{HeadNow, Shelf, Tag};
+use super::readahead::Readahead;
+use super::store::{HeadState, PackStore, Tag};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
@@ -28,10 +28,10 @@ use crate::backends::leaves::Leaves;
 use crate::types::{Block, Cid, cid};
 
 /// Requests for labels and lengths at a time.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// How often a change is tried that others come before.
-pub(super) const TRIES: usize = 16;
+pub(super) const ATTEMPTS_MAX: usize = 16;
 
 /// For messages.
 pub(super) const HEAD: &str = "head";
@@ -43,7 +43,7 @@ const IN_BLOCKS: char = 'b';
 
 /// The head that the index was last told of.
 #[derive(Clone)]
-pub(super) struct Known {
+pub(super) struct CachedHead {
     pub(super) head: Head,
     pub(super) tag: Option<Tag>,
     pub(super) dead: Positions,
@@ -53,13 +53,13 @@ pub(super) struct Known {
 pub(crate) struct PackBackend {
     pub(super) kind: &'static str,
     pub(super) inner: Arc<dyn Backend>,
-    pub(super) shelf: Arc<dyn Shelf>,
+    pub(super) pack_store: Arc<dyn PackStore>,
     pub(super) id: Uuid,
     pub(super) index: Index,
     pub(super) limits: Limits,
     /// What was read lately, and a little more.
-    pub(super) pieces: Pieces,
-    pub(super) known: AsyncMutex<Option<Known>>,
+    pub(super) pieces: Readahead,
+    pub(super) known: AsyncMutex<Option<CachedHead>>,
     pub(super) opened: OnceCell<()>,
     pub(super) waiting: Mutex<Vec<Waiting>>,
     pub(super) turns: Semaphore,
@@ -72,7 +72,7 @@ impl PackBackend {
     /// `Other` when there is no room for an index.
     pub fn new(
         kind: &'static str,
-        (inner, shelf): (Arc<dyn Backend>, Arc<dyn Shelf>),
+        (inner, pack_store): (Arc<dyn Backend>, Arc<dyn PackStore>),
         id: Uuid,
         limits: Limits,
         dir: Option<&Path>,
@@ -81,20 +81,20 @@ impl PackBackend {
         Ok(Self {
             kind,
             inner,
-            shelf,
+            pack_store,
             id,
             index,
             limits,
-            pieces: Pieces::default(),
+            pieces: Readahead::default(),
             known: AsyncMutex::new(None),
             opened: OnceCell::new(),
             waiting: Mutex::default(),
-            turns: Semaphore::new(TURNS),
+            turns: Semaphore::new(UPLOADS_MAX),
         })
     }
 
     fn corrupt(&self, what: &str, why: &str) -> BackendError {
-        let message = format!("{what} in {} is damaged: {why}", self.shelf.location());
+        let message = format!("{what} in {} is damaged: {why}", self.pack_store.location());
         BackendError::new(ErrorKind::Corrupt, message)
     }
 
@@ -103,7 +103,7 @@ impl PackBackend {
         let message = format!(
             "{what} in {} is damaged: {why}; it is read again, and if it stays so, bring it back \
              from a copy of the place (docs: backends, `packs/head`)",
-            self.shelf.location()
+            self.pack_store.location()
         );
         BackendError::new(ErrorKind::Unavailable, message)
     }
@@ -111,7 +111,7 @@ impl PackBackend {
     pub(super) fn contended(&self) -> BackendError {
         let message = format!(
             "others change what is dead in {} all the time: it is tried again",
-            self.shelf.location()
+            self.pack_store.location()
         );
         BackendError::new(ErrorKind::Other, message)
     }
@@ -126,7 +126,7 @@ impl PackBackend {
             if new && self.limits.block.is_some() && !self.capabilities().read_only {
                 let head = encode(&Head::new())?;
                 // Was another one first, it is read when it is asked for.
-                self.shelf.swap(None, head).await?;
+                self.pack_store.swap(None, head).await?;
             }
             Ok(())
         };
@@ -134,27 +134,27 @@ impl PackBackend {
     }
 
     /// The head as it is now; the index is told what it says.
-    pub(super) async fn look_at_head(&self) -> Result<Known, BackendError> {
+    pub(super) async fn refresh_head(&self) -> Result<CachedHead, BackendError> {
         let mut known = self.known.lock().await;
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let before = known.as_ref().and_then(|known| known.tag.as_ref());
-            let (head, tag) = match self.shelf.head(before).await? {
-                HeadNow::None => (Head::new(), None),
-                HeadNow::Same => match known.as_ref() {
+            let (head, tag) = match self.pack_store.head(before).await? {
+                HeadState::None => (Head::new(), None),
+                HeadState::Same => match known.as_ref() {
                     Some(known) => return Ok(known.clone()),
                     None => continue,
                 },
-                HeadNow::Is(bytes, _) if bytes.len() > HEAD_MAX => {
+                HeadState::Is(bytes, _) if bytes.len() > HEAD_MAX => {
                     return Err(self.damaged(HEAD, "it is too long"));
                 }
-                HeadNow::Is(bytes, tag) => {
+                HeadState::Is(bytes, tag) => {
                     let head = Head::decode(&bytes);
                     (head.map_err(|why| self.damaged(HEAD, &why))?, Some(tag))
                 }
             };
             let Some(dead) = self.read_dead(&head).await? else { continue };
             let retired = head.retired.keys().cloned().collect();
-            let now = known.insert(Known { head, tag, dead });
+            let now = known.insert(CachedHead { head, tag, dead });
             self.index.set_dead(&now.dead, retired);
             return Ok(now.clone());
         }
@@ -164,8 +164,9 @@ impl PackBackend {
     /// All that the lists of a head say; `None` when one is gone: there is another head.
     async fn read_dead(&self, head: &Head) -> Result<Option<Positions>, BackendError> {
         let mut dead = Positions::new();
-        let reads: Vec<_> = head.dead.iter().map(|name| self.shelf.read(name, None)).collect();
-        let lists: Vec<Option<Bytes>> = stream::iter(reads).buffered(AT_ONCE).try_collect().await?;
+        let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
+        let lists: Vec<Option<Bytes>> =
+            stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for (name, list) in head.dead.iter().zip(lists) {
             let Some(list) = list else { return Ok(None) };
             decode_dead(name, &list, BLOCKS_MAX as u32, &mut dead)
@@ -177,21 +178,21 @@ impl PackBackend {
     /// Asks what is there: all of it, or what came since. The head is read first: what it
     /// gives up was written anew before.
     pub(super) async fn refresh(&self, all: bool) -> Result<(), BackendError> {
-        self.look_at_head().await?;
+        self.refresh_head().await?;
         let newest = if all { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
         let mut seen = BTreeSet::new();
         loop {
-            let page = self.shelf.list(&after, self.shelf.page()).await?;
+            let page = self.pack_store.list(&after, self.pack_store.page()).await?;
             let Some((last, _)) = page.last() else { break };
             after.clone_from(last);
-            let ended = page.len() < self.shelf.page();
+            let ended = page.len() < self.pack_store.page();
             let new: Vec<_> = page
                 .iter()
                 .filter(|(name, _)| is_pack(name) && !self.index.is_known(name))
-                .map(|(name, len)| self.take_in(name, *len))
+                .map(|(name, len)| self.load_pack(name, *len))
                 .collect();
-            stream::iter(new).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+            stream::iter(new).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             seen.extend(page.into_iter().map(|(name, _)| name));
             if ended {
                 break;
@@ -205,18 +206,18 @@ impl PackBackend {
                 tracing::warn!(%error, "an index of packs is not kept");
             }
         }
-        self.shelf.hold(self.index.bytes());
+        self.pack_store.hold(self.index.bytes());
         Ok(())
     }
 
     /// Learns what is in a pack from its label; where that is damaged, from its blocks, as
     /// far as they can be found.
-    async fn take_in(&self, name: &str, len: u64) -> Result<(), BackendError> {
-        let form = Form::of(name);
-        let mut wanted = form.usual().min(len);
+    async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
+        let form = PackFormat::of(name);
+        let mut wanted = form.label_read_len().min(len);
         let mut why = "it is cut off".to_owned();
         for _ in 0..3 {
-            let part = self.shelf.read(name, Some(form.part(wanted, len))).await?;
+            let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
             let Some(part) = part else { return Ok(()) };
             match form.read_label(&part, len) {
                 Ok(Read::Whole(mut label)) => {
@@ -237,7 +238,7 @@ impl PackBackend {
             }
         }
         let newer = why.ends_with(NEWER);
-        let whole = if newer { None } else { self.shelf.read(name, None).await? };
+        let whole = if newer { None } else { self.pack_store.read(name, None).await? };
         let found = whole.map(|bytes| form.scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
@@ -260,10 +261,10 @@ impl PackBackend {
     ) -> Result<BTreeSet<String>, BackendError> {
         let asked: Vec<_> = packs
             .into_iter()
-            .map(|name| async move { Ok((self.shelf.length(&name).await?, name)) })
+            .map(|name| async move { Ok((self.pack_store.length(&name).await?, name)) })
             .collect();
         let found: Vec<(Option<u64>, String)> = stream::iter(asked)
-            .buffered(AT_ONCE)
+            .buffered(CONCURRENCY)
             .try_collect::<Vec<_>>()
             .await
             .map_err(|error: BackendError| error)?;
@@ -275,11 +276,11 @@ impl PackBackend {
     }
 
     /// Where each lives now, its pack asked for.
-    async fn look(&self, cids: &[Cid]) -> Result<Vec<Option<At>>, BackendError> {
-        for _ in 0..TRIES {
+    async fn locate(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>, BackendError> {
+        for _ in 0..ATTEMPTS_MAX {
             if self.found(cids)?.iter().any(Option::is_some) {
                 // Another volume may have given them up meanwhile.
-                self.look_at_head().await?;
+                self.refresh_head().await?;
             }
             let found = self.found(cids)?;
             let packs: BTreeSet<String> =
@@ -294,7 +295,7 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    pub(super) fn found(&self, cids: &[Cid]) -> Result<Vec<Option<At>>, BackendError> {
+    pub(super) fn found(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>, BackendError> {
         cids.iter().map(|id| self.index.find(id).map_err(|error| local(&error))).collect()
     }
 
@@ -306,7 +307,7 @@ impl PackBackend {
         }
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         // What is new is sent without a question.
-        let there = self.look(&cids).await?;
+        let there = self.locate(&cids).await?;
         let mut seen = HashSet::new();
         let due: Vec<Block> = blocks
             .iter()
@@ -332,12 +333,12 @@ impl PackBackend {
         if let Err(error) = self.index.add(name, sealed.bytes.len() as u64, &sealed.label) {
             tracing::warn!(%error, pack = name, "a pack is not in the index");
         }
-        self.shelf.hold(self.index.bytes());
+        self.pack_store.hold(self.index.bytes());
     }
 
     pub(super) fn forget<'n>(&self, packs: impl IntoIterator<Item = &'n str>) {
         self.index.forget(packs);
-        self.shelf.hold(self.index.bytes());
+        self.pack_store.hold(self.index.bytes());
     }
 
     async fn get_small(
@@ -345,7 +346,7 @@ impl PackBackend {
         id: &Cid,
         range: Option<&Range<u64>>,
     ) -> Result<Option<Bytes>, BackendError> {
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let Some(at) = self.index.find(id).map_err(|error| local(&error))? else {
                 return Ok(None);
             };
@@ -354,13 +355,13 @@ impl PackBackend {
             if part.is_empty() {
                 return Ok(Some(Bytes::new()));
             }
-            let form = Form::of(&at.pack);
+            let form = PackFormat::of(&at.pack);
             let mut within = form.range((at.offset, at.len), &part);
             // A store refuses what begins behind the end, as a part of a long range may.
             if let Some(len) = self.index.length(&at.pack).filter(|len| *len > within.start) {
                 within.end = within.end.min(len);
             }
-            let Some(read) = self.pieces.read(&*self.shelf, &at.pack, within).await? else {
+            let Some(read) = self.pieces.read(&*self.pack_store, &at.pack, within).await? else {
                 self.forget([at.pack.as_str()]);
                 self.refresh(false).await?;
                 continue;
@@ -372,9 +373,9 @@ impl PackBackend {
     }
 
     /// Gives up the living copies of blocks in packs.
-    async fn give_up(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        for _ in 0..TRIES {
-            let known = self.look_at_head().await?;
+    async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.refresh_head().await?;
             let mut more = Positions::new();
             for id in cids {
                 for at in self.index.find_all(id).map_err(|error| local(&error))? {
@@ -392,7 +393,7 @@ impl PackBackend {
     /// came before.
     pub(super) async fn change(
         &self,
-        Known { mut head, tag, mut dead }: Known,
+        CachedHead { mut head, tag, mut dead }: CachedHead,
         more: Positions,
         also: impl FnOnce(&mut Head),
     ) -> Result<bool, BackendError> {
@@ -411,7 +412,7 @@ impl PackBackend {
         if !list.is_empty() {
             let text = encode_dead(list);
             let name = dead_name(&text);
-            self.shelf.put(&name, text.into()).await?;
+            self.pack_store.put(&name, text.into()).await?;
             if !head.dead.contains(&name) {
                 head.dead.push(name);
             }
@@ -420,7 +421,7 @@ impl PackBackend {
         also(&mut head);
         let text = encode(&head)?;
         let mut known = self.known.lock().await;
-        if !self.shelf.swap(tag.as_ref(), text).await? {
+        if !self.pack_store.swap(tag.as_ref(), text).await? {
             return Ok(false);
         }
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
@@ -429,7 +430,7 @@ impl PackBackend {
         *known = None;
         drop(known);
         // Who reads the old head meanwhile reads the new one then.
-        if let Err(error) = self.shelf.delete(&replaced).await {
+        if let Err(error) = self.pack_store.delete(&replaced).await {
             tracing::debug!(%error, "old lists of dead blocks stay");
         }
         Ok(true)
@@ -528,9 +529,10 @@ impl Backend for PackBackend {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         self.ready().await?;
-        let of =
-            |at: Option<At>| at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()));
-        let mut found: Vec<Presence> = self.look(cids).await?.into_iter().map(of).collect();
+        let of = |at: Option<BlockLocation>| {
+            at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
+        };
+        let mut found: Vec<Presence> = self.locate(cids).await?.into_iter().map(of).collect();
         let absent = |found: &[Presence]| -> Vec<usize> {
             let absent = found.iter().enumerate().filter(|(_, one)| **one == Presence::Absent);
             absent.map(|(n, _)| n).collect()
@@ -550,7 +552,7 @@ impl Backend for PackBackend {
         // Another writer's packs.
         self.refresh(false).await?;
         let asked: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
-        for (n, at) in others.iter().zip(self.look(&asked).await?) {
+        for (n, at) in others.iter().zip(self.locate(&asked).await?) {
             found[*n] = of(at);
         }
         Ok(found)
@@ -564,7 +566,7 @@ impl Backend for PackBackend {
         self.inner.delete_many(cids).await?;
         self.ready().await?;
         self.refresh(false).await?;
-        self.give_up(cids).await
+        self.mark_dead(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {

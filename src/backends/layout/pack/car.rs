@@ -8,7 +8,7 @@
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, Bad, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost};
 use crate::content::car::{
     V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len, varint_len, write_index,
 };
@@ -37,7 +37,7 @@ pub(super) fn seal(
     backend: Uuid,
     (id, created): (Uuid, i64),
     blocks: &[Block],
-) -> Result<Sealed, Bad> {
+) -> Result<Sealed, FormatError> {
     let said = |error: &dyn std::fmt::Display| error.to_string();
     let rows = blocks.iter().map(|block| {
         vec![Ipld::Bytes(block.cid.to_bytes()), Ipld::Integer(block.data.len() as i128)]
@@ -69,7 +69,7 @@ pub(super) fn seal(
 }
 
 /// A varint at the start of `bytes`, and its length.
-fn varint(bytes: &[u8]) -> Result<(u64, usize), Bad> {
+fn varint(bytes: &[u8]) -> Result<(u64, usize), FormatError> {
     let (value, rest) = unsigned_varint::decode::u64(bytes)
         .map_err(|error| format!("a length that does not decode: {error}"))?;
     Ok((value, bytes.len() - rest.len()))
@@ -79,7 +79,7 @@ fn varint(bytes: &[u8]) -> Result<(u64, usize), Bad> {
 ///
 /// # Errors
 /// With what is wrong about it.
-pub(super) fn read_label(head: &[u8]) -> Result<Read, Bad> {
+pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     let data_offset = V2_DATA_OFFSET as usize;
     // Pragma, header of the archive, and room for the length of the next one.
     if head.len() < data_offset + 10 {
@@ -180,7 +180,7 @@ mod tests {
 
     const NOW: i64 = 1_794_000_000;
 
-    fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed, Bad> {
+    fn seal(backend: Uuid, blocks: &[Block]) -> Result<Sealed, FormatError> {
         super::seal(backend, (Uuid::new_v4(), NOW), blocks)
     }
 

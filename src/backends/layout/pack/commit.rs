@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use tokio::sync::oneshot;
 
 use super::backend::PackBackend;
-use super::format::Form;
+use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Sealed};
 use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind};
@@ -125,8 +125,8 @@ impl PackBackend {
             return self.inner.put_many(blocks).await;
         }
         let (name, sealed) = self.seal(self.limits.form, blocks.to_vec()).await?;
-        self.shelf.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
-        self.shelf.put(&name, sealed.bytes.clone()).await?;
+        self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
+        self.pack_store.put(&name, sealed.bytes.clone()).await?;
         self.learn(&name, &sealed);
         Ok(())
     }
@@ -134,7 +134,7 @@ impl PackBackend {
     /// Makes a pack, on a thread for work: what is in it is hashed, and may be compressed.
     pub(super) async fn seal(
         &self,
-        form: Form,
+        form: PackFormat,
         blocks: Vec<Block>,
     ) -> Result<(String, Sealed), BackendError> {
         let id = self.id;

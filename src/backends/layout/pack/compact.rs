@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::backend::{Known, PackBackend, TRIES};
-use super::format::Form;
+use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend};
+use super::format::PackFormat;
 use super::head::Positions;
 use super::label::{BLOCKS_MAX, Label, Read, Sealed};
 use super::name::now;
@@ -19,12 +19,12 @@ use crate::backends::error::BackendError;
 use crate::types::Block;
 
 /// Readers have the old index for so long.
-const READERS_S: i64 = 3600;
+const READER_GRACE_S: i64 = 3600;
 /// Packs of less than this part of a full one are merged, when there are more than a few.
-const SMALL: u64 = 8;
+const SMALL_PACK_DIVISOR: u64 = 8;
 const FEW: usize = 16;
 /// So many at a time at most.
-const TOGETHER: usize = 64;
+const MERGE_MAX: usize = 64;
 
 /// A block that moves: from where, and to which position of which new pack.
 struct Moved {
@@ -46,7 +46,7 @@ impl Groups {
 
     fn add(&mut self, name: String, bytes: u64) {
         match self.all.last_mut() {
-            Some(group) if group.len() < TOGETHER && self.bytes + bytes <= self.target => {
+            Some(group) if group.len() < MERGE_MAX && self.bytes + bytes <= self.target => {
                 self.bytes += bytes;
                 group.push(name);
             }
@@ -81,17 +81,17 @@ impl PackBackend {
     /// Packs that the head gave up long ago go; those that a listing does not show leave
     /// the head.
     async fn delete_retired(&self) -> Result<u64, BackendError> {
-        let Known { head, .. } = self.look_at_head().await?;
-        let due = now().seconds - READERS_S;
+        let CachedHead { head, .. } = self.refresh_head().await?;
+        let due = now().seconds - READER_GRACE_S;
         let old: Vec<String> =
             head.retired.iter().filter(|(_, at)| **at <= due).map(|(n, _)| n.clone()).collect();
         if old.is_empty() {
             return Ok(0);
         }
-        self.shelf.delete(&old).await?;
+        self.pack_store.delete(&old).await?;
         self.forget(old.iter().map(String::as_str));
-        for _ in 0..TRIES {
-            let known = self.look_at_head().await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.refresh_head().await?;
             let leave = |head: &mut super::head::Head| {
                 old.iter().for_each(|name| {
                     head.retired.remove(name);
@@ -107,7 +107,7 @@ impl PackBackend {
     /// Packs that are repacked together: mostly dead ones, whose blocks fill a new pack,
     /// and small ones.
     async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
-        let Known { head, dead, .. } = self.look_at_head().await?;
+        let CachedHead { head, dead, .. } = self.refresh_head().await?;
         let target = self.limits.pack as u64;
         let (mut worn, mut small) = (Groups::new(target), Groups::new(target));
         for (name, bytes) in self.index.sizes() {
@@ -118,7 +118,7 @@ impl PackBackend {
             let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
             if gone * 2 > rows {
                 worn.add(name, bytes / rows.max(1) * rows.saturating_sub(gone));
-            } else if bytes < target / SMALL && rows * 2 < BLOCKS_MAX as u64 {
+            } else if bytes < target / SMALL_PACK_DIVISOR && rows * 2 < BLOCKS_MAX as u64 {
                 small.add(name, bytes);
             }
         }
@@ -133,8 +133,8 @@ impl PackBackend {
         name: &str,
         dead: Option<&BTreeSet<u32>>,
     ) -> Result<Option<Vec<Moved>>, BackendError> {
-        let Some(bytes) = self.shelf.read(name, None).await? else { return Ok(None) };
-        let form = Form::of(name);
+        let Some(bytes) = self.pack_store.read(name, None).await? else { return Ok(None) };
+        let form = PackFormat::of(name);
         let label: Label = match form.read_label(&bytes, bytes.len() as u64) {
             Ok(Read::Whole(label)) => label,
             _ => form.scan(self.id, &bytes),
@@ -164,7 +164,7 @@ impl PackBackend {
 
     /// Writes the living blocks of these packs into new ones, which take their place.
     async fn repack(&self, group: &[String]) -> Result<(u64, u64), BackendError> {
-        let Known { dead, .. } = self.look_at_head().await?;
+        let CachedHead { dead, .. } = self.refresh_head().await?;
         let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
         for name in group {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {
@@ -178,7 +178,7 @@ impl PackBackend {
         // Who makes no new ones leaves a place as it is.
         let form = match self.limits.block {
             Some(_) => self.limits.form,
-            None => Form::of(&old[0]),
+            None => PackFormat::of(&old[0]),
         };
         let (packs, places) = self.seal_all(form, moved).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
@@ -193,10 +193,10 @@ impl PackBackend {
         })
         .await?;
         for (name, sealed) in &packs {
-            self.shelf.put(name, sealed.bytes.clone()).await?;
+            self.pack_store.put(name, sealed.bytes.clone()).await?;
         }
-        for _ in 0..TRIES {
-            let known = self.look_at_head().await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.refresh_head().await?;
             if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
                 // Another one took them for what a crash left.
                 return Ok((0, 0));
@@ -228,7 +228,7 @@ impl PackBackend {
     #[expect(clippy::type_complexity, reason = "from and to, of each block")]
     async fn seal_all(
         &self,
-        form: Form,
+        form: PackFormat,
         moved: Vec<Moved>,
     ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>), BackendError> {
         let mut first: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
@@ -263,8 +263,8 @@ impl PackBackend {
 
     /// Changes the head, as often as others come before.
     async fn edit(&self, edit: impl Fn(&mut super::head::Head)) -> Result<(), BackendError> {
-        for _ in 0..TRIES {
-            let known = self.look_at_head().await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let known = self.refresh_head().await?;
             if self.change(known, Positions::new(), &edit).await? {
                 return Ok(());
             }

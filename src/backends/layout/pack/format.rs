@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::label::{Bad, Label, Read, Row, Sealed};
+use super::label::{FormatError, Label, Read, Row, Sealed};
 use super::parquet_page;
 use super::parquet_page::Page;
 use super::{car, parquet};
@@ -13,14 +13,14 @@ use crate::types::{Block, Cid, Timestamp, cid};
 
 /// A kind of file in which blocks share an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum PackFormat {
     /// `CARv2`, which says at its beginning what is in it.
     Car,
     /// Parquet, which says so at its end.
     Parquet,
 }
 
-impl Form {
+impl PackFormat {
     /// Its name, which is also the scheme of a directory of such archives, and how names of
     /// its packs end.
     pub fn name(self) -> &'static str {
@@ -49,7 +49,7 @@ impl Form {
         backend: Uuid,
         name: (Uuid, i64),
         blocks: &[Block],
-    ) -> Result<Sealed, Bad> {
+    ) -> Result<Sealed, FormatError> {
         match self {
             Self::Car => car::seal(backend, name, blocks),
             Self::Parquet => parquet::seal(backend, name, blocks),
@@ -65,12 +65,12 @@ impl Form {
         backend: Uuid,
         now: Timestamp,
         blocks: &[Block],
-    ) -> Result<Sealed, Bad> {
+    ) -> Result<Sealed, FormatError> {
         self.seal_as(backend, (Uuid::new_v4(), now.seconds), blocks)
     }
 
     /// How much of a pack mostly tells what is in it.
-    pub(super) fn usual(self) -> u64 {
+    pub(super) fn label_read_len(self) -> u64 {
         match self {
             Self::Car => car::HEAD,
             Self::Parquet => parquet::TAIL,
@@ -90,7 +90,7 @@ impl Form {
     ///
     /// # Errors
     /// With what is wrong about it.
-    pub(super) fn read_label(self, part: &[u8], len: u64) -> Result<Read, Bad> {
+    pub(super) fn read_label(self, part: &[u8], len: u64) -> Result<Read, FormatError> {
         match self {
             Self::Car => car::read_label(part),
             Self::Parquet => parquet::read_label(part, len),
@@ -132,7 +132,7 @@ impl Form {
         read: Bytes,
         (id, len): (&Cid, u32),
         part: &Range<u64>,
-    ) -> Result<Bytes, Bad> {
+    ) -> Result<Bytes, FormatError> {
         let wanted = part.start as usize..part.end as usize;
         if self == Self::Car {
             return if read.len() == wanted.len() { Ok(read) } else { Err("it is cut off".into()) };

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::format::Form;
+use super::format::PackFormat;
 use super::label::{self, Read};
 
 /// Reads `input` as a bare label and as a pack of each form, then reads the blocks it lists.
@@ -16,7 +16,7 @@ pub fn fuzz_pack(input: &[u8]) {
         drop(label::parse(input, columns));
     }
     let (pack, len) = (Bytes::copy_from_slice(input), input.len() as u64);
-    for form in [Form::Car, Form::Parquet] {
+    for form in [PackFormat::Car, PackFormat::Parquet] {
         let mut rows = form.scan(Uuid::nil(), input).rows;
         for wanted in [len, len / 2] {
             let part = form.part(wanted, len);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use uuid::Uuid;
 
-use super::format::Form;
+use super::format::PackFormat;
 use super::head::{Head, Positions, dead_name, decode_dead, encode_dead};
 use super::label::Read;
 use super::name::{is_pack, pack_name};
@@ -44,7 +44,7 @@ fn packs_of_parquet_are_read_as_ever() {
     let backend: Uuid = "0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".parse().unwrap();
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
-    let form = Form::Parquet;
+    let form = PackFormat::Parquet;
     let made = form.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
     // Other versions of zstd write other bytes.
     let pack = Bytes::from(kept("shared-pack-1.parquet", &made.bytes));
@@ -72,10 +72,10 @@ fn packs_heads_and_lists_are_read_and_written_as_ever() {
     let backend: Uuid = "0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".parse().unwrap();
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
-    let sealed = Form::Car.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
+    let sealed = PackFormat::Car.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
     let pack = golden("shared-pack-1.car", &sealed.bytes);
     let len = pack.len() as u64;
-    let Read::Whole(label) = Form::Car.read_label(&pack, len).unwrap() else {
+    let Read::Whole(label) = PackFormat::Car.read_label(&pack, len).unwrap() else {
         panic!("it is small")
     };
     assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
@@ -84,7 +84,7 @@ fn packs_heads_and_lists_are_read_and_written_as_ever() {
         assert_eq!((row.cid, &pack[at..at + row.len as usize]), (block.cid, &block.data[..]));
     }
     let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 12_999_999 };
-    let name = pack_name(Form::Car, at, &pack);
+    let name = pack_name(PackFormat::Car, at, &pack);
     assert!(name.starts_with("001794000000012-") && is_pack(&name), "{name}");
     let dead = Positions::from([(name.clone(), BTreeSet::from([0, 2])), ("z".into(), [9].into())]);
     let text = golden("shared-dead-1.txt", encode_dead(&dead).as_bytes());

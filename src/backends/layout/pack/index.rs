@@ -35,12 +35,12 @@ struct Manifest {
     format: u32,
     backend: Uuid,
     runs: Vec<String>,
-    packs: Vec<Known>,
+    packs: Vec<IndexedPack>,
 }
 
 /// A pack whose rows are known.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct Known {
+struct IndexedPack {
     name: String,
     number: u32,
     bytes: u64,
@@ -52,7 +52,7 @@ struct Known {
 
 /// A block that lives.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct At {
+pub(crate) struct BlockLocation {
     pub pack: String,
     pub position: u16,
     pub offset: u64,
@@ -80,7 +80,7 @@ impl Bits {
 
 #[derive(Debug, Default)]
 struct State {
-    packs: BTreeMap<String, Known>,
+    packs: BTreeMap<String, IndexedPack>,
     by_number: HashMap<u32, String>,
     next: u32,
     /// Of all packs.
@@ -108,7 +108,7 @@ pub(crate) struct Index {
 }
 
 impl State {
-    fn lives(&self, entry: &Entry) -> Option<&str> {
+    fn is_live(&self, entry: &Entry) -> Option<&str> {
         let name = self.by_number.get(&entry.pack)?;
         let dead = self.dead.get(name).is_some_and(|dead| dead.has(entry.position));
         (!dead && !self.retired.contains(name)).then_some(name.as_str())
@@ -124,9 +124,14 @@ impl State {
         Ok(rows)
     }
 
-    fn at(&self, entry: &Entry) -> Option<At> {
-        let pack = self.lives(entry)?.to_owned();
-        Some(At { pack, position: entry.position, offset: entry.offset.into(), len: entry.len })
+    fn at(&self, entry: &Entry) -> Option<BlockLocation> {
+        let pack = self.is_live(entry)?.to_owned();
+        Some(BlockLocation {
+            pack,
+            position: entry.position,
+            offset: entry.offset.into(),
+            len: entry.len,
+        })
     }
 
     /// All rows from a key on, also those that are dead.
@@ -195,7 +200,7 @@ impl Index {
         }
         let blocks = label.rows.iter().map(|row| u64::from(row.len)).sum();
         let count = label.rows.len() as u32;
-        let known = Known { name: name.to_owned(), number, bytes, blocks, rows: count };
+        let known = IndexedPack { name: name.to_owned(), number, bytes, blocks, rows: count };
         state.packs.insert(name.to_owned(), known);
         state.bytes += bytes;
         state.by_number.insert(number, name.to_owned());
@@ -293,7 +298,7 @@ impl Index {
     }
 
     /// More of a pack is dead.
-    pub fn bury(&self, pack: &str, positions: impl IntoIterator<Item = u32>) {
+    pub fn add_dead(&self, pack: &str, positions: impl IntoIterator<Item = u32>) {
         let mut state = self.state.write();
         let bits = state.dead.entry(pack.to_owned()).or_default();
         positions.into_iter().for_each(|position| bits.set(position));
@@ -303,7 +308,7 @@ impl Index {
     ///
     /// # Errors
     /// When the folder does not read.
-    pub fn find(&self, id: &Cid) -> io::Result<Option<At>> {
+    pub fn find(&self, id: &Cid) -> io::Result<Option<BlockLocation>> {
         let all = self.find_all(id)?;
         Ok(all.into_iter().max_by(|a, b| a.pack.cmp(&b.pack)))
     }
@@ -312,7 +317,7 @@ impl Index {
     ///
     /// # Errors
     /// When the folder does not read.
-    pub fn find_all(&self, id: &Cid) -> io::Result<Vec<At>> {
+    pub fn find_all(&self, id: &Cid) -> io::Result<Vec<BlockLocation>> {
         let Some(key) = Key::of(id) else { return Ok(Vec::new()) };
         let state = self.state.read();
         Ok(state.rows(&key)?.iter().filter_map(|entry| state.at(entry)).collect())
@@ -329,7 +334,7 @@ impl Index {
         for row in state.from(from.unwrap_or(Key::FIRST)) {
             let row = row?;
             let seen = page.last().is_some_and(|(key, _)| *key == row.key);
-            if from == Some(row.key) || seen || state.lives(&row).is_none() {
+            if from == Some(row.key) || seen || state.is_live(&row).is_none() {
                 continue;
             }
             if page.len() == limit {
@@ -441,7 +446,7 @@ fn empty(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::layout::pack::format::Form;
+    use crate::backends::layout::pack::format::PackFormat;
     use crate::types::{Block, Timestamp};
 
     fn block(n: u32) -> Block {
@@ -450,7 +455,7 @@ mod tests {
 
     fn pack(index: &Index, name: &str, numbers: impl Iterator<Item = u32>) {
         let blocks: Vec<Block> = numbers.map(block).collect();
-        let sealed = Form::Car.seal(Uuid::nil(), Timestamp::default(), &blocks).unwrap();
+        let sealed = PackFormat::Car.seal(Uuid::nil(), Timestamp::default(), &blocks).unwrap();
         index.add(name, sealed.bytes.len() as u64, &sealed.label).unwrap();
     }
 

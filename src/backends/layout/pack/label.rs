@@ -62,7 +62,7 @@ pub(super) struct Sealed {
 }
 
 /// Why it is none, in words.
-pub(crate) type Bad = String;
+pub(crate) type FormatError = String;
 
 /// How much of a pack has to be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub(crate) fn encode(
     backend: Uuid,
     (id, created): (Uuid, i64),
     rows: impl Iterator<Item = Vec<Ipld>>,
-) -> Result<Vec<u8>, Bad> {
+) -> Result<Vec<u8>, FormatError> {
     let rows: Vec<Ipld> = rows.map(Ipld::List).collect();
     if rows.is_empty() || rows.len() > BLOCKS_MAX {
         return Err(format!("a pack has 1 to {BLOCKS_MAX} blocks, not {}", rows.len()));
@@ -98,7 +98,10 @@ pub(crate) fn encode(
 ///
 /// # Errors
 /// With what is wrong about it; [`NEWER`] ends what is said of a higher format.
-pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>), Bad> {
+pub(crate) fn parse(
+    data: &[u8],
+    columns: usize,
+) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>), FormatError> {
     let wrong = || "its label is not one".to_owned();
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
         return Err(wrong());

@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt, TryStreamExt};
 
-use super::format::Form;
+use super::format::PackFormat;
 use super::label::BLOCK_MAX;
 use crate::types::{Block, ByteSize};
 
@@ -10,7 +10,7 @@ use crate::types::{Block, ByteSize};
 pub(super) const FEW: usize = 8;
 
 /// Packs on their way at a time.
-pub(super) const TURNS: usize = 4;
+pub(super) const UPLOADS_MAX: usize = 4;
 
 /// What goes into packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,25 +20,25 @@ pub(crate) struct Limits {
     /// Bytes of blocks in a pack.
     pub pack: usize,
     /// What new packs are; those that are there may be others.
-    pub form: Form,
+    pub form: PackFormat,
     /// Fewer small blocks that come together are the inner backend's, too.
     pub least: usize,
 }
 
 impl Limits {
     /// A directory of archives has all blocks in them.
-    pub fn archives(form: Form, pack: usize) -> Self {
+    pub fn archives(form: PackFormat, pack: usize) -> Self {
         Self { block: Some(Block::MAX_LEN), pack, form, least: 1 }
     }
 
     /// No more packs are made: those that are there are read.
     pub fn none(pack: usize) -> Self {
-        Self { block: None, pack, form: Form::Car, least: 1 }
+        Self { block: None, pack, form: PackFormat::Car, least: 1 }
     }
 
     /// Larger blocks are objects of their own.
     pub fn small_blocks(pack: usize) -> Self {
-        Self { block: Some(BLOCK_MAX), pack, form: Form::Car, least: 1 }
+        Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, least: 1 }
     }
 
     /// So are a few that come alone: on a disk a file is flushed as a pack is, goes by one

@@ -3,11 +3,11 @@
 use ::cid::multibase::Base;
 use futures_util::{StreamExt, TryStreamExt};
 
-use super::format::Form;
+use super::format::PackFormat;
 use crate::types::{Timestamp, cid};
 
 /// Clocks of writers differ by less: a new pack's name is no further behind.
-const CLOCKS_S: i64 = 3600;
+const CLOCK_SKEW_S: i64 = 3600;
 
 /// Milliseconds since 1970 in a pack's name, and how many digits they have there.
 const DIGITS: usize = 15;
@@ -17,7 +17,7 @@ pub(super) fn now() -> Timestamp {
 }
 
 /// `<ms>-<digest>.<form>`, which sorts by time.
-pub(super) fn pack_name(form: Form, at: Timestamp, bytes: &[u8]) -> String {
+pub(super) fn pack_name(form: PackFormat, at: Timestamp, bytes: &[u8]) -> String {
     let ms = at.seconds.max(0) * 1000 + i64::from(at.nanoseconds / 1_000_000);
     let digest = Base::Base32Lower.encode(cid::sha256(bytes));
     format!("{ms:0DIGITS$}-{digest}.{}", form.name())
@@ -25,7 +25,7 @@ pub(super) fn pack_name(form: Form, at: Timestamp, bytes: &[u8]) -> String {
 
 /// Whether it is a pack's name, as [`pack_name`] makes them.
 pub(crate) fn is_pack(name: &str) -> bool {
-    let ended = name.rsplit_once('.').filter(|(_, end)| Form::named(end).is_some());
+    let ended = name.rsplit_once('.').filter(|(_, end)| PackFormat::named(end).is_some());
     let parts = ended.and_then(|(rest, _)| rest.split_once('-'));
     parts.is_some_and(|(ms, digest)| {
         ms.len() == DIGITS
@@ -38,5 +38,5 @@ pub(crate) fn is_pack(name: &str) -> bool {
 /// A little before a pack: packs of other clocks may come there.
 pub(super) fn before(name: &str) -> String {
     let ms: i64 = name.get(..DIGITS).and_then(|ms| ms.parse().ok()).unwrap_or(0);
-    format!("{:0DIGITS$}", (ms - CLOCKS_S * 1000).max(0))
+    format!("{:0DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0))
 }

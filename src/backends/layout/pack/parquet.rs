@@ -22,7 +22,7 @@ use ::parquet::schema::types::ColumnPath;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::label::{self, BLOCKS_MAX, Bad, Label, Read, Row, Sealed, lost};
+use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost};
 use super::parquet_page::Page;
 use crate::types::{Block, Cid, cid};
 
@@ -77,7 +77,7 @@ pub(super) fn seal(
     backend: Uuid,
     (id, created): (Uuid, i64),
     blocks: &[Block],
-) -> Result<Sealed, Bad> {
+) -> Result<Sealed, FormatError> {
     let said = |error: ParquetError| error.to_string();
     let schema = Arc::new(parse_message_type(SCHEMA).map_err(said)?);
     let properties = Arc::new(properties().map_err(said)?);
@@ -127,7 +127,7 @@ pub(super) fn seal(
 
 /// Where the page of each block begins in a file that is being written, and where the last
 /// one ends.
-fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), Bad> {
+fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError> {
     let mut at = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
     // Those of cids and codecs come first.
@@ -151,7 +151,7 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), Bad> {
 ///
 /// # Errors
 /// With what is wrong about it.
-pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, Bad> {
+pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
     let start = len.checked_sub(tail.len() as u64).ok_or("it is longer than it was")?;
     let (rest, footer) = tail.split_last_chunk::<FOOTER>().ok_or("it is shorter than any pack")?;
     let (metadata_len, magic) = footer.split_at(FOOTER - MAGIC.len());
@@ -232,7 +232,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::backends::layout::pack::format::Form;
+    use crate::backends::layout::pack::format::PackFormat;
 
     const CREATED: i64 = 1_794_000_000;
 
@@ -263,11 +263,11 @@ mod tests {
         (blocks, sealed)
     }
 
-    fn data(bytes: &Bytes, row: &Row, part: &std::ops::Range<u64>) -> Result<Bytes, Bad> {
-        let range = Form::Parquet.range((row.offset, row.len), part);
+    fn data(bytes: &Bytes, row: &Row, part: &std::ops::Range<u64>) -> Result<Bytes, FormatError> {
+        let range = PackFormat::Parquet.range((row.offset, row.len), part);
         let end = (range.end as usize).min(bytes.len());
         let read = bytes.slice((range.start as usize).min(end)..end);
-        Form::Parquet.data(read, (&row.cid, row.len), part)
+        PackFormat::Parquet.data(read, (&row.cid, row.len), part)
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::label::Bad;
+use super::label::FormatError;
 
 /// No header of such a page is longer.
 const HEADER_MAX: u64 = 64;
@@ -48,14 +48,14 @@ struct Fields<'b> {
 }
 
 impl Fields<'_> {
-    fn byte(&mut self) -> Result<u8, Bad> {
+    fn byte(&mut self) -> Result<u8, FormatError> {
         let byte = self.bytes.get(self.at).ok_or("a page's header is cut off")?;
         self.at += 1;
         Ok(*byte)
     }
 
     /// A number in zigzag.
-    fn number(&mut self) -> Result<i64, Bad> {
+    fn number(&mut self) -> Result<i64, FormatError> {
         let mut value = 0u64;
         for shift in (0..63).step_by(7) {
             let byte = self.byte()?;
@@ -68,7 +68,7 @@ impl Fields<'_> {
     }
 
     /// The next field after `last` of a struct, and its type; `None` at its end.
-    fn next(&mut self, last: i16) -> Result<Option<(i16, u8)>, Bad> {
+    fn next(&mut self, last: i16) -> Result<Option<(i16, u8)>, FormatError> {
         let byte = self.byte()?;
         if byte == 0 {
             return Ok(None);
@@ -83,8 +83,8 @@ impl Fields<'_> {
     /// The numbers of a struct by their fields; `nested` takes those of other types.
     fn numbers(
         &mut self,
-        mut nested: impl FnMut(&mut Self, i16, u8) -> Result<(), Bad>,
-    ) -> Result<Vec<(i16, i64)>, Bad> {
+        mut nested: impl FnMut(&mut Self, i16, u8) -> Result<(), FormatError>,
+    ) -> Result<Vec<(i16, i64)>, FormatError> {
         let (mut last, mut found) = (0, Vec::new());
         while let Some((field, kind)) = self.next(last)? {
             if kind == I32 {
@@ -102,7 +102,7 @@ impl Fields<'_> {
     }
 }
 
-fn unknown(_: &mut Fields<'_>, field: i16, kind: u8) -> Result<(), Bad> {
+fn unknown(_: &mut Fields<'_>, field: i16, kind: u8) -> Result<(), FormatError> {
     Err(format!("a page's header has field {field} of type {kind}"))
 }
 
@@ -111,7 +111,7 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// When it is none of these, or is cut off.
-    pub fn read(bytes: &'b [u8]) -> Result<Self, Bad> {
+    pub fn read(bytes: &'b [u8]) -> Result<Self, FormatError> {
         let mut fields = Fields { bytes, at: 0 };
         let mut data = Vec::new();
         let page = fields.numbers(|fields, field, kind| match (field, kind) {
@@ -140,7 +140,7 @@ impl<'b> Page<'b> {
     }
 
     /// All values with their lengths, at most so many bytes.
-    fn plain(&self, most: usize) -> Result<Vec<u8>, Bad> {
+    fn plain(&self, most: usize) -> Result<Vec<u8>, FormatError> {
         if self.plain_len > most {
             return Err(format!("a page has {} bytes, and {most} at most", self.plain_len));
         }
@@ -156,7 +156,7 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// When it has others, or does not decompress to it.
-    pub fn value(&self, most: usize) -> Result<Bytes, Bad> {
+    pub fn value(&self, most: usize) -> Result<Bytes, FormatError> {
         let plain = Bytes::from(self.plain(most + PREFIX)?);
         match plain.split_first_chunk::<PREFIX>() {
             Some((len, rest))
@@ -172,7 +172,7 @@ impl<'b> Page<'b> {
     ///
     /// # Errors
     /// When they are none, or do not decompress.
-    pub fn texts(&self, most: usize) -> Result<Vec<String>, Bad> {
+    pub fn texts(&self, most: usize) -> Result<Vec<String>, FormatError> {
         let plain = self.plain(most)?;
         let (mut rest, mut texts) = (&plain[..], Vec::new());
         while let Some((len, more)) = rest.split_first_chunk::<PREFIX>() {

@@ -21,7 +21,7 @@ impl Tag {
 
 /// The head, to somebody who may know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum HeadNow {
+pub(crate) enum HeadState {
     /// There is none.
     None,
     /// The version that is known.
@@ -30,7 +30,7 @@ pub(crate) enum HeadNow {
     Is(Bytes, Tag),
 }
 
-impl HeadNow {
+impl HeadState {
     /// Of the bytes, where they are what tells versions apart.
     pub fn of(head: Option<Bytes>, known: Option<&Tag>) -> Self {
         let Some(head) = head else { return Self::None };
@@ -42,7 +42,7 @@ impl HeadNow {
 /// A bucket's prefix, or a directory: whole objects by name, of which one, the head, is
 /// changed by compare-and-swap.
 #[async_trait]
-pub(crate) trait Shelf: Send + Sync + 'static {
+pub(crate) trait PackStore: Send + Sync + 'static {
     /// For messages.
     fn location(&self) -> String;
 
@@ -61,7 +61,7 @@ pub(crate) trait Shelf: Send + Sync + 'static {
     /// Its length; `None` when it is not there.
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError>;
 
-    /// Packs that are best asked for by one [`Shelf::list`].
+    /// Packs that are best asked for by one [`PackStore::list`].
     fn page(&self) -> usize {
         1000
     }
@@ -74,7 +74,7 @@ pub(crate) trait Shelf: Send + Sync + 'static {
     async fn delete(&self, names: &[String]) -> Result<(), BackendError>;
 
     /// The head as it is now; who knows it is spared its bytes.
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError>;
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError>;
 
     /// Puts another head in the place of the one that was read, or where there was none;
     /// false when it is another one meanwhile.

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::backend::PackBackend;
-use super::format::Form;
+use super::format::PackFormat;
 use super::head::LISTS_MAX;
 use super::limits::Limits;
 use super::name::is_pack;
-use super::store::{HeadNow, Shelf, Tag};
+use super::store::{HeadState, PackStore, Tag};
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::{MemoryBackend, conformance};
@@ -69,7 +69,7 @@ impl MemoryShelf {
 }
 
 #[async_trait]
-impl Shelf for MemoryShelf {
+impl PackStore for MemoryShelf {
     fn location(&self) -> String {
         "memory".into()
     }
@@ -119,11 +119,11 @@ impl Shelf for MemoryShelf {
         self.ask(|objects| objects.all.retain(|name, _| !names.contains(name)))
     }
 
-    async fn head(&self, known: Option<&Tag>) -> Result<HeadNow, BackendError> {
+    async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
         self.ask(|objects| match &objects.head {
-            None => HeadNow::None,
-            Some((_, tag)) if known == Some(&Tag(tag.to_string())) => HeadNow::Same,
-            Some((bytes, tag)) => HeadNow::Is(bytes.clone(), Tag(tag.to_string())),
+            None => HeadState::None,
+            Some((_, tag)) if known == Some(&Tag(tag.to_string())) => HeadState::Same,
+            Some((bytes, tag)) => HeadState::Is(bytes.clone(), Tag(tag.to_string())),
         })
     }
 
@@ -151,25 +151,26 @@ impl Shelf for MemoryShelf {
     }
 }
 
-const SMALL: Limits = Limits { block: Some(1 << 10), pack: 1 << 14, form: Form::Car, least: 1 };
-const FORMS: [Form; 2] = [Form::Car, Form::Parquet];
+const SMALL: Limits =
+    Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, least: 1 };
+const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
 
 /// A place: what lies there outlives who opened it.
 struct Place {
     inner: Arc<MemoryBackend>,
     objects: Arc<Mutex<Objects>>,
     /// Of packs that are made there now.
-    form: Form,
+    form: PackFormat,
     /// Blocks in one, at least.
     least: usize,
 }
 
 impl Place {
     fn new() -> Self {
-        Self::of(Form::Car)
+        Self::of(PackFormat::Car)
     }
 
-    fn of(form: Form) -> Self {
+    fn of(form: PackFormat) -> Self {
         Self { inner: Arc::new(MemoryBackend::new("m")), objects: Arc::default(), form, least: 1 }
     }
 
@@ -183,12 +184,15 @@ impl Place {
         let place = Arc::clone(&self.inner);
         let (requests, puts, reads) = Default::default();
         let (cut, ends) = (Mutex::new(None), Mutex::default());
-        let shelf =
+        let pack_store =
             Arc::new(MemoryShelf { objects, requests, puts, reads, ends, place, delay, cut });
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
-        let dynamic = Arc::clone(&shelf) as Arc<dyn Shelf>;
+        let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
         let limits = Limits { form: self.form, least: self.least, ..SMALL };
-        (shelf, PackBackend::new("memory", (inner, dynamic), Uuid::nil(), limits, None).unwrap())
+        (
+            pack_store,
+            PackBackend::new("memory", (inner, dynamic), Uuid::nil(), limits, None).unwrap(),
+        )
     }
 }
 
@@ -211,8 +215,8 @@ async fn packs_over_a_place_do_what_every_backend_does() {
 #[tokio::test]
 async fn a_few_small_blocks_that_come_alone_stay_files_and_more_share_one() {
     let place = Place { least: 8, ..Place::new() };
-    let (shelf, backend) = place.open();
-    let puts = || shelf.puts.load(Ordering::SeqCst);
+    let (pack_store, backend) = place.open();
+    let puts = || pack_store.puts.load(Ordering::SeqCst);
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
     backend.put_many(&few).await.unwrap();
     assert_eq!((puts(), place.inner.len()), (0, 7));
@@ -250,10 +254,10 @@ async fn a_node_comes_when_the_large_blocks_before_it_are_there() {
 #[tokio::test(start_paused = true)]
 async fn small_blocks_that_come_together_share_a_request() {
     let place = Place::new();
-    let (shelf, backend) = place.open_with(Duration::from_millis(20));
+    let (pack_store, backend) = place.open_with(Duration::from_millis(20));
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
-    assert_eq!(shelf.puts.load(Ordering::SeqCst), 7, "16 KiB each");
+    assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "16 KiB each");
     // Calls that wait for each other, too.
     let backend = Arc::new(backend);
     let calls = (1000..1200).map(|n| {
@@ -263,11 +267,11 @@ async fn small_blocks_that_come_together_share_a_request() {
     for call in calls.collect::<Vec<_>>() {
         call.await.unwrap().unwrap();
     }
-    let puts = shelf.puts.load(Ordering::SeqCst);
+    let puts = pack_store.puts.load(Ordering::SeqCst);
     assert!(puts < 20, "{puts} for 200 blocks at once");
     // What is there is not sent again.
     backend.put_many(&blocks).await.unwrap();
-    assert_eq!(shelf.puts.load(Ordering::SeqCst), puts);
+    assert_eq!(pack_store.puts.load(Ordering::SeqCst), puts);
     let (_, other) = place.open();
     for n in [0, 999, 1100] {
         let len = if n < 1000 { 100 } else { 50 };
@@ -332,7 +336,7 @@ async fn repacking_keeps_what_lives_and_gives_back_what_is_dead() {
     }
 }
 
-async fn repacks(form: Form) {
+async fn repacks(form: PackFormat) {
     let place = Place::of(form);
     let (_, backend) = place.open();
     let blocks: Vec<Block> = (0..600).map(|n| block(n, 100)).collect();
@@ -347,7 +351,7 @@ async fn repacks(form: Form) {
     while backend.compact().await.unwrap() {}
     let (_, other) = place.open();
     other.ready().await.unwrap();
-    let retired = other.look_at_head().await.unwrap().head.retired.len();
+    let retired = other.refresh_head().await.unwrap().head.retired.len();
     assert!(retired >= 64 && packs() - before < retired / 10, "{retired} of {before}");
     let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
     assert_eq!(told(&place, &blocks).await, wanted);
@@ -361,7 +365,7 @@ async fn a_cut_at_any_request_loses_nothing_and_brings_nothing_back() {
     }
 }
 
-async fn is_cut(form: Form) {
+async fn is_cut(form: PackFormat) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
     let gone: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
     for step in ["put", "delete", "compact"] {
@@ -378,8 +382,8 @@ async fn is_cut(form: Form) {
             for at in 1.. {
                 let place = Place::of(form);
                 place.objects.lock().clone_from(&prepared.objects.lock());
-                let (shelf, backend) = place.open();
-                *shelf.cut.lock() = Some((at, done));
+                let (pack_store, backend) = place.open();
+                *pack_store.cut.lock() = Some((at, done));
                 let ended = match step {
                     "put" => backend.put_many(&blocks[130..]).await,
                     "delete" => backend.delete_many(&gone).await,
@@ -424,7 +428,7 @@ async fn two_that_delete_repack_and_put_at_once_agree_with_a_model() {
     }
 }
 
-async fn agrees(form: Form) {
+async fn agrees(form: PackFormat) {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
@@ -534,7 +538,7 @@ async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
 #[tokio::test]
 async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
     let place = Place::new();
-    let ((_, one), (shelf, two)) = (place.open(), place.open());
+    let ((_, one), (pack_store, two)) = (place.open(), place.open());
     let blocks: Vec<Block> = (0..5).map(|n| block(n, 100)).collect();
     one.put_many(&blocks).await.unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
@@ -544,7 +548,7 @@ async fn what_another_one_gave_up_is_absent_and_comes_when_it_is_put() {
     assert_eq!(found[..3], [Presence::Absent; 3]);
     assert_eq!(found[3..], [Presence::Present(100); 2]);
     two.put_many(&blocks).await.unwrap();
-    assert_eq!(shelf.puts.load(Ordering::SeqCst), 1);
+    assert_eq!(pack_store.puts.load(Ordering::SeqCst), 1);
     assert_eq!(one.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
     assert_eq!(told(&place, &blocks).await, [true; 5]);
 }
@@ -556,7 +560,7 @@ async fn what_is_put_again_at_once_lives() {
     }
 }
 
-async fn puts_again(form: Form) {
+async fn puts_again(form: PackFormat) {
     let place = Place::of(form);
     let (_, backend) = place.open();
     let one = block(1, 100);
@@ -572,32 +576,32 @@ async fn puts_again(form: Form) {
 #[tokio::test]
 async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
     let place = Place::new();
-    let (shelf, backend) = place.open();
+    let (pack_store, backend) = place.open();
     let blocks: Vec<Block> = (0..160).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks[..80]).await.unwrap();
     backend.put_many(&blocks[80..]).await.unwrap();
-    let before = shelf.reads.load(Ordering::SeqCst);
+    let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-    let reads = shelf.reads.load(Ordering::SeqCst) - before;
+    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..20).contains(&reads), "{reads}");
     // Here and there in one pack.
-    let before = shelf.reads.load(Ordering::SeqCst);
+    let before = pack_store.reads.load(Ordering::SeqCst);
     let mut order: Vec<&Block> = blocks[..80].iter().collect();
     fastrand::Rng::with_seed(1).shuffle(&mut order);
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
     // Each was given out once: it is asked for anew, alone.
-    assert_eq!(shelf.reads.load(Ordering::SeqCst) - before, 80);
-    let (shelf, backend) = place.open();
+    assert_eq!(pack_store.reads.load(Ordering::SeqCst) - before, 80);
+    let (pack_store, backend) = place.open();
     backend.ready().await.unwrap();
-    let before = shelf.reads.load(Ordering::SeqCst);
+    let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-    let reads = shelf.reads.load(Ordering::SeqCst) - before;
+    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..16).contains(&reads), "{reads}");
     // Who asks again has the place's own answer.
     let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
@@ -612,30 +616,30 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
 
 #[tokio::test]
 async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
-    let place = Place::of(Form::Parquet);
-    let (shelf, backend) = place.open();
+    let place = Place::of(PackFormat::Parquet);
+    let (pack_store, backend) = place.open();
     // Some of them are much longer than their pages.
     let blocks: Vec<Block> =
         (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
     backend.put_many(&blocks[..30]).await.unwrap();
     backend.put_many(&blocks[30..]).await.unwrap();
-    let before = shelf.reads.load(Ordering::SeqCst);
+    let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-    let reads = shelf.reads.load(Ordering::SeqCst) - before;
+    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..60).contains(&reads), "{reads}");
     // A single one moves no more than its block and what is around it.
     for n in [0, 29, 199] {
-        let (shelf, backend) = place.open();
+        let (pack_store, backend) = place.open();
         backend.ready().await.unwrap();
         let one = &blocks[n];
-        shelf.ends.lock().clear();
+        pack_store.ends.lock().clear();
         assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
         let at = backend.index.find(&one.cid).unwrap().unwrap();
         let len = backend.index.length(&at.pack).unwrap();
         let most = len.min(at.offset + one.data.len() as u64 + 256);
-        let ends = shelf.ends.lock().clone();
+        let ends = pack_store.ends.lock().clone();
         assert!(ends.len() == 1 && ends[0] <= most, "{n}: {ends:?}, {most}");
     }
 }
@@ -674,7 +678,7 @@ fn text(n: u64) -> Block {
 
 #[tokio::test]
 async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
-    let place = Place::of(Form::Parquet);
+    let place = Place::of(PackFormat::Parquet);
     let (_, backend) = place.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 500)).collect();
     backend.put_many(&blocks).await.unwrap();
@@ -724,7 +728,7 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
 
 #[tokio::test]
 async fn packs_of_both_forms_are_one_place_and_become_one_form() {
-    let mut place = Place::of(Form::Car);
+    let mut place = Place::of(PackFormat::Car);
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     for (part, form) in blocks.chunks(5).zip(FORMS.iter().cycle()) {
         place.form = *form;
@@ -736,22 +740,22 @@ async fn packs_of_both_forms_are_one_place_and_become_one_form() {
     place.open().1.delete_many(&gone).await.unwrap();
     let wanted: Vec<bool> = (0..300).map(|n| n % 3 == 0).collect();
     assert_eq!(told(&place, &blocks).await, wanted);
-    place.form = Form::Parquet;
+    place.form = PackFormat::Parquet;
     let (_, backend) = place.open();
     while backend.compact().await.unwrap() {}
     assert_eq!(told(&place, &blocks).await, wanted);
-    let retired = backend.look_at_head().await.unwrap().head.retired;
-    let left = |form: Form| {
+    let retired = backend.refresh_head().await.unwrap().head.retired;
+    let left = |form: PackFormat| {
         let objects = place.objects.lock();
-        let packs = objects.all.keys().filter(|name| is_pack(name) && Form::of(name) == form);
+        let packs = objects.all.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);
         packs.filter(|name| !retired.contains_key(*name)).count()
     };
-    assert!(left(Form::Car) == 0 && left(Form::Parquet) > 0);
+    assert!(left(PackFormat::Car) == 0 && left(PackFormat::Parquet) > 0);
 }
 
 #[tokio::test]
 async fn full_packs_that_compressed_well_are_left_as_they_are() {
-    let place = Place::of(Form::Parquet);
+    let place = Place::of(PackFormat::Parquet);
     let (_, backend) = place.open();
     // Each pack is a tenth of what is in it.
     let blocks: Vec<Block> = (0..400).map(text).collect();
