@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 

@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::stream::{StreamExt, TryStreamExt};
 use tokio::sync::watch;
 
 use super::backend::AsIsBackend;

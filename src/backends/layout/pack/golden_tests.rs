@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use uuid::Uuid;
 
 use super::format::PackFormat;

@@ -1,7 +1,5 @@
 //! Size limits of packs, and the `pack_size=` setting.
 
-use futures_util::{StreamExt, TryStreamExt};
-
 use super::format::PackFormat;
 use super::label::BLOCK_MAX;
 use crate::types::{Block, ByteSize};

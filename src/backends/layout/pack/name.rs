@@ -1,7 +1,6 @@
 //! Pack names, which sort by creation time.
 
 use ::cid::multibase::Base;
-use futures_util::{StreamExt, TryStreamExt};
 
 use super::format::PackFormat;
 use crate::types::{Timestamp, cid};
