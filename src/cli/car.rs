@@ -1,4 +1,4 @@
-//! `cairn export`, `import` and `car`.
+//! `cairn export`, `cairn import` and `cairn car`: write, read and inspect CAR archives.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, IsTerminal, Read, Seek, Write};
@@ -17,7 +17,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::released::command::Command;
 use crate::runtime::Worker;
 
-/// Bytes of a listing that need no temporary file.
+/// Size in bytes above which a listing spills to a temporary file.
 const LISTING_IN_MEMORY: usize = 16 << 20;
 
 fn failure(path: &Path, error: std::io::Error) -> Failure {
@@ -43,7 +43,8 @@ pub(super) fn export(
     write(&target, file, &["path", "cid", "blocks", "bytes"], command, output)
 }
 
-/// Writes to a temporary name beside the archive; a cut export leaves nothing.
+/// Exports to a temporary file next to `file` and renames it on success, so a failed export leaves
+/// no partial archive.
 pub(super) fn write(
     target: &Target,
     file: &Path,
@@ -52,13 +53,14 @@ pub(super) fn write(
     output: &Output,
 ) -> Result<(), Failure> {
     if file == Path::new("-") {
-        // The archive itself is the output.
+        // Standard output carries the archive, so no summary is printed.
         return to_stdout(target, command, output);
     }
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".partial");
     let temporary = PathBuf::from(temporary);
-    // An archive has the content of private files too. A leftover would keep its old mode.
+    // The archive may contain private files. Remove any leftover file, which would keep its old
+    // mode.
     let out = match std::fs::remove_file(&temporary) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => File::options().write(true).create_new(true).mode(0o600).open(&temporary),
@@ -77,8 +79,8 @@ pub(super) fn write(
     }
 }
 
-/// Through a pipe of our own: the daemon opens descriptors anew, which would
-/// lose the place in a file that standard output or input is (`>> all.car`).
+/// Exports to standard output through a pipe. The daemon reopens the descriptors it is given, which
+/// would lose the file offset of a redirected stream (`>> all.car`).
 fn to_stdout(
     target: &Target,
     command: impl FnOnce(i32) -> Command,
@@ -105,7 +107,7 @@ pub(super) fn import(file: &Path, dest: &Path, output: &Output) -> Result<(), Fa
     let (target, inner) = Target::of_path(dest)?;
     let value = if file == Path::new("-") {
         let (from, mut to) = std::io::pipe().map_err(failed)?;
-        // Not joined: it ends with its input, or with this process.
+        // The thread is not joined: it stops at end of input or when the process exits.
         let copy = move || std::io::copy(&mut std::io::stdin().lock(), &mut to);
         Worker::new("cairn-stdin").spawn(copy).map_err(failed)?;
         target.send(&Command::Import { path: inner, fd: from.as_raw_fd() }, output)?
@@ -124,8 +126,8 @@ fn open(file: &Path) -> Result<Box<dyn Read>, Failure> {
     Ok(Box::new(BufReader::with_capacity(1 << 20, File::open(file).map_err(|e| failure(file, e))?)))
 }
 
-/// Lists the sections. The listing is collected in a temporary file: it can be larger than the
-/// memory, and a damaged archive prints none of it.
+/// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
+/// memory, and a damaged archive must not print a partial listing.
 fn list(file: &Path, output: &Output) -> Result<(), Failure> {
     let mut reader = CarReader::new(open(file)?).map_err(|e| archive_failure(file, &e.into()))?;
     let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
@@ -187,14 +189,14 @@ pub(super) fn car(verb: &CarVerb, output: &Output) -> Result<(), Failure> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CarVerb {
-    /// List blocks: CID, offset, length.
+    /// List the CID, offset and length of each block.
     Ls {
-        /// The archive; `-` is stdin.
+        /// Archive to read; `-` for standard input.
         file: PathBuf,
     },
-    /// Check hashes, the index, and that no block is missing.
+    /// Verify block hashes and the index, and check that no block is missing.
     Verify {
-        /// The archive; `-` is stdin.
+        /// Archive to read; `-` for standard input.
         file: PathBuf,
     },
 }

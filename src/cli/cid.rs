@@ -1,4 +1,4 @@
-//! `cairn cid`: in a mount the volume answers; elsewhere the disk is read.
+//! `cairn cid`: queries the volume for paths in a mount, and hashes other paths from disk.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -29,7 +29,7 @@ pub(super) fn cid(
         .map_err(|e: UnknownProfile| Failure::new(ErrorCode::Usage, e.to_string()))?;
     let (mut rows, mut lines) = (Vec::new(), Vec::new());
     for path in paths {
-        // What the mount says is under the volume's profile and has every name.
+        // The mount's CID uses the volume's profile and includes hidden files.
         let known = if asked.is_none() && !no_hidden { cid_in_mount(path)? } else { None };
         let cid = match known {
             Some(cid) => cid,
@@ -51,9 +51,10 @@ pub(super) fn cid(
     Ok(())
 }
 
-/// What a mount says of a path in it; `None` outside of every mount. By the
-/// attribute, which anybody may ask who may read the file; of links, of which
-/// the kernel asks no `user.` attribute, by the daemon.
+/// Returns the CID that the mount reports for `path`, or `None` if it is not in a mount.
+///
+/// Prefers the extended attribute, which is available to anyone who can read the file. Falls back
+/// to the daemon for symlinks, on which the kernel does not support `user.` attributes.
 fn cid_in_mount(path: &Path) -> Result<Option<String>, Failure> {
     let Some((target, inner)) = Target::try_of_path(path)? else { return Ok(None) };
     let mut value = [0; 256];
@@ -110,7 +111,7 @@ fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame, Failure> {
     Ok(Frame { name, rest, built: Vec::new() })
 }
 
-/// The CID of a path on the disk; `None` for special nodes.
+/// Computes the CID of `path` by reading it. Returns `None` for devices, pipes and sockets.
 fn cid_on_disk(path: &Path, profile: &Profile, no_hidden: bool) -> Result<Option<Link>, Failure> {
     let directory = |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
     if !directory(path) {

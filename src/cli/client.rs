@@ -1,4 +1,7 @@
-//! Finds the volume of a path and sends it commands.
+//! Resolves a path to its volume and sends commands to that volume.
+//!
+//! Commands use the daemon's control socket. If no daemon is running, this process opens the volume
+//! and executes the command itself.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -22,14 +25,14 @@ use crate::volume::rebuild::repair_metadata;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode};
 
-/// A cairn mount of this machine.
+/// A Cairn mount on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MountEntry {
     pub mountpoint: PathBuf,
     pub volume: PathBuf,
 }
 
-/// Undoes the octal escapes of /proc/self/mountinfo (proc(5)).
+/// Decodes the octal escapes of /proc/self/mountinfo (proc(5)).
 fn unescape(text: &str) -> PathBuf {
     let bytes = text.as_bytes();
     let (mut out, mut at) = (Vec::with_capacity(bytes.len()), 0);
@@ -49,13 +52,13 @@ fn unescape(text: &str) -> PathBuf {
     std::ffi::OsString::from_vec(out).into()
 }
 
-/// All cairn mounts. Reads a list of the kernel's; asks no mount.
+/// Returns all Cairn mounts from the kernel's mount table, without accessing any of them.
 pub(super) fn mounts() -> Vec<MountEntry> {
     let Ok(text) = std::fs::read_to_string("/proc/self/mountinfo") else { return Vec::new() };
     let entry = |line: &str| {
         let (left, right) = line.split_once(" - ")?;
         let mut right = right.split(' ');
-        // root mounts have the type `fuse`, those by fusermount3 `fuse.cairn`.
+        // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         matches!(right.next()?, "fuse" | "fuse.cairn").then_some(())?;
         let volume = unescape(right.next()?);
         let ours = volume.is_absolute() && crate::volume::identity::Identity::exists(&volume);
@@ -64,13 +67,13 @@ pub(super) fn mounts() -> Vec<MountEntry> {
     text.lines().filter_map(entry).collect()
 }
 
-/// Where a command goes.
+/// The volume that receives a command.
 pub(super) struct Target {
     volume: PathBuf,
 }
 
 impl Target {
-    /// The volume that a path lies in, and the path from its root.
+    /// Returns the volume that contains `path`, and the path relative to the volume root.
     pub fn of_path(path: &Path) -> Result<(Self, Vec<u8>), Failure> {
         Self::try_of_path(path)?.ok_or_else(|| {
             let text =
@@ -79,11 +82,10 @@ impl Target {
         })
     }
 
-    /// The same; `None` outside of every mount.
+    /// Like [`Target::of_path`], but returns `None` if `path` is not in a mount.
     pub fn try_of_path(path: &Path) -> Result<Option<(Self, Vec<u8>)>, Failure> {
         let mut absolute = std::path::absolute(path).map_err(failed)?;
-        // Symlinks above the last name are followed, the last one is not: verbs
-        // are about the link itself.
+        // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
         if let (Some(parent), Some(name)) = (absolute.parent(), absolute.file_name())
             && let Ok(parent) = parent.canonicalize()
         {
@@ -100,7 +102,7 @@ impl Target {
         Ok(None)
     }
 
-    /// A volume by its folder or where it is mounted, or the default one.
+    /// Selects a volume by directory or mountpoint, or the default volume for `None`.
     pub fn of_volume(volume: Option<PathBuf>) -> Result<Self, Failure> {
         let volume = std::path::absolute(volume.unwrap_or_else(default_volume)).map_err(failed)?;
         if let Some((mounted, below)) = Self::try_of_path(&volume)?
@@ -112,7 +114,8 @@ impl Target {
         Ok(Self { volume })
     }
 
-    /// A mountpoint first, then a volume's folder.
+    /// Selects `volume` if given, otherwise the mount that contains `path`, otherwise the default
+    /// volume.
     pub fn of_volume_or_path(
         path: Option<PathBuf>,
         volume: Option<PathBuf>,
@@ -123,12 +126,12 @@ impl Target {
         }
     }
 
-    /// The volume's folder.
+    /// Returns the volume directory.
     pub fn volume(&self) -> &Path {
         &self.volume
     }
 
-    /// Sends a command to the daemon that is answered by a stream.
+    /// Sends a streaming command to the daemon. Fails if no daemon is running.
     pub fn follow(
         &self,
         command: &Command,
@@ -143,7 +146,7 @@ impl Target {
         })
     }
 
-    /// A stream of the daemon's; `None` when none runs.
+    /// Sends a streaming command to the daemon. Returns `None` if no daemon is running.
     pub fn try_follow(
         &self,
         command: &Command,
@@ -152,8 +155,8 @@ impl Target {
         connect_stream(&self.volume, command, item)
     }
 
-    /// A stream of the daemon's, or, when none runs, of this process, until it is told to
-    /// end.
+    /// Sends a streaming command to the daemon. If none is running, executes the command in this
+    /// process until it finishes or SIGINT or SIGTERM arrives.
     pub fn stream(
         &self,
         command: &Command,
@@ -171,11 +174,11 @@ impl Target {
         answer.unwrap_or(Ok(Value::Null))
     }
 
-    /// The volume, opened by this process.
+    /// Opens the volume in this process.
     fn open(&self, intent: Intent) -> Result<Volume, Failure> {
         if Lock::is_held(&self.volume) {
-            // Its holder has no socket yet: the lock says who. Or has none any more:
-            // it is free in a moment.
+            // The lock holder has no socket. If it is starting, the lock error identifies it; if it
+            // is exiting, the lock is released shortly.
             drop(Lock::take(&self.volume)?);
         }
         Volume::start(&self.volume, &VolumeMode::default(), &StartOptions::new(intent))
@@ -215,7 +218,7 @@ impl Target {
         Ok(answer)
     }
 
-    /// Sends a command to the daemon; carries it out here when none runs.
+    /// Sends a command to the daemon, or executes it in this process if no daemon is running.
     pub fn send(&self, command: &Command, output: &Output) -> Result<Value, Failure> {
         let mut bar = output.progress();
         if let Some(answer) = connect(&self.volume, command, &mut |report| bar.show(&report)) {
@@ -231,8 +234,9 @@ impl Target {
     }
 }
 
-/// How a command opens an unmounted volume. One that only reads, or changes only this folder's
-/// settings, takes no ownership: it works on a restore drill beside the running original.
+/// Returns the intent with which `command` opens an unmounted volume. A command that only reads or
+/// changes local settings takes no ownership, so it works on a trial restore while the original
+/// volume is running.
 fn intent(command: &Command) -> Intent {
     let reads = match command {
         Command::Status
@@ -280,7 +284,8 @@ fn intent(command: &Command) -> Intent {
     if reads { Intent::Inspect } else { Intent::Own }
 }
 
-/// Becomes true with SIGINT or SIGTERM, which end nothing by themselves any more.
+/// Returns a flag that is set on SIGINT or SIGTERM. After this call, those signals do not terminate
+/// the process.
 fn termination_flag() -> Result<Arc<AtomicBool>, Failure> {
     use tokio::signal::unix::{SignalKind, signal};
     let failed = |error: std::io::Error| Failure::new(ErrorCode::Failed, error.to_string());

@@ -27,7 +27,7 @@ pub fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(error) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(2);
-            // Who has closed that end wants to hear nothing.
+            // Ignore write errors: the reader has closed the stream.
             error.print().unwrap_or_default();
             return ExitCode::from(code);
         }

@@ -14,29 +14,29 @@ use crate::protocol::failure::Failure;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::tokens::TokenCommand;
 
-/// Where a mount answers over HTTP.
+/// HTTP options of a mount.
 #[derive(Debug, Default, Args)]
 pub(super) struct Http {
-    /// Serve the API and the dashboard there, as 127.0.0.1:7182 (`cairn open`).
+    /// Serve the API and dashboard on this address, such as 127.0.0.1:7182 (see `cairn open`).
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub http: Option<SocketAddr>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenVerb {
-    /// Make a token; it is printed this once.
+    /// Create a token. It is printed only once.
     #[command(
         after_help = "Examples:\n  cairn token create grafana ~/data\n  cairn token create ann --role admin --user ann --lasts 90d --volume ~/volume\n  curl -H \"Authorization: Bearer $TOKEN\" http://127.0.0.1:7182/api/health\n\nviewer: sees all but the bytes of files; operator: heals, verifies, pauses, reads files, too;\nadmin: all."
     )]
     Create {
-        /// Who it is for; the audit has this name.
+        /// Name of the token's holder, as recorded in the audit log.
         name: String,
         #[command(flatten)]
         target: MountOrVolume,
-        /// viewer, operator or admin.
+        /// Role to grant: viewer, operator or admin.
         #[arg(long, default_value = "viewer")]
         role: Role,
-        /// How long it is good, as 90d; without it, until it is revoked.
+        /// Token lifetime, such as 90d (default: valid until revoked).
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         lasts: Option<Duration>,
         /// Limit the token to the files and names that this local user can access. Without it,
@@ -49,9 +49,9 @@ pub(super) enum TokenVerb {
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// End a token, at once.
+    /// Revoke a token immediately.
     Revoke {
-        /// Its name.
+        /// Token name.
         name: String,
         #[command(flatten)]
         target: MountOrVolume,

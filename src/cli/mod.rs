@@ -1,9 +1,8 @@
-//! The command line: parsing, and what each verb prints.
+//! The command-line interface: argument parsing and output for each subcommand.
 //!
-//! Verbs about a mounted path or a running volume go through its control
-//! socket; on a volume that nobody holds they open it themselves. Exit codes: 0
-//! done, 1 failed, 2 wrong use, 3 not found, 4 degraded (fewer copies than asked
-//! for), 5 busy, 6 damage.
+//! Subcommands reach a running volume through its control socket, and open the volume directly if
+//! no process holds it. Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 degraded
+//! (fewer copies than required), 5 busy, 6 damaged.
 
 mod args;
 mod backend;

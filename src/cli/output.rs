@@ -9,19 +9,19 @@ use serde_json::Value;
 use crate::protocol::handler::ProgressReport;
 use crate::types::{ByteSize, printable};
 
-/// Prints answers as text or as JSON.
+/// Prints responses as text or JSON.
 pub(super) struct Output {
     json: bool,
 }
 
-/// Progress on a terminal; elsewhere only what is waited for.
+/// A progress bar. Without a terminal, only `waiting:` messages are printed.
 pub(super) struct Progress {
     bar: Option<ProgressBar>,
     waits_for: String,
 }
 
 impl Progress {
-    /// Shows how far the work is.
+    /// Updates the bar and prints any new `waiting:` message.
     pub fn show(&mut self, report: &ProgressReport) {
         if report.what.starts_with("waiting: ") && report.what != self.waits_for {
             self.waits_for.clone_from(&report.what);
@@ -37,7 +37,7 @@ impl Progress {
         bar.set_message(report.what.clone());
     }
 
-    /// Removes the line.
+    /// Removes the bar from the terminal.
     pub fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -45,12 +45,13 @@ impl Progress {
     }
 }
 
-/// Tells people something beside the output. Who has closed that end wants to hear nothing.
+/// Prints a line to standard error. Write errors are ignored because the reader may have closed the
+/// stream.
 pub(super) fn print_stderr(text: impl Display) {
     std::io::stderr().lock().write_fmt(format_args!("{text}\n")).unwrap_or_default();
 }
 
-/// Prints a line; a reader that has gone away is no error.
+/// Prints a line to standard output. Exits successfully if the reader has closed the pipe.
 pub(super) fn line(text: &str) {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}") {
@@ -87,7 +88,7 @@ impl Output {
         Progress { bar, waits_for: String::new() }
     }
 
-    /// JSON when that was asked for. True when it was.
+    /// Prints `value` if JSON output is enabled, and returns whether it did.
     pub fn printed_json(&self, value: &Value) -> bool {
         if self.json {
             line(&value.to_string());
@@ -95,12 +96,12 @@ impl Output {
         self.json
     }
 
-    /// Whether the output is JSON.
+    /// Returns whether JSON output is enabled.
     pub fn is_json(&self) -> bool {
         self.json
     }
 
-    /// Some fields, a line each.
+    /// Prints the named fields one per line, or all of `value` in JSON mode.
     pub fn fields(&self, value: &Value, names: &[&str]) {
         if self.printed_json(value) {
             return;
@@ -111,21 +112,21 @@ impl Output {
         }
     }
 
-    /// Advice for people, on standard error.
+    /// Prints a hint to standard error, except in JSON mode.
     pub fn note(&self, text: &str) {
         if !self.json {
             print_stderr(format_args!("cairn: {text}"));
         }
     }
 
-    /// One field, as it is.
+    /// Prints one string field without a label, or all of `value` in JSON mode.
     pub fn text(&self, value: &Value, name: &str) {
         if !self.printed_json(value) {
             line(value[name].as_str().unwrap_or_default().trim_end());
         }
     }
 
-    /// Lines with JSON beside them.
+    /// Prints `lines`, or `value` in JSON mode.
     pub fn lines(&self, value: &Value, lines: &[String]) {
         if !self.printed_json(value) {
             for text in lines {

@@ -1,4 +1,4 @@
-//! `cairn pin`.
+//! `cairn pin`: lists, verifies, replicates and unpins file content.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -15,74 +15,75 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{ByteSize, Cid, Timestamp, printable};
 
-/// Rows that one list looks at, at most: then it says where it goes on.
+/// Number of scanned rows after which a listing stops and prints a cursor.
 const MAX_SCANNED_ROWS: u64 = 1_000_000;
-/// Bytes of paths that one request holds.
+/// Total length of paths and CIDs, in bytes, at which a request is split.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// Files, directories and CIDs.
+/// An optional selection of files, directories and CIDs.
 #[derive(Debug, clap::Args)]
 pub(super) struct PinSelection {
     /// Paths in a mount, or CIDs.
     #[arg(value_name = "PATH|CID")]
     pub of: Vec<OsString>,
-    /// The volume's folder (for CIDs, and for one that is not mounted).
+    /// Volume directory (for CIDs, or if the volume is not mounted).
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }
 
-/// Files, directories and CIDs, at least one.
+/// A non-empty selection of files, directories and CIDs.
 #[derive(Debug, clap::Args)]
 pub(super) struct RequiredPinSelection {
     /// Paths in a mount, or CIDs.
     #[arg(value_name = "PATH|CID", required = true)]
     pub of: Vec<OsString>,
-    /// The volume's folder (for CIDs, and for one that is not mounted).
+    /// Volume directory (for CIDs, or if the volume is not mounted).
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PinVerb {
-    /// List pins: contents of files, with their copies.
+    /// List pins (the content of files) and their copies.
     #[command(
         after_help = "Examples:\n  cairn pin ls ~/data --state below_min\n  cairn pin ls ~/data --backend disk-b --state corrupt\n  cairn pin ls --prefix ~/data/thesis\n  cairn --json pin ls ~/data --limit 1000 --after CURSOR     (`next` of the page before)\n\nStates of a pin: below_min, below_target, at_target, over_max. Of a copy: wanted, queued, sending, claimed, verified, stale, corrupt, lost, draining, blocked."
     )]
     Ls {
         #[command(flatten)]
         target: super::args::target::MountOrVolume,
-        /// Of a pin, or of one of its copies.
+        /// Filter by the state of the pin or of one of its copies.
         #[arg(long)]
         state: Option<String>,
-        /// With a copy there; with a copy's state, in that state there.
+        /// Only pins with a copy on this backend. A copy state in --state then applies to that
+        /// copy.
         #[arg(long, value_name = "ID")]
         backend: Option<String>,
-        /// Files below a path, or the beginning of CIDs.
+        /// Only files under this path, or CIDs with this prefix.
         #[arg(long, value_name = "PATH|CID")]
         prefix: Option<OsString>,
-        /// At least so large.
+        /// Minimum content size.
         #[arg(long, value_name = "SIZE")]
         min_size: Option<ByteSize>,
-        /// At most so large.
+        /// Maximum content size.
         #[arg(long, value_name = "SIZE")]
         max_size: Option<ByteSize>,
-        /// Only contents that came in this time, as 7d.
+        /// Only content added within this period, such as 7d.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         newer_than: Option<std::time::Duration>,
-        /// Only contents that are older than this, as 30d.
+        /// Only content older than this, such as 30d.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         older_than: Option<std::time::Duration>,
-        /// size (the largest first) or age (the oldest first): looks at all that match.
+        /// Sort by size (largest first) or age (oldest first). Scans all matching pins.
         #[arg(long)]
         sort: Option<String>,
-        /// At most so many.
+        /// Maximum number of pins to list.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
         limit: u16,
-        /// Go on after the page that ended with this.
+        /// Continue from the cursor of the previous page.
         #[arg(long, value_name = "CURSOR")]
         after: Option<String>,
     },
-    /// Count pins and copies; or show each copy of some, and what is missing and why.
+    /// Show pin and copy totals, or the copies of the given files and why any are missing.
     #[command(
         after_help = "Examples:\n  cairn pin status --volume ~/volume     (counters: the same cost whatever the number)\n  cairn pin status ~/data/thesis/chapter-1.tex"
     )]
@@ -90,66 +91,67 @@ pub(super) enum PinVerb {
         #[command(flatten)]
         named: PinSelection,
     },
-    /// Read copies back and hash them, now; bad ones are repaired.
+    /// Verify copies now by reading and hashing them, and repair bad ones.
     #[command(
         after_help = "Examples:\n  cairn pin verify ~/data/thesis --wait\n  cairn pin verify ~/data/thesis --backend disk-b --wait\n  cairn pin verify ~/data --audit --wait\n  cairn pin verify ~/data --older-than 12h --wait     (goes on with what was cut off in that time)\n\nAn unmount or a kill ends it; what was read is recorded. Exit codes with --wait: 6 when a copy is bad and cannot be repaired, 4 when one could not be read."
     )]
     Verify {
         #[command(flatten)]
         named: RequiredPinSelection,
-        /// Only the copies there.
+        /// Verify only the copies on this backend.
         #[arg(long, value_name = "ID")]
         backend: Option<String>,
-        /// Ask a backend for the presence of every block and read some of them, chosen at
-        /// random; copies here are read whole. It is no proof that lets another copy go.
+        /// Check that every block exists on the backend and read a random sample; local copies are
+        /// read in full. An audit is not enough to allow another copy to be released.
         #[arg(long)]
         audit: bool,
-        /// Only copies that were not found good in this time (2h, 7d): what was cut off goes
-        /// on where it was.
+        /// Skip copies verified within this period (2h, 7d). Use this to resume an interrupted run.
         #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
         older_than: Option<std::time::Duration>,
-        /// Return when all were read.
+        /// Wait until all copies have been read.
         #[arg(long)]
         wait: bool,
     },
-    /// Count files by directory, by how safe they are and how long ago that was proven.
+    /// Count the files in each directory by replication state and verification age.
     #[command(after_help = "Examples:\n  cairn pin map ~/data\n  cairn pin map ~/data/thesis")]
     Map {
         #[command(flatten)]
         target: super::args::target::MountOrVolume,
     },
-    /// Make the copies that are missing, without waiting for the end of pauses.
+    /// Create missing copies now, skipping retry delays.
     #[command(
         after_help = "Examples:\n  cairn pin replicate ~/data/thesis --wait     (exit code 4 when nothing more can be done now)\n  cairn pin replicate ~/data/thesis --to disk-c --wait"
     )]
     Replicate {
         #[command(flatten)]
         named: RequiredPinSelection,
-        /// Make a copy there, whether one is missing or not; the policy's max is kept.
+        /// Create a copy on this backend even if none is missing, up to the policy's max.
         #[arg(long, value_name = "ID")]
         to: Option<String>,
-        /// Return when the target holds, or nothing can be done.
+        /// Wait until the target is met or no more progress is possible.
         #[arg(long)]
         wait: bool,
     },
-    /// End the wish for copies elsewhere: one proven copy stays.
+    /// Stop replicating files and keep one verified copy.
     #[command(
         after_help = "Examples:\n  cairn pin unpin ~/data/cache --dry-run\n  cairn pin unpin ~/data/cache\n  cairn pin unpin bafk... --files --volume ~/volume --dry-run     (which files have it)\n\nIt is a policy of the path's own (min=1,target=1,max=1); `cairn policy set '' PATH` ends it. What another file asks for stays."
     )]
     Unpin {
         #[command(flatten)]
         named: RequiredPinSelection,
-        /// A CID stands for every file that has it; without this, a CID that files have is
-        /// refused, and some of them are named.
+        /// Apply a CID to every file with that content. Without this flag, a CID that files use is
+        /// rejected and some of those files are listed.
         #[arg(long)]
         files: bool,
-        /// Only say what would become of them.
+        /// Report the effect without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// A path that is there, else a CID; where it lies. With `volume`, `./PATH` is from its root.
+/// Parses a selector as a path or a CID, and returns the volume if a mount identifies it. An
+/// existing path takes precedence over a CID. With `volume`, `./PATH` is relative to the volume
+/// root; with `begins`, a CID prefix is accepted.
 fn what(text: &OsString, volume: bool, begins: bool) -> Result<(Option<Target>, What), Failure> {
     let path = Path::new(text);
     if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume) {
@@ -173,7 +175,7 @@ fn what(text: &OsString, volume: bool, begins: bool) -> Result<(Option<Target>, 
     Err(Failure::new(ErrorCode::NotFound, text))
 }
 
-/// Where all of these lie, and what they are.
+/// Parses selectors and returns them with their volume. Fails if they span several volumes.
 pub(super) fn resolve_selectors(
     of: &[OsString],
     volume: Option<PathBuf>,
@@ -198,7 +200,7 @@ pub(super) fn resolve_selectors(
     Ok((target, all))
 }
 
-/// As many in a request as fit.
+/// Splits selectors into batches of about [`MAX_REQUEST_BYTES`].
 pub(super) fn requests(all: Vec<What>) -> Vec<Vec<What>> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for what in all {
@@ -232,7 +234,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
             limit,
             after,
         } => {
-            // A path in the mount is what is meant; the mount itself is all.
+            // A path inside the mount acts as the prefix; the mountpoint selects everything.
             let at = target.mountpoint.as_ref().filter(|_| target.volume.is_none());
             let prefix = match (prefix, at) {
                 (Some(text), _) => Some(what(&text, target.volume.is_some(), true)?),
@@ -305,7 +307,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
                 (true, false) => vec!["contents", "verified", "repaired"],
                 (true, true) => vec!["contents", "verified", "audited", "repaired"],
             };
-            // Said where there is something to say.
+            // Show these counters only if they are nonzero.
             fields.extend(
                 ["left_out", "metadata_repaired"]
                     .iter()
@@ -354,7 +356,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<(), Failure> {
     }
 }
 
-/// A line for each row, under the names of the columns.
+/// Formats the pin map as a header followed by one line per row.
 fn map_lines(value: &Value) -> Vec<String> {
     let texts = |value: &Value| -> Vec<String> {
         let all = value.as_array().into_iter().flatten();
@@ -372,7 +374,7 @@ fn map_lines(value: &Value) -> Vec<String> {
     std::iter::once(line(&texts(&value["columns"]), "files", "")).chain(rows).collect()
 }
 
-/// Adds numbers; the rest stays as it was first.
+/// Adds the numeric fields of `more` to `sum`. Other fields keep their first value.
 pub(super) fn add(sum: &mut Value, more: Value) {
     let (Some(fields), Some(new)) = (sum.as_object_mut(), more.as_object()) else {
         *sum = more;
@@ -386,14 +388,14 @@ pub(super) fn add(sum: &mut Value, more: Value) {
     }
 }
 
-/// In seconds since 1970.
+/// Returns the Unix time, in seconds, of `time` ago.
 fn ago(time: std::time::Duration) -> i64 {
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
     now.saturating_sub(i64::try_from(time.as_secs()).unwrap_or(i64::MAX))
 }
 
-/// Asks until the limit is reached, nothing is left, or very many rows were looked at: each
-/// answer looks at a bounded number of them, and may be empty.
+/// Fetches pages until the limit is reached, the listing ends or [`MAX_SCANNED_ROWS`] rows were
+/// scanned. Each request scans a bounded number of rows, so a page may be empty.
 fn pages(
     mut command: PinCommand,
     send: &mut dyn FnMut(PinCommand) -> Result<Value, Failure>,

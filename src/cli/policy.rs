@@ -1,4 +1,4 @@
-//! `cairn policy`.
+//! `cairn policy`: shows, sets, defines and explains replication policies.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<(), Failure> {
 fn show(of: Option<PathBuf>, volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let name = of.as_deref().and_then(Path::to_str).filter(|text| check_name(text).is_ok());
     let (target, command) = match (&of, name) {
-        // What is there is a path, `./archive` always.
+        // An existing path takes precedence over a policy name; `./archive` is always a path.
         (Some(path), None) => of_path(path)?,
         (Some(path), Some(_)) if path.exists() => of_path(path)?,
         (_, Some(name)) => {
@@ -82,7 +82,7 @@ fn of_path(path: &Path) -> Result<(Target, Command), Failure> {
     Ok((target, Command::PolicyShow { path: Some(path), name: None }))
 }
 
-/// TEXT PATH, or PATH TEXT where the first is a path and the second is none.
+/// Returns the arguments as (TEXT, PATH), swapping them if only the first is an existing path.
 fn in_order(text: OsString, path: Option<OsString>) -> (OsString, Option<PathBuf>) {
     match path {
         Some(path) if Path::new(&text).exists() && !Path::new(&path).exists() => {
@@ -120,7 +120,7 @@ fn set(
     Ok(())
 }
 
-/// `cairn policy set --dry-run` for people.
+/// Formats the text output of `cairn policy set --dry-run`.
 fn preview_lines(value: &Value) -> Vec<String> {
     let states = ["below_min", "below_target", "at_target", "over_max"];
     let counts = states
@@ -151,7 +151,7 @@ fn text_of(value: &Value) -> String {
     }
 }
 
-/// `cairn policy explain` for people.
+/// Formats the text output of `cairn policy explain`.
 fn explanation_lines(value: &Value) -> Vec<String> {
     let array = |key: &str| value[key].as_array().cloned().unwrap_or_default();
     let mut lines = vec![format!("path      {}", text_of(&value["path"]))];
@@ -261,69 +261,69 @@ Parts of a TEXT, with commas between them; what is left out is inherited:
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyVerb {
-    /// Show the policy in force.
+    /// Show the effective policy.
     #[command(
         after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive --volume ~/volume     (a named one; ./archive is a path)"
     )]
     Show {
-        /// A path in a mount, or the name of a policy (default: the volume's own).
+        /// Path in a mount, or a policy name (default: the volume's policy).
         of: Option<PathBuf>,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Set the policy of a path, or parts of the volume's.
+    /// Set the policy of a path, or update parts of the volume's policy.
     #[command(
         after_long_help = POLICY_PARTS,
         after_help = "Examples:\n  cairn policy set min=2,target=3 --volume ~/volume\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (and parts over it)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (what it would change)\n--help lists the parts."
     )]
     Set {
-        /// A text, or the NAME of a policy with parts after it; empty inherits.
+        /// Policy text, or a policy NAME followed by overrides; empty to inherit.
         #[arg(value_name = "TEXT|NAME")]
         text: OsString,
-        /// A path in a mount (default: the volume's own). PATH TEXT is taken, too, when the
-        /// first is a path and the second is none.
+        /// Path in a mount (default: the volume's policy). The order PATH TEXT is also accepted if
+        /// only the first argument is an existing path.
         path: Option<OsString>,
-        /// Only say what it would change: how many copies are made and given up. Of the
-        /// volume's own policy.
+        /// Report how many copies would be created and released without changing anything. Applies
+        /// only to the volume's policy.
         #[arg(long)]
         dry_run: bool,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Make or change a named policy; what uses it follows.
+    /// Create or update a named policy. Changes apply to every file that uses it.
     #[command(
         after_long_help = POLICY_PARTS,
         after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site --volume ~/volume\n\nWhat the text leaves out is as in the volume's own policy. --help lists the parts."
     )]
     Define {
-        /// Of a-z, 0-9, `-`, `_`, `.`, a letter first.
+        /// Policy name: a letter followed by a-z, 0-9, `-`, `_` or `.`.
         name: String,
-        /// Its parts.
+        /// Policy text, as comma-separated parts.
         text: String,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
     /// List the named policies.
     Ls {
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Remove a named policy; refused while it is used.
+    /// Remove a named policy; fails if it is in use.
     Rm {
-        /// Its name.
+        /// Policy name.
         name: String,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Say which rule comes from where, where copies are, and what is missing and why.
+    /// Explain where each rule originates, where the copies are, and why any are missing.
     #[command(after_help = "Example:\n  cairn policy explain ~/data/thesis/chapter-1.tex")]
     Explain {
-        /// A path in a mount.
+        /// Path in a mount.
         path: PathBuf,
     },
 }
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(order(&other, text), wanted(text, &other));
         assert_eq!(order(&other, none), wanted(none, &other));
         assert_eq!(order(none, &other), wanted(none, &other));
-        // Both are there: as it is documented.
+        // If both paths exist, the documented order applies.
         assert_eq!(order(&there, &other), wanted(&there, &other));
         assert_eq!(order(text, &gone), wanted(text, &gone));
     }

@@ -1,4 +1,4 @@
-//! `cairn publish`: a path of a mount at a Kubo, for everybody.
+//! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
@@ -17,29 +17,29 @@ use crate::runtime::{Bridge, Worker};
 use crate::types::Cid;
 use crate::volume::identity::Identity;
 
-/// A tree of terabytes is on its way for days; whoever does not want to wait ends it.
+/// Effectively unlimited: uploading terabytes takes days, and the user can interrupt it.
 const UPLOAD_TIMEOUT: Duration = Duration::from_hours(24 * 30);
-/// A request that moves nothing. IPNS looks for peers for a minute.
+/// Timeout for requests that transfer no content. IPNS searches for peers for a minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// What is published, and where.
+/// Arguments of `cairn publish`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nWhat changes in the volume later is published by the next call, which takes the place of this one.\nEverything below PATH becomes public, whatever its permissions."
 )]
 pub(super) struct Publish {
-    /// A path in a mount.
+    /// Path in a mount.
     path: PathBuf,
-    /// A Kubo: the id of a backend of the volume, or `ipfs://HOST:5001`.
+    /// Kubo node to publish to: a backend ID of the volume, or `ipfs://HOST:5001`.
     #[arg(long, value_name = "BACKEND")]
     to: String,
-    /// Also at this path of its MFS (`ipfs files`).
+    /// Also link the content at this path in the node's MFS (`ipfs files`).
     #[arg(long, value_name = "PATH")]
     mfs: Option<String>,
-    /// Also under the IPNS name of this key, which is made if there is none.
+    /// Also publish under the IPNS name of this key, which is created if necessary.
     #[arg(long, value_name = "KEY")]
     ipns: Option<String>,
-    /// End it: the pin goes, and what is at --mfs.
+    /// Stop publishing: remove the pin and the --mfs entry.
     #[arg(long, conflicts_with = "ipns")]
     stop: bool,
 }
@@ -56,7 +56,7 @@ fn wait<T>(
     bridge.wait(most, call).map_err(failed)?.map_err(|error| kubo_failure(&error))
 }
 
-/// The Kubo that `--to` names.
+/// Resolves `--to`, a URL or backend ID, to a backend specification.
 fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, Failure> {
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     if to.contains("://") {
@@ -74,7 +74,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec, 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure> {
     let (target, inner) = Target::of_path(&request.path)?;
     let spec = find_kubo(&target, &request.to, output)?;
-    // The same path of the same volume takes its own place.
+    // The name depends only on the volume and path, so publishing again replaces the pin.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
     let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
     let bridge = Bridge::start(1).map_err(failed)?;
@@ -92,7 +92,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     }
     let key = request.ipns.as_ref();
     let ipns = key.map(|key| wait(&bridge, REQUEST_TIMEOUT, kubo.name(key, &root))).transpose()?;
-    // What was there before is let go when every name leads to the new one.
+    // Unpin the previous version only after every name points to the new one.
     wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
     let value = json!({
@@ -105,7 +105,8 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<(), Failure>
     Ok(())
 }
 
-/// The daemon writes the tree's archive into a pipe, from which Kubo is fed.
+/// Streams the tree to Kubo as a CAR archive that the daemon writes into a pipe. Returns the root
+/// CID.
 fn upload(
     (target, inner): (&Target, Vec<u8>),
     kubo: &Arc<Publisher>,
@@ -121,9 +122,9 @@ fn upload(
     let written = target.send(&command, output);
     drop(to);
     if written.is_ok() {
-        // Who gave up says why.
+        // If the uploader has already stopped, its result carries the error.
         if whole.send(()).is_err() {
-            tracing::debug!("the upload ended before the archive did");
+            tracing::debug!("upload to Kubo stopped before the end of the archive");
         }
     } else {
         drop(whole);
@@ -131,7 +132,7 @@ fn upload(
     let taken = taking.join().map_err(|_| failed("the thread that uploads ended"))?;
     match (taken, written) {
         (Ok(root), Ok(_)) => Ok(root),
-        // The pipe broke because Kubo took no more.
+        // A broken pipe means that Kubo stopped reading, so report the upload error.
         (Err(error), Ok(_)) => Err(error),
         (Err(taken), Err(written)) if written.message.contains("Broken pipe") => Err(taken),
         (_, Err(written)) => Err(written),

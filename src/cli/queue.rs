@@ -1,4 +1,4 @@
-//! `cairn queue`.
+//! `cairn queue`: inspects and controls the replication queue.
 
 use clap::Subcommand;
 use serde_json::Value;
@@ -16,40 +16,40 @@ const NOTHING_PAUSED: &str = "nothing is paused";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueVerb {
-    /// List what waits for copies, riskiest first: why, since when, until when.
+    /// List pending replication, highest risk first, with its reason, age and ETA.
     #[command(
         after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nRiskiest is: fewest verified copies first, then the oldest wish; what lacks no copy comes last. It is the order in which the work is done. An ETA is the time until the next try, and the bytes before it and its own over what the backend's workers moved lately; `unknown` says which backends it waits for."
     )]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
-        /// At most so many.
+        /// Maximum number of entries to list.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
         limit: u16,
-        /// Go on after the page that ended with this.
+        /// Continue from the cursor of the previous page.
         #[arg(long, value_name = "CURSOR")]
         after: Option<String>,
     },
-    /// Send nothing more, to any backend or to one, until `cairn queue resume`.
+    /// Pause uploads to all backends, or to one, until `cairn queue resume`.
     #[command(
         after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause --backend disk-b --volume ~/volume\n\nIt lasts over restarts. What is being sent is finished. Who waits for copies gets what `on_degraded` says, as if the backend were away; reads go on, and so does the metadata."
     )]
     Pause {
         #[command(flatten)]
         target: MountOrVolume,
-        /// Only there.
+        /// Pause only this backend.
         #[arg(long, value_name = "ID")]
         backend: Option<String>,
     },
-    /// Go on.
+    /// Resume paused uploads.
     Resume {
         #[command(flatten)]
         target: MountOrVolume,
-        /// Only there; without it, what holds the whole queue ends.
+        /// Resume only this backend (default: lift the pause on the whole queue).
         #[arg(long, value_name = "ID")]
         backend: Option<String>,
     },
-    /// Try again now what waits for the end of a pause, or was cancelled.
+    /// Retry delayed or cancelled replication now.
     #[command(
         after_help = "Examples:\n  cairn queue retry --volume ~/volume     (all)\n  cairn queue retry ~/data/thesis"
     )]
@@ -57,7 +57,7 @@ pub(super) enum QueueVerb {
         #[command(flatten)]
         named: PinSelection,
     },
-    /// Leave what these lack alone for a day, or until `cairn queue retry`.
+    /// Suspend replication of the given files for a day, or until `cairn queue retry`.
     #[command(
         after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nTheir pins stay below their targets and say so; copies that are there stay."
     )]
@@ -128,7 +128,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
     }
 }
 
-/// What is paused, in words.
+/// Describes the paused backends in one line.
 fn describe_pauses(value: &Value) -> String {
     let paused = &value["paused"];
     let ids = paused["backends"].as_array().into_iter().flatten();
@@ -140,7 +140,7 @@ fn describe_pauses(value: &Value) -> String {
     }
 }
 
-/// When an item should be done and what it waits for, in words.
+/// Formats an entry's ETA and the reason it is waiting.
 pub(super) fn eta(row: &Value) -> String {
     let waits = printable(row["waits"].as_str().unwrap_or("-"));
     row["eta_s"].as_u64().map_or_else(|| format!("unknown: {waits}"), |s| format!("{s} s: {waits}"))

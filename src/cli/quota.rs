@@ -1,4 +1,4 @@
-//! `cairn quota`.
+//! `cairn quota`: manages byte and inode limits on directories.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -58,30 +58,30 @@ fn show(target: &Target, command: &Command, output: &Output) -> Result<(), Failu
 
 #[derive(Debug, Args)]
 pub(super) struct QuotaPath {
-    /// A path in a mount; with --volume, from the volume's root.
+    /// Path in a mount (with --volume, relative to the volume root).
     pub path: PathBuf,
-    /// The volume's folder: for one that is not mounted.
+    /// Volume directory, if the volume is not mounted.
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum QuotaVerb {
-    /// Set limits of a directory; of the mount's root, they hold for the volume.
+    /// Set a directory's limits. Limits on the mount's root apply to the whole volume.
     #[command(
         after_help = "Examples:\n  cairn quota set ~/data/home/ann --size 10GiB --inodes 1000000\n  cairn quota set ~/data --size 1TiB     (the whole volume)\n  cairn quota set ~/data/home/ann --inodes 0     (lifts this limit)\n\nBytes are the lengths of the files below. What would go over fails with EDQUOT, for the whole volume with ENOSPC."
     )]
     Set {
         #[command(flatten)]
         target: QuotaPath,
-        /// Most bytes, such as 10GiB; 0 lifts the limit.
+        /// Maximum size, such as 10GiB; 0 removes the limit.
         #[arg(long)]
         size: Option<ByteSize>,
-        /// Most files, directories and others; 0 lifts the limit.
+        /// Maximum number of files, directories and other inodes; 0 removes the limit.
         #[arg(long)]
         inodes: Option<u64>,
     },
-    /// Show the quotas that hold at a path, the nearest first.
+    /// Show the quotas that apply to a path, nearest first.
     Show {
         #[command(flatten)]
         target: QuotaPath,
@@ -98,7 +98,7 @@ pub(super) enum QuotaVerb {
     },
 }
 
-/// A table of quotas.
+/// Prints `quotas` as a table, or `value` in JSON mode.
 fn print_quotas(output: &Output, value: &Value, quotas: &[Value]) {
     if output.printed_json(value) {
         return;

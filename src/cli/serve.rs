@@ -1,5 +1,5 @@
-//! `cairn serve`: a store of blocks, for other Cairns, or a volume's API and dashboard;
-//! `cairn gateway`: a volume's contents.
+//! `cairn serve` and `cairn gateway`. The first serves a block store to other Cairn volumes, or a
+//! volume's API and dashboard. The second serves a volume's files over HTTP.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,50 +19,51 @@ use crate::node::{Serve, serve};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::released::command::Command;
 
-/// A call of the store that takes longer has failed.
+/// Timeout for one call to the store.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// `cairn serve`.
+/// Arguments of `cairn serve`.
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("what").required(true),
     after_help = "Examples:\n  cairn serve --http 127.0.0.1:7182 --volume ~/volume     (then `cairn open --volume ~/volume`)\n  cairn serve --store /mnt/disk/cairn --tokens ~/tokens\n  cairn serve --store /mnt/disk/cairn --listen 0.0.0.0:7180 --tokens ~/tokens --cert cert.pem --key key.pem\n  cairn backend add 'cairn+https://nas.lan:7180?auth=file:/home/me/token' --volume ~/volume\n\n--http serves the API and the dashboard of a volume, mounted or not, until it is interrupted; who may\nask is for `cairn token`, and certificates for http.cert and http.key in cairn.toml. --store serves blocks\nto volumes elsewhere.\n\nThe file of tokens has lines `ROLE TOKEN` and mode 0600. read: blocks, listings, names; write: puts\nthem, too, and takes nothing away; admin: deletes. SIGHUP reads tokens and certificates anew."
 )]
 pub(super) struct ServeArguments {
-    /// A directory, which is made where it is not, <car:///path> or <parquet:///path>.
+    /// Block store to serve: a directory (created if necessary), <car:///path> or
+    /// <parquet:///path>.
     #[arg(long, value_name = "DIR|URL", group = "what", conflicts_with_all = ["mountpoint", "volume"])]
     store: Option<String>,
-    /// Serve the API and the dashboard of a volume there, as 127.0.0.1:7182.
+    /// Serve a volume's API and dashboard on this address, such as 127.0.0.1:7182.
     #[arg(long, value_name = "ADDRESS:PORT", group = "what", conflicts_with_all = ["listen", "tokens", "cert", "key", "insecure"])]
     http: Option<SocketAddr>,
     #[command(flatten)]
     target: MountOrVolume,
-    /// Where it listens.
+    /// Address to listen on.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
     listen: SocketAddr,
     #[command(flatten)]
     access: AccessOptions,
 }
 
-/// Who is let in, and how.
+/// Authentication and TLS options.
 #[derive(Debug, Args)]
 struct AccessOptions {
-    /// A file of lines `ROLE TOKEN`. Without it a gateway serves everybody, and a store only you
-    /// and root.
+    /// File of `ROLE TOKEN` lines. Without it, a gateway is open to everyone and a store only to
+    /// you and root.
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
-    /// Certificates of this machine, in PEM form.
+    /// TLS certificate chain, in PEM format.
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
-    /// Their key.
+    /// Private key of the TLS certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Listen beyond this machine without certificates or tokens; open a store to all users.
+    /// Allow a non-loopback address without TLS or tokens, and open a store to all users.
     #[arg(long)]
     insecure: bool,
 }
 
-/// `cairn gateway`.
+/// Arguments of `cairn gateway`.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH is the tree as it is now: what every user may read. /ipfs/CID[/PATH] gives blocks, CARs\nor plain files: to you and root whatever the volume has, to others what they can read at /files.\nIt serves until it is interrupted or the volume is unmounted."
@@ -70,12 +71,12 @@ struct AccessOptions {
 pub(super) struct GatewayArguments {
     #[command(flatten)]
     target: MountOrVolume,
-    /// Where it listens.
+    /// Address to listen on.
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT + 1)))]
     listen: SocketAddr,
     #[command(flatten)]
     access: AccessOptions,
-    /// Serve private files too, to everybody who is let in.
+    /// Also serve private files to every client that has access to the gateway.
     #[arg(long)]
     all: bool,
 }
@@ -88,7 +89,7 @@ fn failed(error: BackendError) -> Failure {
     Failure::new(code, error.message)
 }
 
-/// Serves until it is told to end.
+/// Runs `cairn serve` until it is interrupted.
 pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Failure> {
     let usage = |text: String| Failure::new(ErrorCode::Usage, text);
     let store = match (arguments.http, arguments.store) {
@@ -126,7 +127,8 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<(), Fail
     .map_err(failed)
 }
 
-/// Serves a volume's API and dashboard until it is interrupted: by its daemon, or as one.
+/// Serves a volume's API and dashboard until interrupted. Uses the running daemon, or acts as the
+/// daemon if there is none.
 fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<(), Failure> {
     super::mount::allocator::reexec_with_settings();
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -148,7 +150,7 @@ fn http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Result<()
     }
 }
 
-/// Why a daemon serves no more.
+/// Reports why the daemon stopped serving.
 fn report_shutdown(
     ended: Result<Value, Failure>,
     serves: bool,
@@ -156,7 +158,7 @@ fn report_shutdown(
     output: &Output,
 ) -> Result<(), Failure> {
     match ended {
-        // A daemon that ends as it should takes its socket away first.
+        // On a clean shutdown the daemon removes its socket first.
         Err(_) if serves && !target.volume().join("control.sock").exists() => {
             output.note("the volume was unmounted");
         }
@@ -174,7 +176,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
             "warning: with --all, anyone who reaches the gateway can read every file, whatever its permissions; --tokens FILE limits that",
         );
     }
-    // The daemon has a folder of its own.
+    // Send absolute paths: the daemon has a different working directory.
     let absolute =
         |path: PathBuf| std::path::absolute(path).map_err(crate::protocol::failure::failed);
     let command = Command::Gateway {

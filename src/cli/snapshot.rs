@@ -1,4 +1,4 @@
-//! `cairn snapshot`.
+//! `cairn snapshot`: creates, lists, removes and restores snapshots.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -16,51 +16,51 @@ use crate::types::ByteSize;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotVerb {
-    /// Keep a directory as it is now: names, attributes, and every content that it has.
+    /// Take a snapshot of a directory, including names, attributes and file content.
     #[command(
         after_help = "Examples:\n  cairn snapshot create before-upgrade --path ~/data\n  cairn snapshot create --path ~/data/thesis     (called by the time)\n  cairn snapshot create --volume ~/volume     (all of a volume)\n\nIt takes no copy of a byte. It is read at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
     )]
     Create {
-        /// How it is called.
+        /// Snapshot name (default: derived from the current time).
         name: Option<String>,
-        /// A directory in a mount; the mountpoint is all.
+        /// Directory in a mount; the mountpoint selects the whole volume.
         #[arg(long, conflicts_with = "volume")]
         path: Option<PathBuf>,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// List snapshots, the oldest first.
+    /// List snapshots, oldest first.
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Show one, and what removing it would free at least.
+    /// Show a snapshot and the minimum space that removing it would free.
     Show {
-        /// Its name.
+        /// Snapshot name.
         name: String,
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Remove one; what nothing else needs is collected then.
+    /// Remove a snapshot. Content that nothing else references is then garbage collected.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Its name.
+        /// Snapshot name.
         name: String,
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Bring a snapshot, or a part of it, back beside what is there now.
+    /// Restore all or part of a snapshot to a new path.
     #[command(
         after_help = "Examples:\n  cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  cairn snapshot restore before-upgrade thesis/letter.txt --to ~/data/letter-old.txt\n\nNothing is replaced: DEST must not exist. No byte is copied."
     )]
     Restore {
-        /// Its name.
+        /// Snapshot name.
         name: String,
-        /// What of it, from the directory that it is of; all, when left out.
+        /// Path to restore, relative to the snapshot's root (default: the whole snapshot).
         path: Option<PathBuf>,
-        /// A path in the mount that does not exist.
+        /// Destination in the mount; must not exist.
         #[arg(long, value_name = "DEST")]
         to: PathBuf,
     },

@@ -1,4 +1,4 @@
-//! `cairn query`.
+//! `cairn query`: runs a read-only SQL query over the volume's metadata.
 
 use clap::Args;
 use serde_json::Value;
@@ -16,16 +16,16 @@ use crate::types::printable;
     after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (src/docs/format.md). It is SQLite's SQL, and changes nothing."
 )]
 pub(super) struct Query {
-    /// One SELECT.
+    /// A single SELECT statement.
     pub sql: String,
     #[command(flatten)]
     pub target: MountOrVolume,
-    /// Rows at most.
+    /// Maximum number of rows to return.
     #[arg(long, value_name = "N", default_value_t = SQL_ROWS, value_parser = clap::value_parser!(u32).range(1..=i64::from(SQL_ROWS_MOST)))]
     pub limit: u32,
 }
 
-/// Also when who asked has gone: others wait so long at most.
+/// Query timeout. It bounds how long other queries wait, even if the client has disconnected.
 const SECONDS: u32 = 300;
 
 pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
@@ -40,7 +40,7 @@ pub(super) fn query(request: Query, output: &Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Columns under their names, numbers to the right.
+/// Formats a query result as a table with a header row and right-aligned numbers.
 fn table(found: &Value) -> Vec<String> {
     let text = |cell: &Value| match cell {
         Value::String(text) => printable(text),

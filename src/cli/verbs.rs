@@ -1,4 +1,4 @@
-//! Declares the verbs and dispatches each to its implementation.
+//! Declares the subcommands and dispatches each to its implementation.
 
 use std::path::PathBuf;
 
@@ -49,13 +49,13 @@ Examples:
 #[derive(Debug, Parser)]
 #[command(name = "cairn", version, after_help = EXIT_CODES)]
 pub(super) struct Arguments {
-    /// Print JSON.
+    /// Print output as JSON.
     #[arg(long, global = true)]
     pub json: bool,
-    /// error, warn, info, debug, trace, or a filter as in `RUST_LOG`.
+    /// Log level: error, warn, info, debug, trace, or a filter as in `RUST_LOG`.
     #[arg(long, global = true, env = "CAIRN_LOG_LEVEL")]
     pub log_level: Option<String>,
-    /// text or json.
+    /// Log format: text or json.
     #[arg(long, global = true, env = "CAIRN_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
     #[command(subcommand)]
@@ -64,28 +64,28 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Make a volume.
+    /// Create a volume.
     Init(Init),
-    /// Mount a volume; returns when the mount answers.
+    /// Mount a volume and wait until it is ready.
     Mount(Mount),
-    /// Wait for what is pending, and unmount.
+    /// Wait for pending replication, then unmount.
     #[command(
         after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 60\n  cairn umount ~/data --force     (says what stays pending; the next mount goes on with it)"
     )]
     Umount {
-        /// The mountpoint.
+        /// Mountpoint to unmount.
         target: Option<PathBuf>,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
-        /// Seconds to wait for copies.
+        /// Maximum time to wait for replication, in seconds.
         #[arg(long)]
         timeout: Option<u64>,
-        /// Do not wait for copies, and detach a busy mount.
+        /// Do not wait for replication, and detach the mount even if it is busy.
         #[arg(long)]
         force: bool,
     },
-    /// Show the volume's state; costs the same whatever the number of files.
+    /// Show the volume's state. The cost does not depend on the number of files.
     #[command(
         after_help = "Examples:\n  cairn status ~/data\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
     )]
@@ -99,134 +99,134 @@ pub(super) enum Verb {
     /// Show a file's CID, size, blocks and copies.
     #[command(after_help = "Example:\n  cairn info ~/data/thesis.pdf")]
     Info {
-        /// A path in a mount.
+        /// Path in a mount.
         path: PathBuf,
     },
-    /// Print CIDs of files and directories, also outside a mount: what `ipfs add` would say.
+    /// Print the CIDs that `ipfs add` would give files and directories, inside or outside a mount.
     #[command(
         after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nOutside a mount hidden files are included, as in the mount; --no-hidden leaves them out, as plain `ipfs add -r` does."
     )]
     Cid {
-        /// Paths.
+        /// Files or directories.
         #[arg(required = true)]
         paths: Vec<PathBuf>,
-        /// How CIDs are made; in a mount too, by reading what is there [default: the volume's, else unixfs-v1-2025].
+        /// CID profile. If set, files are read and hashed even in a mount [default: the volume's,
+        /// else unixfs-v1-2025].
         #[arg(long)]
         profile: Option<String>,
-        /// Leave hidden files out of directories, by reading them.
+        /// Exclude hidden files from directories. Files are read and hashed even in a mount.
         #[arg(long)]
         no_hidden: bool,
     },
-    /// Wait until the policy's level holds.
+    /// Wait until files reach the durability level of their policy.
     #[command(
         after_help = "Examples:\n  cairn sync ~/data/results\n  cairn sync --volume ~/volume"
     )]
     Sync {
-        /// A path in a mount.
+        /// Path in a mount.
         path: Option<PathBuf>,
-        /// The whole volume.
+        /// Volume directory, to sync the whole volume.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Backends of a volume.
+    /// Manage the backends of a volume.
     Backend {
         #[command(subcommand)]
         verb: BackendVerb,
     },
-    /// Make missing copies now: pauses end, places that are away are asked.
+    /// Create missing copies now, skipping retry delays and probing unreachable backends.
     Heal(Heal),
-    /// Give up copies that are more than their policies let stay, now.
+    /// Release copies in excess of their policy now.
     #[command(
         after_help = "Example:\n  cairn trim ~/data --wait\n\nIt happens by itself, too. A copy goes only while enough others are proven; those that are not are read back first."
     )]
     Trim {
         #[command(flatten)]
         target: MountOrVolume,
-        /// Return when all is done, or nothing more can be.
+        /// Wait until trimming finishes or can make no more progress.
         #[arg(long)]
         wait: bool,
     },
-    /// Ask the volume's metadata in SQL.
+    /// Query the volume's metadata with SQL.
     Query(Query),
-    /// Say what the loss of backends would mean: what is gone, what is to be copied, how
-    /// long that takes and what it costs.
+    /// Simulate losing backends: show the data lost, and the size, time and cost of the repair.
     SimulateLoss(SimulateLoss),
     /// Move copies from one backend to another.
     Migrate(Migrate),
-    /// Policies of a volume, directory or file.
+    /// Manage the replication policies of a volume, directory or file.
     Policy {
         #[command(subcommand)]
         verb: PolicyVerb,
     },
-    /// Contents and their copies: list, count, verify, replicate, unpin.
+    /// List, count, verify, replicate or unpin file content and its copies.
     Pin {
         #[command(subcommand)]
         verb: PinVerb,
     },
-    /// What waits for copies: list, pause, resume, retry, cancel.
+    /// List, pause, resume, retry or cancel pending replication.
     Queue {
         #[command(subcommand)]
         verb: QueueVerb,
     },
-    /// Limits on the bytes and inodes of the volume and of directories.
+    /// Manage byte and inode limits on the volume and its directories.
     Quota {
         #[command(subcommand)]
         verb: QuotaVerb,
     },
-    /// Write a file or directory into a CAR archive.
+    /// Export a file or directory to a CAR archive.
     #[command(
         after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (modes, owners, times, xattrs, hard links too)"
     )]
     Export {
-        /// A path in a mount.
+        /// Path in a mount.
         path: PathBuf,
-        /// The archive; `-` is stdout.
+        /// Archive to write; `-` for standard output.
         #[arg(short, long)]
         output: PathBuf,
-        /// 1 or 2 (with an index).
+        /// CAR format version: 1, or 2 (includes an index).
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
         car_version: u8,
-        /// Add a second root with Parquet tables.
+        /// Include file metadata as Parquet tables under a second root.
         #[arg(long)]
         metadata: bool,
     },
-    /// Read a CAR archive into a new path; all or nothing.
+    /// Import a CAR archive atomically to a new path.
     #[command(
         after_help = "Examples:\n  cairn import set.car ~/data/set\n  ipfs dag export CID | cairn import - ~/data/set"
     )]
     Import {
-        /// The archive; `-` is stdin.
+        /// Archive to read; `-` for standard input.
         file: PathBuf,
-        /// A path in a mount that does not exist.
+        /// Destination in a mount; must not exist.
         dest: PathBuf,
     },
-    /// Show a path to the world at a Kubo, on request under a name that stays.
+    /// Publish a file or directory through Kubo, optionally under a stable name.
     Publish(super::publish::Publish),
-    /// Look into CAR archives.
+    /// Inspect and verify CAR archives.
     Car {
         #[command(subcommand)]
         verb: CarVerb,
     },
-    /// Wait for the next checkpoint of the metadata, or write it now.
+    /// Wait for the next metadata checkpoint, or write one now.
     ///
-    /// Returns once a checkpoint has every change made before the call: the one
-    /// that the interval (`checkpoint.delta_interval_s`) writes, or with --now one
-    /// that is written at once and brought to the backends in reach. A volume that
-    /// is not mounted has no interval: it is always written at once.
+    /// Returns once a checkpoint includes every change made before the call. By default this is the
+    /// next periodic checkpoint (`checkpoint.delta_interval_s`). With --now, a checkpoint is
+    /// written immediately and uploaded to the reachable backends. An unmounted volume is always
+    /// checkpointed immediately.
     #[command(
         after_help = "Examples:\n  cairn checkpoint --now ~/data\n  cairn checkpoint --now --volume ~/volume"
     )]
     Checkpoint {
-        /// Do not wait for the interval: write it at once.
+        /// Write the checkpoint immediately instead of waiting for the interval.
         #[arg(long)]
         now: bool,
-        /// Write a new base, not a delta; at once.
+        /// Write a full base checkpoint immediately instead of a delta.
         #[arg(long)]
         base: bool,
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Make a volume from what a backend holds.
+    /// Recover a volume from one of its backends.
     Recover(Recover),
     /// Compare and resolve copies of the volume that have diverged.
     Conflict {
@@ -247,23 +247,23 @@ pub(super) enum Verb {
         #[arg(long)]
         deep: bool,
     },
-    /// Show what nothing needs any more, here and on the backends, and delete it.
+    /// Find unreferenced data in the local store and on backends, and optionally delete it.
     Gc(GcArguments),
-    /// Keep directories as they are at a moment, read and restore them.
+    /// Create, list and restore point-in-time snapshots of directories.
     Snapshot {
         #[command(subcommand)]
         verb: SnapshotVerb,
     },
-    /// Contents that no file has any more, as long as they lie on a backend.
+    /// List or restore deleted content that is still on a backend.
     Trash {
         #[command(subcommand)]
         verb: TrashVerb,
     },
-    /// Serve a store of blocks to other Cairns (`cairn://HOST:7180`).
+    /// Serve a block store to other Cairn volumes (`cairn://HOST:7180`), or a volume's HTTP API.
     Serve(ServeArguments),
     /// Serve a volume's contents over HTTP, by path and by CID.
     Gateway(GatewayArguments),
-    /// Print an address that opens the dashboard of a mount, signed in.
+    /// Print a sign-in link for the dashboard of a mount.
     #[command(
         after_help = "Example:\n  cairn open ~/data\n\nThe address is good for one browser, within five minutes. The volume needs a dashboard: `cairn mount --http 127.0.0.1:7182`, or http.listen in cairn.toml."
     )]
@@ -271,44 +271,44 @@ pub(super) enum Verb {
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Tokens of the HTTP API: who may see, operate or change the volume.
+    /// Manage access tokens for the HTTP API.
     Token {
         #[command(subcommand)]
         verb: TokenVerb,
     },
-    /// Settings of a volume.
+    /// Show or change the settings of a volume.
     Config {
         #[command(subcommand)]
         verb: ConfigVerb,
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long, global = true)]
         volume: Option<PathBuf>,
     },
-    /// Show what happened: policies, copies, backends, alarms.
+    /// Show the event log: policies, copies, backends and alarms.
     Events(EventsArguments),
-    /// Show how the volume was: files, bytes, copies and backends over time.
+    /// Show the metrics history: files, bytes, copies and backends over time.
     History(super::status::history::HistoryArguments),
-    /// Try who is told of alarms.
+    /// Test the hooks that receive alarms.
     Hooks {
         #[command(subcommand)]
         verb: HooksVerb,
     },
-    /// Print metrics in Prometheus' text format.
+    /// Print metrics in the Prometheus text format.
     Stats {
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
     /// Print shell completions.
     #[command(after_help = "Example:\n  cairn completions bash > /etc/bash_completion.d/cairn")]
     Completions {
-        /// The shell.
+        /// Shell to generate completions for.
         shell: Shell,
     },
     /// Write man pages into a directory.
     #[command(after_help = "Example:\n  cairn man /usr/local/share/man/man1")]
     Man {
-        /// The directory.
+        /// Output directory.
         dir: PathBuf,
     },
 }
@@ -319,7 +319,8 @@ pub(super) fn run(arguments: Arguments) -> Result<(), Failure> {
     if !matches!(arguments.verb, Verb::Mount(_)) {
         let usual = match arguments.verb {
             Verb::Serve(_) => "info",
-            // These call it an error that a compaction is left to the mount (decision 0027).
+            // The silenced storage engine modules log an error when a compaction is deferred to the
+            // mount (decision 0027).
             Verb::Recover(_) | Verb::Conflict { .. } | Verb::Fsck { .. } => {
                 "warn,russh_sftp=error,lsm_tree::compaction=off,fjall::compaction=off,\
                  fjall::worker_pool=off"

@@ -5,15 +5,15 @@ use clap::Args;
 use crate::config::{LocalChange, LocalRole};
 use crate::types::ByteSize;
 
-/// What the local store is.
+/// Role and size of the local store.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Local {
-    /// replica: the first copy of everything; cache: it keeps for a while what backends
-    /// have, and counts as no copy.
+    /// Role of the local store: replica (holds the first copy of every file) or cache (temporarily
+    /// holds data that is on backends, and does not count as a copy).
     #[arg(long, value_name = "ROLE")]
     pub local_role: Option<LocalRole>,
-    /// How much of the disk a cache takes (20GiB); what no backend is proven to have
-    /// stays beyond that.
+    /// Disk space for the cache, such as 20GiB. Data without a verified copy on a backend is kept
+    /// even above this limit.
     #[arg(long, value_name = "SIZE")]
     pub cache_size: Option<ByteSize>,
 }

@@ -13,12 +13,12 @@ use crate::cli::http::Http;
     after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (a line of fstab)\n\nOptions of -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts by itself, unchecked; needs root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
 )]
 pub(crate) struct Mount {
-    /// Where.
+    /// Directory to mount the volume on.
     pub mountpoint: PathBuf,
-    /// The volume's folder; made if there is none.
+    /// Volume directory; the volume is created if it does not exist.
     #[arg(long)]
     pub volume: Option<PathBuf>,
-    /// A backend, as in `cairn init`; added when the volume does not have it.
+    /// Backend URL, as for `cairn init`; added to the volume if it is new.
     #[arg(long = "backend", value_name = "URL")]
     pub backends: Vec<String>,
     #[command(flatten)]
@@ -28,22 +28,22 @@ pub(crate) struct Mount {
     /// Stay in the foreground.
     #[arg(long, short = 'f')]
     pub foreground: bool,
-    /// Allow no changes, and write nothing to any backend.
+    /// Mount read-only and write nothing to any backend.
     #[arg(long)]
     pub read_only: bool,
-    /// Take the volume from a mount elsewhere, which then stops accepting writes.
+    /// Take ownership from a mount elsewhere, which then stops accepting writes.
     #[arg(long, conflicts_with = "read_only")]
     pub take_over: bool,
     /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
     #[arg(long, hide = true)]
     pub must_exist: bool,
-    /// Mount options, as fstab passes them.
+    /// Comma-separated mount options, as in fstab.
     #[arg(short = 'o', value_name = "OPTS")]
     pub options: Vec<String>,
-    /// Say nothing when it is mounted, as mount(8) does.
+    /// Print nothing on success, like mount(8).
     #[arg(long, short)]
     pub quiet: bool,
-    /// Told when the mount answers (used between cairn's own processes).
+    /// Pipe to notify when the mount is ready (used between cairn's own processes).
     #[arg(long, hide = true)]
     pub ready: Option<PathBuf>,
 }

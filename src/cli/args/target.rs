@@ -1,15 +1,15 @@
-//! Selects the volume that a verb works on.
+//! Arguments that select the volume for a subcommand.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// A mountpoint, or a volume's folder.
+/// A volume, selected by mountpoint or by directory.
 #[derive(Debug, Args)]
 pub(crate) struct MountOrVolume {
-    /// A mountpoint, or any path in it.
+    /// Mountpoint, or any path inside the mount.
     pub mountpoint: Option<PathBuf>,
-    /// The volume's folder (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
+    /// Volume directory (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }

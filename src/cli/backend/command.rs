@@ -1,4 +1,4 @@
-//! `cairn backend`.
+//! `cairn backend`: adds, inspects, reconfigures and removes backends.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -33,14 +33,14 @@ const SHOWN_FIELDS: [&str; 12] = [
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendVerb {
-    /// Add a backend; what is missing there is copied.
+    /// Add a backend and replicate missing copies to it.
     #[command(
         after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nKeys are never in a URL: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, profile=, or auth=file:PATH (of mode 0600, with the two). The bucket must exist. All settings: src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
     )]
     Add {
-        /// Its URL.
+        /// Backend URL.
         url: String,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
@@ -50,95 +50,96 @@ pub(crate) enum BackendVerb {
         #[command(flatten)]
         target: MountOrVolume,
     },
-    /// Show one backend.
+    /// Show the details of a backend.
     Show {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Move all copies away from a backend, to others that the policies allow.
+    /// Move all copies off a backend, to other backends that the policies allow.
     #[command(
         after_help = "Examples:\n  cairn backend drain disk-b --wait --volume ~/volume\n  cairn backend drain disk-b --stop     (it is used again)"
     )]
     Drain {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// Use it again.
+        /// Stop draining and return the backend to service.
         #[arg(long, conflicts_with = "wait")]
         stop: bool,
-        /// Return when nothing is left there, or nothing more can be moved (exit code 4).
+        /// Wait until the backend is empty, or nothing more can be moved (exit code 4).
         #[arg(long)]
         wait: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Remove a backend; refused while it holds last verified copies.
+    /// Remove a backend; fails if it holds the last verified copy of any file.
     Remove {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// Give up what only it holds.
+        /// Remove the backend even if data stored only there is lost.
         #[arg(long)]
         force: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Adopt what lies at a backend already: contents that are whole there become copies,
-    /// which are read back, and nothing is sent.
+    /// Adopt data that is already on a backend. Complete content is registered as a copy and
+    /// verified, without an upload.
     #[command(
         after_help = "Examples:\n  cairn backend import disk-b --dry-run --volume ~/volume\n  cairn backend import disk-b --from /mnt/old/blocks     (files that are named by their CID)\n\nOnly contents of this volume are looked for: `cairn import` makes files of an archive. A folder or a bucket of others' files is read where it lies when it is a backend of its own, with `as_is=1` in its URL."
     )]
     Import {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// A folder of files that are named by their CID (flat, or as a backend has them),
-        /// of CAR archives (`*.car`), or a repository of Kubo: what is there is checked and copied to the
-        /// backend, without the network.
+        /// Verify local data and copy it to the backend without using the network. FOLDER holds
+        /// files named by CID (flat or in a backend's layout), CAR archives (`*.car`) or a Kubo
+        /// repository.
         #[arg(long, value_name = "FOLDER")]
         from: Option<PathBuf>,
-        /// Only say what would be adopted.
+        /// Report what would be adopted without changing anything.
         #[arg(long)]
         dry_run: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Write what a backend has into a CAR archive: each content by its CID.
+    /// Export the content stored on a backend to a CAR archive, keyed by CID.
     #[command(
         after_help = "Example:\n  cairn backend export disk-b -o disk-b.car --volume ~/volume\n\n`cairn export` writes files by their paths."
     )]
     Export {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// The archive; `-` is standard output.
+        /// Archive to write; `-` for standard output.
         #[arg(short, long)]
         output: PathBuf,
-        /// 1 or 2 (with an index).
+        /// CAR format version: 1, or 2 (includes an index).
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
         car_version: u8,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Put a new backend in the place of another, which leaves when others have all.
+    /// Replace a backend with a new one. The old backend is removed once all its data is on other
+    /// backends.
     #[command(
         after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait --volume ~/volume\n  cairn backend replace disk-b --wait     (goes on with it)\n  cairn backend replace disk-b --stop     (disk-b is used again)"
     )]
     Replace {
-        /// The id of the one that leaves.
+        /// ID of the backend to replace.
         old: String,
-        /// The URL of the new one.
+        /// URL of the new backend.
         url: Option<String>,
-        /// Return when the old one is gone (exit code 4: it does not get on).
+        /// Wait until the old backend is removed (exit code 4 if progress stalls).
         #[arg(long)]
         wait: bool,
-        /// End it; the new backend stays, too.
+        /// Cancel the replacement and keep both backends.
         #[arg(long, conflicts_with = "wait")]
         stop: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
@@ -149,55 +150,55 @@ pub(crate) enum BackendVerb {
     Rebalance {
         #[command(flatten)]
         options: MoveOptions,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Change the settings of a backend: its tier, prices, limits, how it is reached.
+    /// Change a backend's tier, prices, limits or connection settings.
     #[command(
         after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (as if it was never set)\n\nThey are those of its URL (src/docs/backends.md), and hold at once. Another folder, bucket or host is another place: `cairn backend replace` moves the copies there."
     )]
     Set {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// Settings with their values; an empty value takes one away.
+        /// Settings to change; an empty value removes the setting.
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = parse_key_value)]
         settings: Vec<(String, String)>,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Let nothing be written or deleted at a backend; it is read, and its copies count.
+    /// Block writes and deletes on a backend. It still serves reads, and its copies still count.
     #[command(
         after_help = "Examples:\n  cairn backend read-only disk-b --volume ~/volume\n  cairn backend read-only disk-b --off"
     )]
     ReadOnly {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// It takes writes again.
+        /// Make the backend writable again.
         #[arg(long)]
         off: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// A backend is well again: ask it now, forget its failures, prove its copies.
+    /// Return a backend to service: probe it now, clear its failures and verify its copies.
     #[command(after_help = "Example:\n  cairn backend recover disk-b --wait --volume ~/volume")]
     Recover {
-        /// Its id.
+        /// Backend ID.
         id: String,
-        /// Return when each copy there was read back.
+        /// Wait until every copy on the backend has been read back.
         #[arg(long)]
         wait: bool,
-        /// The volume's folder, or where it is mounted.
+        /// Volume directory or mountpoint.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
-    /// Write, read, list and delete there, with times.
+    /// Test and time write, read, list and delete operations on a backend.
     Test {
-        /// Its URL.
+        /// Backend URL.
         url: String,
-        /// Make it a place where it is none yet, as `cairn backend add` would.
+        /// Initialize the backend if necessary, as `cairn backend add` would.
         #[arg(long)]
         make: bool,
     },
@@ -309,7 +310,8 @@ fn parse_key_value(text: &str) -> Result<(String, String), String> {
     Ok((parse_key_value.0.to_owned(), parse_key_value.1.to_owned()))
 }
 
-/// A relative path is the caller's, not the daemon's.
+/// Resolves a relative backend path against the caller's working directory, which differs from the
+/// daemon's.
 fn absolute(url: String) -> Result<String, Failure> {
     let spec = crate::backends::BackendSpec::parse(&url, &[])
         .map_err(|e| Failure::new(ErrorCode::Usage, e.to_string()))?;

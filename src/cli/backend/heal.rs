@@ -1,4 +1,4 @@
-//! `cairn heal` and `cairn trim`.
+//! `cairn heal` and `cairn trim`: create missing replicas and release surplus ones.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -50,18 +50,18 @@ fn print_heal_report(value: &Value, output: &Output) {
     after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExit code 4 when contents stay below their min; the message says why."
 )]
 pub(crate) struct Heal {
-    /// A mountpoint, or any path in it.
+    /// Mountpoint, or any path inside the mount.
     pub mountpoint: Option<PathBuf>,
-    /// Only what has, or had, a copy at this backend.
+    /// Heal only files that have, or had, a copy on this backend.
     #[arg(long, value_name = "ID", conflicts_with = "path")]
     pub backend: Option<String>,
-    /// Only what is below this path of a mount (with --volume, from its root).
+    /// Heal only files under this path in a mount (with --volume, relative to the volume root).
     #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
     pub path: Option<PathBuf>,
-    /// Return when all is healed, or nothing more can be.
+    /// Wait until healing finishes or can make no more progress.
     #[arg(long)]
     pub wait: bool,
-    /// The volume's folder.
+    /// Volume directory.
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! `cairn simulate-loss`.
+//! `cairn simulate-loss`: reports the impact of losing one or more backends.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -95,10 +95,10 @@ fn lines(value: &Value) -> Vec<String> {
     after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (this machine and that disk at once)\n\nNothing is changed. lost: no copy is left; uncertain: none that was read back."
 )]
 pub(crate) struct SimulateLoss {
-    /// Backends that are lost at once; `local` is the volume's own store.
+    /// Backends to treat as lost at the same time; `local` is the local store.
     #[arg(required = true, value_name = "BACKEND")]
     pub backends: Vec<String>,
-    /// The volume's folder.
+    /// Volume directory.
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }

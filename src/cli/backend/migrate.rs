@@ -49,29 +49,29 @@ pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> 
     after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach content gets its new copy first, which is read back; then the old one is given up.\nWhat its policy keeps where it is stays."
 )]
 pub(crate) struct Migrate {
-    /// The backend that copies leave.
+    /// ID of the source backend.
     pub from: String,
-    /// The one that they go to.
+    /// ID of the destination backend.
     pub to: String,
-    /// Only of files below this path of a mount (with --volume, from its root).
+    /// Move only files under this path in a mount (with --volume, relative to the volume root).
     #[arg(long)]
     pub path: Option<PathBuf>,
     #[command(flatten)]
     pub options: MoveOptions,
-    /// The volume's folder.
+    /// Volume directory.
     #[arg(long)]
     pub volume: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct MoveOptions {
-    /// Return when nothing is left to move (exit code 4: it does not get on).
+    /// Wait until nothing is left to move (exit code 4 if progress stalls).
     #[arg(long)]
     pub wait: bool,
-    /// Only say how many copies and bytes would move.
+    /// Report how many copies and bytes would move without moving them.
     #[arg(long, conflicts_with = "wait")]
     pub dry_run: bool,
-    /// End it; what has moved stays where it is.
+    /// Cancel the move; copies that have already moved are not moved back.
     #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
     pub stop: bool,
 }

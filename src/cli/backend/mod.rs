@@ -1,4 +1,4 @@
-//! The verbs that manage backends and the replicas on them.
+//! Subcommands that manage backends and their replicas.
 
 pub(super) mod command;
 pub(super) mod heal;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::cli::output::{Output, line, plain, size};
 use crate::types::printable;
 
-/// A table of backends.
+/// Prints a backend list as a table, or as JSON with `--json`.
 pub(crate) fn print_backends(output: &Output, value: &Value) {
     if output.printed_json(value) {
         return;

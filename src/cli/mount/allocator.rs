@@ -1,16 +1,16 @@
-//! What the C library's allocator is told, for the daemon to keep to its budget.
+//! glibc allocator tuning that keeps the daemon within its memory budget.
 //!
-//! It reads it from the environment when a program starts, so the daemon is started
-//! with it; see decision 0008 for what each saves.
+//! The allocator reads these settings from the environment at startup, so they must be set before
+//! the daemon is executed. Decision 0008 records the savings of each.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::cli::output::print_stderr;
 
-/// Few arenas: each keeps what it once had. Large buffers are mapped each on its
-/// own, and unmapped; a threshold that is set does not grow. Each thread keeps more small
-/// pieces for itself than the usual 7 a size: 2 MiB at most.
+/// Limits the number of arenas, because each retains its peak allocation. Fixes the mmap threshold
+/// so that it cannot grow and large buffers are unmapped when freed. Raises the per-thread cache
+/// above the default of 7 chunks per size, at a cost of at most 2 MiB.
 const SETTINGS: [(&str, &str); 4] = [
     ("GLIBC_TUNABLES", "glibc.malloc.tcache_count=64"),
     ("MALLOC_ARENA_MAX", "2"),
@@ -18,13 +18,13 @@ const SETTINGS: [(&str, &str); 4] = [
     ("MALLOC_TRIM_THRESHOLD_", "1048576"),
 ];
 
-/// The settings that the environment leaves open.
+/// Returns the settings that the environment does not already define.
 pub(crate) fn settings() -> impl Iterator<Item = (&'static str, &'static str)> {
     SETTINGS.into_iter().filter(|(name, _)| std::env::var_os(name).is_none())
 }
 
-/// Begins this program again, once, when it began without the settings. It does
-/// without them where it cannot.
+/// Re-executes this program once if any setting is missing from the environment. If `exec` fails,
+/// prints a warning and continues without the settings.
 pub(crate) fn reexec_with_settings() {
     let mut words = std::env::args_os();
     let (Some(name), Ok(program)) = (words.next(), std::env::current_exe()) else { return };

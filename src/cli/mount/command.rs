@@ -1,4 +1,7 @@
 //! `cairn mount` and `cairn umount`.
+//!
+//! A background mount spawns this program again with `--foreground`. The child reports notices, and
+//! then success or failure, to the parent through the `ready` pipe.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -29,16 +32,16 @@ use crate::volume::identity::{Identity, Lock};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{Volume, VolumeMode, check_local};
 
-/// A daemon's log is set aside at a mount when it is longer.
+/// Size above which the daemon log is rotated at mount time.
 const LOG_BYTES: u64 = 16 << 20;
-/// How long a remount asks again while files are open for writing.
+/// How long a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an unmount waits for the daemon to end.
+/// How long an unmount waits for the daemon to exit.
 const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
 
-/// Starts a line in the `ready` pipe that does not end the wait.
+/// Prefix of an informational line in the `ready` pipe, after which the parent keeps waiting.
 const NOTICE: &str = "notice";
-/// Stands for a newline within a message in the `ready` pipe.
+/// Encodes a newline within a message in the `ready` pipe.
 const LINE_BREAK: &str = "\u{1f}";
 
 fn usage(text: impl Into<String>) -> Failure {
@@ -56,7 +59,7 @@ pub(crate) fn mount(
     }
     let result = mount_with_options(request, level, format, output);
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
-        // The process that waits prints it; ours goes to the log.
+        // Forward the error for the parent to print; this process's stderr is the log file.
         let text = format!(
             "{} {}\n",
             crate::cli::exit::exit_code(failure.code),
@@ -163,7 +166,7 @@ pub(crate) fn missing_volume(dir: &Path) -> Failure {
     Failure::new(ErrorCode::NotFound, text)
 }
 
-/// The folder of the volume that is mounted at `mountpoint`.
+/// Returns the directory of the volume mounted at `mountpoint`.
 pub(crate) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf, Failure> {
     let found = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
     found.map(|mount| mount.volume).ok_or_else(|| {
@@ -183,12 +186,13 @@ pub(crate) fn mount_read_only(
     mount(&request, Some("error"), None, output)
 }
 
-/// The daemon sends one line per message through the `ready` pipe.
+/// Encodes newlines, because the `ready` pipe carries one message per line.
 fn one_line(text: &str) -> String {
     text.replace('\n', LINE_BREAK)
 }
 
-/// Shows notices to the user, through the `ready` pipe if this process is the daemon.
+/// Returns a callback that shows notices to the user, through the `ready` pipe if this process is
+/// the daemon.
 fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
     Arc::new(move |notice| {
         let Some(ready) = &ready else { return print_stderr(format_args!("cairn: {notice}")) };
@@ -200,8 +204,8 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
     })
 }
 
-/// `-o remount`: flags of the kernel's mount, and times of access, which the daemon
-/// keeps. The policy of a mount is neither.
+/// Handles `-o remount`, which changes the kernel's mount flags and the daemon's access-time mode.
+/// It cannot change the mount's policy.
 fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
     if !options.policy.is_empty() {
         return Err(usage(
@@ -221,7 +225,8 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         let gone = || failed(format!("{}: no daemon answers", mountpoint.display()));
         crate::protocol::socket::connect(&dir, &command, &mut |_| {}).ok_or_else(gone)?
     };
-    // It may refuse to write: it is asked first then, and told last of the reverse.
+    // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
+    // remount it is notified afterwards.
     if !kernel.read_only {
         tell()?;
     }
@@ -230,7 +235,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
         match crate::fuse::remount(&mountpoint, &kernel) {
             Ok(()) if kernel.read_only => return tell().map(drop),
             Ok(()) => return Ok(()),
-            // The kernel counts a file as open until we have heard of its close.
+            // The kernel counts a file as open until the daemon has received its close.
             Err(error)
                 if error.kind() == std::io::ErrorKind::ResourceBusy
                     && start.elapsed() < REMOUNT_TIMEOUT
@@ -243,7 +248,7 @@ fn remount(request: &Mount, options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// Makes the volume when there is none; adds backends that it does not have.
+/// Creates the volume if it does not exist; otherwise applies new backends and local store options.
 fn prepare(
     dir: &Path,
     request: &Mount,
@@ -267,7 +272,7 @@ fn prepare(
     }
     let target = Target::of_volume(Some(dir.to_owned()))?;
     if Lock::is_held(target.volume()) {
-        // Refused, or free when a mount that is ending has ended.
+        // Fails unless the lock belongs to a mount that is shutting down and releases it.
         drop(Lock::take(dir)?);
     }
     let (config, _) = Config::load(dir).map_err(|e| usage(e.to_string()))?;
@@ -307,17 +312,17 @@ fn open_log(path: &Path) -> std::io::Result<File> {
     File::options().create(true).append(true).open(path)
 }
 
-/// The FIFO through which the daemon reports: its directory, its path and its reading end.
+/// Creates the FIFO through which the daemon reports. Returns its directory, path and read end.
 fn ready_pipe() -> std::io::Result<(tempfile::TempDir, PathBuf, File)> {
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("ready");
     rustix::fs::mknodat(rustix::fs::CWD, &path, rustix::fs::FileType::Fifo, 0o600.into(), 0)?;
-    // Opened for both ways: reading does not end before the daemon has written.
+    // Open read-write so that reads do not see EOF before the daemon has written.
     let reader = File::options().read(true).write(true).open(&path)?;
     Ok((dir, path, reader))
 }
 
-/// Starts the daemon and waits until it says that the mount answers.
+/// Starts the daemon and waits until it reports that the mount is ready.
 fn spawn(
     dir: &Path,
     mountpoint: &Path,
@@ -333,7 +338,7 @@ fn spawn(
     let binary =
         std::env::current_exe().map_err(cannot("find this program in", Path::new("/proc")))?;
     let mut command = Process::new(&binary);
-    // The program may lie there as `mount.cairn`, and goes by its name.
+    // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);
     command.arg("--volume").arg(dir).arg("--foreground").arg("--ready").arg(&ready);
     if request.read_only {
@@ -393,7 +398,7 @@ fn spawn(
             };
             return Err(Failure::new(code, message));
         }
-        // What a daemon wrote before it ended is in the pipe: one more look.
+        // The pipe is polled once more after the daemon exits, to receive its last message.
         if let Some(status) = ended {
             if let Err(error) = crate::fuse::clear_dead(mountpoint) {
                 print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));

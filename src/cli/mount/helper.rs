@@ -1,5 +1,5 @@
-//! The program as `mount.cairn` or `mount.fuse.cairn`: the interface for external helpers of
-//! mount(8), translated to a `cairn mount` command line.
+//! The mount(8) helper interface. When run as `mount.cairn` or `mount.fuse.cairn`, the program
+//! translates its arguments to a `cairn mount` command line.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
@@ -63,7 +63,7 @@ impl Call {
                 b'h' => self.help = true,
                 b'r' => self.options.push("ro".into()),
                 b'w' => self.options.push("rw".into()),
-                // There is no mtab to leave out.
+                // `-n` has no effect because Cairn never writes mtab.
                 b'n' => {}
                 b'o' | b'N' | b't' => {
                     let attached = Some(OsStr::from_bytes(rest)).filter(|rest| !rest.is_empty());
@@ -169,7 +169,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>, Fai
     Ok(Some(line))
 }
 
-/// `-f`: the checks of a mount that change nothing.
+/// Handles `-f` (fake mount): runs only the checks that have no side effects.
 fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<(), Failure> {
     if options.remount {
         return mounted_volume(mountpoint).map(drop);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::types::AccessTimes;
 
-/// Flags of the kernel's mount, each with the option that clears it.
+/// Kernel mount flags, each paired with the option that clears it.
 const KERNEL_FLAGS: [(&str, &str); 8] = [
     ("noatime", "atime"),
     ("nodiratime", "diratime"),
@@ -26,7 +26,7 @@ const WITHOUT_EFFECT: &str = "relatime norelatime nostrictatime lazytime nolazyt
 /// Options that mount(8) copies from /proc/mounts for a remount.
 const FROM_MOUNT_TABLE: &str = "user_id group_id seclabel";
 
-/// The parsed options.
+/// Parsed `-o` options.
 #[expect(clippy::struct_excessive_bools, reason = "each is an option")]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
@@ -68,7 +68,7 @@ impl Options {
         Ok(options)
     }
 
-    /// Applies one option, or says why it is not supported.
+    /// Applies one option, or returns the reason it is not supported.
     pub fn set(&mut self, word: &str) -> Result<(), String> {
         // An open quote would hide the options after it, such as `ro`.
         if !word.matches('"').count().is_multiple_of(2) {

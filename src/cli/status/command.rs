@@ -34,7 +34,7 @@ fn print_status(output: &Output, value: &Value) {
     }
     let (pins, queue, checkpoint) = (&value["pins"], &value["queue"], &value["checkpoint"]);
     line(&format!("volume      {}", plain(&value["volume"])));
-    // A daemon of an earlier release does not send it.
+    // Daemons of earlier releases omit this field.
     let safety: Option<Safety> = serde_json::from_value(value["safety"].clone()).ok();
     let conditions = safety.iter().flat_map(|safety| &safety.conditions);
     let serious = conditions.clone().filter(|one| one.kind.state() == VolumeState::AtRisk);

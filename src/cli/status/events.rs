@@ -1,4 +1,4 @@
-//! `cairn events`.
+//! `cairn events` and `cairn hooks`: read the event log and test alert hooks.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::released::command::Command;
 use crate::types::{Timestamp, printable};
 
-/// `2h` (ago) or a time of RFC 3339.
+/// Parses the value of `--flag` as an age, such as `2h`, or an RFC 3339 time.
 pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp, Failure> {
     time_of(text).ok_or_else(|| {
         let text = format!(
@@ -73,7 +73,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<(), 
     Ok(())
 }
 
-/// `cairn hooks test`.
+/// Runs `cairn hooks test`. Fails if any hook fails.
 pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> {
     let value = Target::of_volume(volume)?.send(&Command::HooksTest, output)?;
     let hooks = value["hooks"].as_array().map_or(&[][..], Vec::as_slice);
@@ -108,31 +108,31 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(),
 pub(crate) struct EventsArguments {
     #[command(flatten)]
     pub target: MountOrVolume,
-    /// Go on with those that are to come, until it is interrupted.
+    /// Keep printing new events until interrupted.
     #[arg(long, short)]
     pub follow: bool,
-    /// Not before: 2h (ago), or 2026-11-22T08:00:00Z.
+    /// Start time: an age such as 2h, or a time such as 2026-11-22T08:00:00Z.
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Not after.
+    /// End time, in the same format as --since.
     #[arg(long, value_name = "TIME", conflicts_with = "follow")]
     pub until: Option<String>,
-    /// Only of these kinds.
+    /// Only events of these kinds.
     #[arg(long = "kind", value_name = "KIND,...", value_delimiter = ',')]
     pub kinds: Vec<String>,
-    /// At least: info, notice, warning, alarm.
+    /// Minimum severity: info, notice, warning or alarm.
     #[arg(long, value_parser = severity)]
     pub severity: Option<Severity>,
-    /// Only about this backend.
+    /// Only events about this backend.
     #[arg(long, value_name = "ID")]
     pub backend: Option<String>,
-    /// Only about what begins so: a CID, a path, a backend.
+    /// Only events whose subject (a CID, path or backend) starts with this prefix.
     #[arg(long, value_name = "CID")]
     pub subject: Option<String>,
-    /// At most so many, the last ones (with --after: the first ones).
+    /// Maximum number of events: the newest, or with --after the oldest.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub limit: u16,
-    /// The events after this number.
+    /// Only events after this event number.
     #[arg(long, value_name = "NUMBER")]
     pub after: Option<u64>,
 }
@@ -146,18 +146,18 @@ fn severity(text: &str) -> Result<Severity, String> {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HooksVerb {
-    /// Tell every hook of cairn.toml of a test, and say what came back.
+    /// Send a test alert to each hook in cairn.toml and show the responses.
     #[command(
         after_help = "Example:\n  cairn hooks test --volume ~/volume     (exit code 1 when one failed)"
     )]
     Test {
-        /// The volume's folder.
+        /// Volume directory.
         #[arg(long)]
         volume: Option<PathBuf>,
     },
 }
 
-/// One event, a line; as JSON, one object.
+/// Prints an event as one line of text or one JSON object.
 fn print_event(output: &Output, event: &Value) {
     if output.printed_json(event) {
         return;
@@ -176,7 +176,7 @@ fn print_event(output: &Output, event: &Value) {
     ));
 }
 
-/// Of a long list the beginning; `--json` has all of it.
+/// Truncates a long event detail. `--json` prints it in full.
 fn clipped(text: &str) -> String {
     const MAX_CHARS: usize = 160;
     match text.char_indices().nth(MAX_CHARS) {

@@ -1,4 +1,4 @@
-//! `cairn history`.
+//! `cairn history`: summarizes the metrics history of a volume.
 
 use clap::Args;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use crate::protocol::failure::Failure;
 use crate::protocol::released::command::Command;
 use crate::types::ByteSize;
 
-/// Which numbers, of which time.
+/// The metrics and time range to show.
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  cairn history ~/data --since 7d\n  cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\nBy the minute for a day, by the quarter of an hour for a fortnight, by half a day for two years."
@@ -20,13 +20,14 @@ use crate::types::ByteSize;
 pub(crate) struct HistoryArguments {
     #[command(flatten)]
     pub target: MountOrVolume,
-    /// Only these; a wrong one is answered with all that there are.
+    /// Metrics to show. An unknown name prints the list of available metrics.
     #[arg(long = "metric", value_name = "METRIC,...", value_delimiter = ',')]
     pub metrics: Vec<String>,
-    /// Not before: 2h (ago), or 2026-11-22T08:00:00Z; left out: a day before --until.
+    /// Start time: an age such as 2h, or a time such as 2026-11-22T08:00:00Z (default: one day
+    /// before --until).
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Not after.
+    /// End time, in the same format as --since.
     #[arg(long, value_name = "TIME")]
     pub until: Option<String>,
 }
@@ -40,7 +41,7 @@ fn shown(value: f64, unit: &str) -> String {
     }
 }
 
-/// A series in a line: how it began and ended, the least and the most.
+/// Formats a series as one line with its first, latest, minimum and maximum values.
 fn line(series: &Value) -> String {
     let text = |name: &str| series[name].as_str().unwrap_or("-");
     let values = series["points"].as_array().into_iter().flatten();

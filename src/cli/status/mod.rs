@@ -1,4 +1,4 @@
-//! The verbs that report the state and the history of a volume.
+//! Subcommands that report the state and history of a volume.
 
 pub(super) mod command;
 pub(super) mod events;

@@ -1,4 +1,4 @@
-//! `cairn conflict`.
+//! `cairn conflict`: lists, compares and resolves diverged copies of a volume.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -31,10 +31,10 @@ pub(crate) enum ConflictVerb {
     Show {
         #[command(flatten)]
         target: MountOrVolume,
-        /// The conflict, if there are several.
+        /// Conflict ID, if there are several.
         #[arg(long)]
         id: Option<String>,
-        /// Compare only this path, from the root of the volume.
+        /// Compare only this path, relative to the volume root.
         #[arg(long, conflicts_with = "mount")]
         path: Option<PathBuf>,
         /// List at most this many differences.
@@ -51,7 +51,7 @@ pub(crate) enum ConflictVerb {
     Resolve {
         #[command(flatten)]
         target: MountOrVolume,
-        /// The conflict, if there are several.
+        /// Conflict ID, if there are several.
         #[arg(long)]
         id: Option<String>,
         /// The side to keep.
@@ -62,9 +62,9 @@ pub(crate) enum ConflictVerb {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Side {
-    /// The files that this volume folder shows.
+    /// Keep the files of this volume directory.
     Mine,
-    /// The other side, which replaces them.
+    /// Replace the local files with the other side's.
     Theirs,
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<(), Failur
     Ok(())
 }
 
-/// One line about the other side of a conflict.
+/// Describes the other side of a conflict in one line.
 pub(crate) fn describe(conflict: &ConflictSummary) -> String {
     format!(
         "{}  last written {}, {}, {}{}",

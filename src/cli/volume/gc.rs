@@ -1,4 +1,4 @@
-//! `cairn gc` and `cairn trash`.
+//! `cairn gc` and `cairn trash`: collect garbage and restore deleted content.
 
 use std::path::PathBuf;
 
@@ -19,41 +19,41 @@ use crate::types::{ByteSize, Timestamp};
 pub(crate) struct GcArguments {
     #[command(flatten)]
     pub target: MountOrVolume,
-    /// Only there; `local` is the local store.
+    /// Collect only on this backend; `local` is the local store.
     #[arg(long, value_name = "ID")]
     pub backend: Option<String>,
-    /// Delete what is due; else it is a dry run.
+    /// Delete the blocks that are due (default: dry run).
     #[arg(long)]
     pub run: bool,
-    /// Do not wait for the grace period: nothing can be brought back.
+    /// Skip the grace period. Deleted content cannot be restored.
     #[arg(long, requires = "run")]
     pub no_grace: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashVerb {
-    /// List them, in the order of CIDs.
+    /// List deleted content, ordered by CID.
     #[command(
         after_help = "Example:\n  cairn trash ls ~/data\n\nA CID in it is that of `cairn cid` and `cairn info`. Names are not kept."
     )]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
-        /// At most so many.
+        /// Maximum number of entries to list.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
         limit: u16,
-        /// Go on after this one (`next` of the page before).
+        /// Continue after this CID (`next` of the previous page).
         #[arg(long, value_name = "CID")]
         after: Option<String>,
     },
-    /// Make a file with one of these contents.
+    /// Restore deleted content as a new file.
     #[command(
         after_help = "Example:\n  cairn trash restore bafybeigdyrzt5sfp7udm7hu76uh7y26nf3efuylqabf3oclgtqy55fbzdi ~/data/thesis.pdf"
     )]
     Restore {
-        /// Its CID.
+        /// CID of the content to restore.
         cid: String,
-        /// A path in a mount that does not exist.
+        /// Destination in a mount; must not exist.
         path: PathBuf,
     },
 }

@@ -1,4 +1,4 @@
-//! The verbs that create, configure, check and recover a volume.
+//! Subcommands that create, configure, check and recover a volume.
 
 pub(super) mod checkpoint;
 pub(super) mod conflict;

@@ -57,7 +57,8 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<(), Failure>
     fetched.transpose().map(drop)
 }
 
-/// Says what is not as it was. The last line is the number of readable files.
+/// Reports how the recovered volume differs from the original. The last line is the number of
+/// readable files.
 fn report(recovery: &Recovery, readable: u64) {
     let Recovery { recovered, unreadable, unreachable, settings, conflicts } = recovery;
     for skipped in &recovered.skipped {
@@ -158,13 +159,13 @@ pub(crate) struct Recover {
     /// One of the volume's backends. The others are found through it; none is written to.
     #[arg(long, value_name = "URL")]
     pub from: String,
-    /// The new volume's folder.
+    /// Directory for the recovered volume.
     #[arg(long)]
     pub volume: Option<PathBuf>,
-    /// Which volume, when several lie there.
+    /// ID of the volume to recover, if the backend holds several.
     #[arg(long)]
     pub volume_id: Option<String>,
-    /// Bring all contents too, not only when they are read.
+    /// Download all content now instead of on first read.
     #[arg(long)]
     pub full: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `cairn init`, `config` and `backend test`.
+//! `cairn init`, `cairn config` and `cairn backend test`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,17 +27,17 @@ fn usage(error: impl std::fmt::Display) -> Failure {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigVerb {
-    /// Effective values with their origins.
+    /// Show the effective settings and the origin of each.
     Show,
-    /// Where the file is.
+    /// Print the path of the configuration file.
     Path,
-    /// Change values of the file. What says how copies are kept holds at once, the rest at the
-    /// next mount.
+    /// Change settings in the configuration file. Settings that govern how copies are kept apply
+    /// immediately, the others at the next mount.
     #[command(
         after_help = "Examples:\n  cairn config set replication.grace_s=3600 --volume ~/volume\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
     )]
     Set {
-        /// As `cairn config show` names them.
+        /// Settings to change, named as in `cairn config show`.
         #[arg(required = true, value_name = "SECTION.KEY=VALUE")]
         values: Vec<String>,
     },
@@ -147,7 +147,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<(), Failure> 
         );
     }
     for (number, hook) in (1..).zip(&config.hooks) {
-        // The URL's path and the headers may be secrets: its name has neither.
+        // Show only the hook's name: the URL path and the headers may contain secrets.
         let (name, on) = (hook_name(hook), &hook.on);
         let alarms: Vec<&str> = on.iter().map(|kind| kind.as_str()).collect();
         let value = json!({
@@ -180,7 +180,7 @@ pub(crate) fn backend_test(url: &str, make: bool, output: &Output) -> Result<(),
     after_help = "Examples:\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend 'file:///mnt/c/cairn?domain=attic'\n  cairn init --volume ~/volume --policy min=1,target=2\n  cairn init --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn --local-role cache --cache-size 20GiB"
 )]
 pub(crate) struct Init {
-    /// The volume's folder (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
+    /// Volume directory (default: $`CAIRN_VOLUME`, else ~/.local/share/cairn/default).
     #[arg(long)]
     pub volume: Option<PathBuf>,
     /// A backend besides the local store: a path, <file:///path?id=NAME&domain=NAME&capacity=SIZE&read_only=1>,
@@ -191,10 +191,11 @@ pub(crate) struct Init {
     /// <azblob://CONTAINER/PREFIX?account=NAME>, <gcs://BUCKET/PREFIX> or <cairn://HOST:7180?auth=file:PATH>.
     #[arg(long = "backend", value_name = "URL")]
     pub backends: Vec<String>,
-    /// Copies: `min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue`; any part.
+    /// Replication policy: any parts of
+    /// `min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue`.
     #[arg(long, default_value = "")]
     pub policy: String,
-    /// How CIDs are made: unixfs-v1-2025 or unixfs-v0-2015.
+    /// CID profile: unixfs-v1-2025 or unixfs-v0-2015.
     #[arg(long, default_value = "unixfs-v1-2025")]
     pub profile: String,
     #[command(flatten)]
