@@ -1,8 +1,7 @@
-//! What the answers to commands mean: the types of the document that describes the API, and
-//! of the dashboard's pages.
+//! Response types shared by the `OpenAPI` document and the dashboard.
 //!
-//! A route sends what the command answered, as `cairn --json` prints it, and nothing is made a
-//! second time; `the_api_answers_as_the_command_line_does` compares each with its type here.
+//! Routes forward a command's JSON unchanged, exactly as `cairn --json` prints it. The test
+//! `the_api_answers_as_the_command_line_does` checks each response against its type here.
 
 pub use crate::protocol::events::{Event, EventsPage};
 pub use crate::protocol::files::{Entry, Found, Tree};

@@ -1,4 +1,4 @@
-//! Archives that a command writes, as the body of an answer.
+//! Streams the CAR archive that a command writes as an HTTP response body.
 
 use std::io::Read;
 use std::os::fd::AsRawFd;
@@ -14,7 +14,7 @@ use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
 use crate::protocol::released::command::Command;
 
-/// Bytes of a piece, and pieces that wait for a slow reader.
+/// Chunk size in bytes, and the number of chunks buffered for a slow client.
 const CHUNK_BYTES: usize = 128 << 10;
 const BUFFERED_CHUNKS: usize = 4;
 
@@ -22,8 +22,10 @@ fn failed(error: &dyn std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Failed, error.to_string())
 }
 
-/// What `command` writes to a descriptor of this process. One that fails before its first byte is
-/// a problem; later the connection breaks, so that nobody takes a part for the whole.
+/// Runs `command` with the write end of a pipe and streams its output.
+///
+/// A failure before the first byte is returned as a [`Problem`]. A later failure aborts the
+/// connection, so the client cannot mistake a truncated archive for a complete one.
 pub(crate) async fn archive(
     provider: &Provider,
     name: &str,
@@ -34,7 +36,7 @@ pub(crate) async fn archive(
     let (command, handler) = (command(to.as_raw_fd()), provider.handler());
     let me = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
     let writing = tokio::task::spawn_blocking(move || {
-        // Our end is open until the command has opened it anew.
+        // Keep the write end open until the command has reopened it.
         let to = to;
         let written = handler.handle(command, me, &mut |_| {});
         drop(to);
@@ -53,7 +55,7 @@ pub(crate) async fn archive(
                 Err(error) => Err(error),
             };
             let is_last = piece.is_err();
-            // Who asked has gone: the command hears it from the pipe.
+            // If the client disconnected, closing the pipe stops the command.
             if sender.blocking_send(piece).is_err() || is_last {
                 return;
             }
@@ -73,7 +75,7 @@ pub(crate) async fn archive(
             Ok(Err(failure)) => failure.to_string(),
             Err(cut) => cut.to_string(),
         };
-        tracing::warn!(%error, "an archive that was asked for over HTTP is cut off");
+        tracing::warn!(%error, "archive export failed; aborting the HTTP response");
         Some((Err(std::io::Error::other(error)), (receiver, None)))
     });
     let body = futures_util::StreamExt::chain(futures_util::stream::iter([first]), rest);

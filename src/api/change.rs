@@ -1,4 +1,4 @@
-//! How a change is asked for, and answered.
+//! Extracts the caller and idempotency key of a mutating request, and builds its response.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::protocol::released::command::Command;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Who asks for a change, and by which key it is known when it is asked for again.
+/// The caller of a mutation and its optional `Idempotency-Key`.
 pub(super) struct ChangeRequest {
     caller: Caller,
     key: Option<String>,
@@ -38,7 +38,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
 }
 
 impl ChangeRequest {
-    /// Makes a change that `role` may make: 200 with what came of it, or 202 with its job.
+    /// Runs `command` if the caller has `role`. Responds with 200 and the result, or with 202 and
+    /// the job if it is still running.
     pub async fn submit(
         self,
         provider: &Arc<Provider>,

@@ -1,6 +1,7 @@
-//! Who is refused while still sending reads no answer, but sees a connection that broke: what
-//! is left of a body that nobody takes is read for a while, and forgotten (nginx calls that
-//! `lingering_close`).
+//! Drains unread request bodies, like nginx's `lingering_close`.
+//!
+//! A client that is rejected while it is still sending would see a connection reset instead of the
+//! response. To avoid that, the rest of a dropped body is read and discarded for a limited time.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -12,18 +13,18 @@ use axum::http::header::EXPECT;
 use futures_util::StreamExt as _;
 use http_body::{Body as _, Frame, SizeHint};
 
-/// So much is read, and for so long.
+/// Limits on the bytes and time spent draining one body.
 const MAX_DRAIN_BYTES: usize = 32 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body of which the rest is read when it is dropped.
+/// A body whose unread remainder is drained on drop.
 struct DrainOnDrop {
     body: Option<Body>,
-    /// The client sends when it is told to (`Expect: 100-continue`), which reading does.
+    /// The client is waiting for `100 Continue`, which the first read would send.
     expects_continue: bool,
 }
 
-/// The same request, whose sender can read a refusal.
+/// Wraps the request's body so that the client can receive an early error response.
 pub(crate) fn drain_on_drop(request: Request) -> Request {
     if request.body().is_end_stream() {
         return request;
@@ -61,7 +62,7 @@ impl http_body::Body for DrainOnDrop {
 impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         let left = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
-        // Without a runtime the connection has ended, too.
+        // Without a runtime, the connection is already closed.
         let (Some(body), Ok(runtime)) = (left, tokio::runtime::Handle::try_current()) else {
             return;
         };
@@ -74,7 +75,7 @@ impl Drop for DrainOnDrop {
                     read += piece.len();
                 }
             };
-            // Whoever sends for longer sees the connection end.
+            // A client that keeps sending past the limits has its connection closed.
             tokio::time::timeout(DRAIN_TIMEOUT, forget).await.unwrap_or_default();
         });
     }

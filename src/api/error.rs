@@ -1,4 +1,4 @@
-//! What goes wrong, as RFC 9457 (`application/problem+json`) says it.
+//! API errors as RFC 9457 problem details (`application/problem+json`).
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
@@ -8,35 +8,35 @@ use utoipa::ToSchema;
 
 use crate::protocol::failure::{ErrorCode, Failure};
 
-/// Who is told to come back later comes back after so many seconds.
+/// Value of the `Retry-After` header, in seconds.
 const RETRY_AFTER_S: u64 = 5;
 
 /// Declares each code once: variant, name, status, hint.
 macro_rules! codes {
     ($($variant:ident, $name:literal, $status:ident, $hint:literal;)*) => {
-        /// What kind of problem it is. Names are for programs: none is ever changed.
+        /// The kind of a problem. Clients match on the names, so they must never change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum ProblemCode {
             $(#[doc = $hint] $variant,)*
         }
 
         impl ProblemCode {
-            /// All.
+            /// Every problem code.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// As in `code`.
+            /// Returns the name used in the `code` field.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// The status of such an answer.
+            /// Returns the HTTP status for this code.
             #[must_use]
             pub fn status(self) -> StatusCode {
                 match self { $(Self::$variant => StatusCode::$status,)* }
             }
 
-            /// What to do about it, where nothing better is known.
+            /// Returns the default hint for this code.
             #[must_use]
             pub fn hint(self) -> &'static str {
                 match self { $(Self::$variant => $hint,)* }
@@ -65,24 +65,24 @@ codes! {
     Timeout, "timeout", GATEWAY_TIMEOUT, "what was begun goes on; look at it again in a while";
 }
 
-/// An answer that says no.
+/// An error response in RFC 9457 format.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct Problem {
-    /// `about:blank`: `code` says what kind of problem it is.
+    /// Always `about:blank`; `code` identifies the kind of problem.
     #[serde(rename = "type")]
     kind: &'static str,
-    /// The status in words.
+    /// HTTP reason phrase.
     title: &'static str,
-    /// The status.
+    /// HTTP status code.
     status: u16,
-    /// What happened.
+    /// Description of the error.
     pub detail: String,
-    /// For programs; never changes.
+    /// Stable, machine-readable error code.
     #[schema(value_type = String, example = "not_found")]
     pub code: ProblemCode,
-    /// What to do about it.
+    /// Suggested next step.
     pub hint: String,
-    /// The same, as the Pinning Service API has it.
+    /// The same error in the format of the Pinning Service API.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
     error: Option<Reason>,
@@ -101,7 +101,7 @@ impl Serialize for ProblemCode {
 }
 
 impl Problem {
-    /// Of a kind, with what happened.
+    /// Creates a problem with the default hint for `code`.
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         let status = code.status();
         Self {
@@ -115,14 +115,14 @@ impl Problem {
         }
     }
 
-    /// With what clients of the Pinning Service API read (its section on errors).
+    /// Adds the `error` object that the Pinning Service API specifies for failures.
     #[must_use]
     pub fn for_pins(self) -> Self {
         let reason = self.code.as_str();
         Self { error: Some(Reason { reason, details: self.detail.clone() }), ..self }
     }
 
-    /// With a hint of its own.
+    /// Replaces the default hint.
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: hint.into(), ..self }

@@ -1,4 +1,4 @@
-//! Tells all who follow events that there are new ones, by one follower of the daemon's.
+//! Notifies all event stream clients of new events through a single daemon subscription.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use crate::metadata::EventQuery;
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 
-/// The number of the newest event, while somebody wants to know it.
+/// Publishes the number of the newest event while there are subscribers.
 pub(crate) struct EventWatch {
     newest: watch::Sender<u64>,
-    /// Whether the thread runs.
+    /// Whether the forwarding thread is running.
     running: Mutex<bool>,
 }
 
@@ -23,7 +23,7 @@ impl Default for EventWatch {
 }
 
 impl EventWatch {
-    /// Changes with each event from now on.
+    /// Returns a receiver that is notified of each new event. Starts the thread if necessary.
     pub fn follow(self: &Arc<Self>, handler: &Arc<dyn Handler>) -> watch::Receiver<u64> {
         let receiver = self.newest.subscribe();
         let mut running = self.running.lock();
@@ -35,7 +35,8 @@ impl EventWatch {
         receiver
     }
 
-    /// Whether anybody listens. The end is said under the lock: who comes after it begins anew.
+    /// Returns whether any subscriber remains. `running` is cleared under the lock, so a later
+    /// subscriber starts a new thread.
     fn has_subscribers(&self) -> bool {
         let mut running = self.running.lock();
         *running = self.newest.receiver_count() > 0;
@@ -57,10 +58,10 @@ impl EventWatch {
             return;
         }
         if let Some(Err(failure)) = ended {
-            tracing::debug!(%failure, "events are looked for every few seconds");
+            tracing::debug!(%failure, "event subscription failed; falling back to polling");
         }
         *self.running.lock() = false;
-        // They look by themselves, and find that the volume is gone.
+        // Wake the subscribers so that they poll and discover that the volume is closed.
         self.newest.send_modify(|_| ());
     }
 }
@@ -75,7 +76,7 @@ mod tests {
     use crate::protocol::failure::Failure;
     use crate::protocol::handler::ProgressReport;
 
-    /// Has one event after another, for whoever follows.
+    /// A handler that emits events continuously and counts its subscriptions.
     #[derive(Default)]
     struct Busy(AtomicUsize);
 

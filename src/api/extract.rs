@@ -1,4 +1,4 @@
-//! Parts of requests, checked; what is wrong with them is a [`Problem`].
+//! Request extractors that report invalid input as a [`Problem`].
 
 use std::time::SystemTime;
 
@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::error::{Problem, ProblemCode};
 use crate::types::Timestamp;
 
-/// The query, as a type that denies unknown fields.
+/// The query string, deserialized into a type that denies unknown fields.
 pub(crate) struct QueryParams<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T> {
@@ -26,7 +26,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for QueryParams<T>
     }
 }
 
-/// What the path of the request names.
+/// The route's single path parameter.
 pub(crate) struct PathParam(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for PathParam {
@@ -40,7 +40,7 @@ impl<S: Send + Sync> FromRequestParts<S> for PathParam {
     }
 }
 
-/// The body, as a type that denies unknown fields.
+/// The JSON body, deserialized into a type that denies unknown fields.
 pub(crate) struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
@@ -56,7 +56,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// `path=` of the query, from the volume's root: its bytes, which may be no UTF-8.
+/// The `path=` query parameter, relative to the volume root. The bytes need not be UTF-8.
 pub(crate) struct VolumePath(pub Option<Vec<u8>>);
 
 impl<S: Send + Sync> FromRequestParts<S> for VolumePath {
@@ -72,7 +72,7 @@ fn path_in(query: &str) -> Option<Vec<u8>> {
     Some(percent_decode_str(&path.replace('+', " ")).collect())
 }
 
-/// `2h` (ago) or a time of RFC 3339; `None` for anything else.
+/// Parses an age, such as `2h`, or an RFC 3339 time. Returns `None` for anything else.
 #[must_use]
 pub fn time_of(text: &str) -> Option<Timestamp> {
     if let Ok(ago) = humantime::parse_duration(text) {

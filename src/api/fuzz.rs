@@ -1,5 +1,5 @@
-//! Requests that nobody would write: whatever comes, it is answered, and by no failure of ours.
-//! `scripts/soak requests` sends a million.
+//! Fuzzes the router: every request must get a response, and never a 500. `scripts/soak requests`
+//! runs a million cases.
 
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
@@ -21,7 +21,7 @@ use crate::protocol::handler::{Handler, ProgressReport};
 use crate::protocol::released::command::Command;
 use crate::runtime::SystemClock;
 
-/// A volume that has nothing.
+/// A handler that responds to every command with `NotFound`.
 struct Empty;
 
 impl Handler for Empty {
@@ -54,7 +54,7 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     Server { app: router(Arc::new(provider)), token, runtime: Runtime::new().unwrap(), _dir: dir }
 });
 
-/// Bytes that are words of this API as often as not.
+/// Generates values that are meaningful to the API or random bytes, with equal probability.
 fn words() -> impl Strategy<Value = Vec<u8>> {
     const KNOWN: &[&str] = &[
         "",
@@ -92,7 +92,7 @@ fn words() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// The path of a route, with anything for what is open in it.
+/// Generates a route path with arbitrary values for its parameters.
 fn path() -> impl Strategy<Value = String> {
     let known: Vec<String> =
         routes::document()["paths"].as_object().unwrap().keys().cloned().collect();
@@ -159,7 +159,7 @@ proptest! {
         for (name, value) in &headers {
             request = request.header(*name, value.as_slice());
         }
-        // What is no request never comes here.
+        // Malformed HTTP never reaches the router.
         let Ok(request) = request.body(Body::from(body)) else { return Ok(()) };
         let answer = server.runtime.block_on(server.app.clone().oneshot(request));
         let Ok(answer) = answer;

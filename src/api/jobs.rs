@@ -1,8 +1,10 @@
-//! Changes that were asked for over HTTP. Each runs to its end, whoever waits for it: what is
-//! done soon is answered at once, what takes long is a job that can be looked at.
+//! Runs HTTP mutations as jobs.
 //!
-//! Jobs are in memory: after a restart what they began goes on where the volume itself goes on
-//! with it (copies, drains, moves), and the audit has that it was asked for.
+//! A job runs to completion even if its client disconnects. A job that finishes quickly returns its
+//! result directly; otherwise the client receives the job and polls it.
+//!
+//! Jobs are kept in memory only. After a restart, work continues only where the volume itself
+//! resumes it (replication, drains, migrations). The audit log retains the request.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,58 +24,58 @@ use crate::protocol::released::command::Command;
 use crate::types::cid::sha256;
 use crate::types::{Timestamp, hex};
 
-/// Jobs that are remembered; the oldest that has ended makes room.
+/// Maximum number of retained jobs. The oldest finished job is evicted first.
 const MAX_RETAINED: usize = 256;
-/// Jobs that run at a time.
+/// Maximum number of concurrently running jobs.
 const MAX_RUNNING: usize = 8;
-/// What takes longer is answered by its job.
+/// How long a request waits for the result before it returns the job instead.
 const SYNC_WAIT: Duration = Duration::from_secs(5);
-/// The longest idempotency key, in bytes.
+/// Maximum length of an idempotency key, in bytes.
 const MAX_KEY_BYTES: usize = 255;
 
-/// How far a job is.
+/// The state of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// It runs.
+    /// The job is still running.
     Running,
-    /// `answer` has what came of it.
+    /// The job succeeded; `answer` holds the result.
     Done,
-    /// `problem` says why.
+    /// The job failed; `problem` holds the error.
     Failed,
 }
 
-/// Something that was asked for and takes its time.
+/// A requested change that may outlast its HTTP request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Job {
-    /// Its id.
+    /// Job ID.
     pub id: String,
-    /// What was asked for.
+    /// Description of the operation.
     pub what: String,
-    /// Who asked.
+    /// Name of the caller that started the job.
     pub who: String,
-    /// How far it is.
+    /// Current state.
     pub state: JobState,
-    /// When it began; RFC 3339.
+    /// Start time (RFC 3339).
     pub began: String,
-    /// When it ended.
+    /// End time (RFC 3339), once the job has finished.
     pub ended: Option<String>,
-    /// What is counted, while it runs.
+    /// Progress, while the job is running.
     pub progress: Option<JobProgress>,
-    /// What came of it, as `cairn --json` says it.
+    /// Result of a successful job, as `cairn --json` prints it.
     pub answer: Option<Value>,
-    /// Why it failed, and what to do.
+    /// Error message of a failed job, with the suggested next step.
     pub problem: Option<String>,
 }
 
-/// How far a job is, in numbers.
+/// The progress of a running job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JobProgress {
-    /// What is counted.
+    /// Description of the items being counted.
     pub what: String,
-    /// Done.
+    /// Number of items completed.
     pub done: u64,
-    /// In all, when that is known.
+    /// Total number of items, if known.
     pub total: Option<u64>,
 }
 
@@ -81,24 +83,24 @@ type JobResult = Option<Result<Value, Failure>>;
 
 struct JobEntry {
     shown: Job,
-    /// Who asked, with which key, for what.
+    /// Caller name and idempotency key. A retry must also match `request_hash`.
     key: Option<(String, String)>,
     request_hash: String,
     ended: watch::Receiver<JobResult>,
 }
 
-/// All of a daemon's life.
+/// The jobs started since the daemon started, oldest first.
 #[derive(Default)]
 pub(super) struct Jobs {
     all: Arc<Mutex<VecDeque<JobEntry>>>,
 }
 
-/// What a change is answered by.
+/// The outcome of submitting a change.
 #[derive(Debug)]
 pub(super) enum Changed {
-    /// It is done.
+    /// The change finished with this result.
     Done(Value),
-    /// It goes on.
+    /// The change is still running as this job.
     Runs(Box<Job>),
 }
 
@@ -114,12 +116,12 @@ fn change(all: &Mutex<VecDeque<JobEntry>>, id: &str, change: impl FnOnce(&mut Jo
 }
 
 impl Jobs {
-    /// All, the newest first.
+    /// Returns all retained jobs, newest first.
     pub fn list(&self) -> Vec<Job> {
         self.all.lock().iter().rev().map(|entry| entry.shown.clone()).collect()
     }
 
-    /// One of them.
+    /// Returns the job with this ID.
     pub fn get(&self, id: &str) -> Result<Job, Problem> {
         let found =
             self.all.lock().iter().find(|entry| entry.shown.id == id).map(|e| e.shown.clone());
@@ -129,7 +131,7 @@ impl Jobs {
         })
     }
 
-    /// Like [`Jobs::get`]. A token that stands for a user sees only its own jobs.
+    /// Like [`Jobs::get`], but a token bound to a user sees only its own jobs.
     pub fn get_for(&self, caller: &Caller, id: &str) -> Result<Job, Problem> {
         let job = self.get(id)?;
         if caller.user.is_some() && job.who != caller.name {
@@ -138,7 +140,7 @@ impl Jobs {
         Ok(job)
     }
 
-    /// Forgets one that has ended.
+    /// Removes a finished job. Fails if it is still running.
     pub fn forget(&self, id: &str) -> Result<(), Problem> {
         if self.get(id)?.state == JobState::Running {
             let text = "it runs, and what it has begun cannot be taken back";
@@ -150,7 +152,7 @@ impl Jobs {
         Ok(())
     }
 
-    /// Begins what is asked for, or finds what was begun with the same key.
+    /// Starts a job, or returns the one that this caller started with the same idempotency key.
     fn begin(
         &self,
         handler: &Arc<dyn Handler>,
@@ -221,13 +223,13 @@ impl Jobs {
                     }
                 }
             });
-            // Nobody may wait for it any more.
+            // `send_replace` succeeds even if no receiver is left.
             sender.send_replace(Some(result));
         });
         Ok((id, ended))
     }
 
-    /// Makes a change that a page asks for: its job, which has ended when it took no long.
+    /// Starts a job for the dashboard, waits up to [`SYNC_WAIT`], and returns the job.
     pub async fn run_job(
         &self,
         handler: &Arc<dyn Handler>,
@@ -235,15 +237,16 @@ impl Jobs {
         what: (&str, Command),
     ) -> Result<Job, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, None)?;
-        // Either way the job says how far it is.
+        // The job's state reports the outcome whether or not the wait times out.
         drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
         self.get(&id)
     }
 
-    /// Makes a change. With a key, the same change is made once, however often it is asked for.
+    /// Submits a change. Repeated requests with the same `key` run it only once.
     ///
     /// # Errors
-    /// Of the change, when it failed soon; `too_many_requests`; for a key of another change.
+    /// Returns the command's error if it fails within [`SYNC_WAIT`], `too_many_requests` if too
+    /// many jobs are running, and `usage` if `key` was used for a different change.
     pub async fn change(
         &self,
         handler: &Arc<dyn Handler>,
@@ -271,7 +274,7 @@ mod tests {
     use super::super::auth::Role;
     use super::*;
 
-    /// Counts; `Fetch` goes on until it is let go.
+    /// A handler that counts its calls. `Fetch` blocks until `go_on` is triggered.
     #[derive(Default)]
     struct Counts {
         request_hash: AtomicUsize,

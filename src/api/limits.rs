@@ -1,10 +1,10 @@
 //! Default and maximum sizes of responses.
 
-/// Points of a line over time, unless it is said how many.
+/// Default number of points in a history series.
 pub const HISTORY_POINTS: u16 = 300;
 
-/// Rows that answer a question, unless it is said how many.
+/// Default row limit of a SQL query.
 pub const SQL_ROWS: u32 = 1000;
 
-/// And at most.
+/// Maximum row limit of a SQL query.
 pub const SQL_ROWS_MOST: u32 = 10_000;

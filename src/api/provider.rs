@@ -1,4 +1,4 @@
-//! What all requests share: the commands of the Unix socket, and who may give them.
+//! State shared by all HTTP handlers: the command handler, authentication and concurrency limits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,46 +23,47 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 
-/// Commands that run at a time; more wait.
+/// Maximum number of concurrent commands. Further commands wait.
 const MAX_COMMANDS: usize = 16;
-/// Requests at a time; more are refused.
+/// Maximum number of concurrent requests. Further requests are rejected.
 const MAX_REQUESTS: usize = 256;
-/// Clients that follow events at a time.
+/// Maximum number of concurrent event stream clients.
 pub(super) const MAX_FOLLOWERS: usize = 128;
-/// Files and archives on their way at a time: each has a thread or two.
+/// Maximum number of concurrent file and archive transfers. Each uses one or two threads.
 const MAX_TRANSFERS: usize = 8;
-/// A command that takes longer goes on without who asked.
+/// How long a request waits for a command. A started command keeps running after the timeout.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// Users for whom files are read without preparation.
+/// Capacity of the cache of per-user file routers.
 const MAX_CACHED_USERS: usize = 64;
 
-/// How browsers reach this daemon.
+/// HTTP settings that describe how clients reach this daemon.
 #[derive(Debug, Clone, Default)]
 pub struct Site {
-    /// Names besides addresses and `localhost`.
+    /// Accepted host names, in addition to IP addresses and `localhost`.
     pub hosts: Vec<String>,
-    /// By TLS.
+    /// Whether clients connect over TLS.
     pub is_secure: bool,
-    /// Of the session's cookie: browsers send cookies of one host to all of its ports, so
-    /// each volume has its own.
+    /// Name of the session cookie. It differs per volume because browsers send a host's cookies to
+    /// all of its ports.
     pub cookie: String,
-    /// Requests a second of one caller; 0 is no limit.
+    /// Requests per second per caller; 0 disables the limit.
     pub rate: u32,
-    /// Where everybody sees what lies in IPFS: `https://..`, for links that are shared.
+    /// Base URL (`https://..`) of the public IPFS gateway used in share links.
     pub gateway: String,
 }
 
-/// What reads files for somebody: by path, with ranges, as `cairn gateway`.
+/// Routers that serve files by path with range support, like `cairn gateway`, one for each level of
+/// access.
 pub struct Files {
     make: Box<dyn Fn(Access) -> Router + Send + Sync>,
     all: Router,
     others: Router,
-    /// By their names.
+    /// Routers by user name.
     users: Cache<String, Router>,
 }
 
 impl Files {
-    /// `make` gives what reads them for one.
+    /// Creates the routers with `make`, which builds one for a given level of access.
     #[must_use]
     pub fn new(make: impl Fn(Access) -> Router + Send + Sync + 'static) -> Self {
         let (all, others) = (make(Access::All), make(Access::Others));
@@ -82,8 +83,7 @@ impl Files {
     }
 }
 
-/// Answers the requests of programs and of pages alike, by the commands that the command line
-/// has.
+/// Serves API and dashboard requests by running the same commands as the command line.
 pub struct Provider {
     handler: Arc<dyn Handler>,
     pub(super) auth: Arc<Auth>,
@@ -92,14 +92,14 @@ pub struct Provider {
     commands: Arc<Semaphore>,
     pub(super) jobs: Jobs,
     pub(super) files: Files,
-    /// Clients that follow events.
+    /// Permits for event stream clients.
     pub(super) followers: Arc<Semaphore>,
     event_watch: Arc<EventWatch>,
     transfers: Arc<Semaphore>,
-    /// Files of which a part is here.
+    /// Incomplete resumable uploads.
     pub(super) partial: UploadStore,
     pub(super) rate_limiter: RateLimiter,
-    /// What `cairn status` says, as text.
+    /// Cache of the serialized status response.
     pub(super) status: ResponseCache,
 }
 
@@ -111,7 +111,7 @@ pub(super) fn typed<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
 }
 
 impl Provider {
-    /// Of a volume that is open. `partial` is a folder for files of which a part is here.
+    /// Creates the provider for an open volume. `partial` is the directory for incomplete uploads.
     #[must_use]
     pub fn new(
         handler: Arc<dyn Handler>,
@@ -140,15 +140,15 @@ impl Provider {
         }
     }
 
-    /// What a command answers, as `cairn --json` prints it.
+    /// Runs a command and returns its response, as `cairn --json` prints it.
     ///
     /// # Errors
-    /// The command's failure; `timeout`.
+    /// Returns the command's failure, or `timeout` if it takes too long.
     pub async fn value(&self, command: Command) -> Result<Value, Problem> {
         self.run(move |handler| handler.handle(command, 0, &mut |_| {})).await
     }
 
-    /// Like [`Provider::value`], with the permissions of the user that the caller stands for.
+    /// Like [`Provider::value`], with the permissions of the user that the caller is bound to.
     pub(super) async fn value_for(
         &self,
         caller: &Caller,
@@ -186,31 +186,31 @@ impl Provider {
         }
     }
 
-    /// The same with its type, for pages.
+    /// Runs a command and deserializes its response.
     ///
     /// # Errors
-    /// As [`Provider::value`].
+    /// Fails like [`Provider::value`], or if the response does not match `T`.
     pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
         typed(self.value(command).await?)
     }
 
-    /// Leave to have a thread for a file or an archive.
+    /// Acquires a permit for a file or archive transfer. Fails at once if none is available.
     pub(super) fn transfers(&self) -> Result<OwnedSemaphorePermit, Problem> {
         let permit = Arc::clone(&self.transfers).try_acquire_owned();
         permit.map_err(|_| Problem::new(ProblemCode::TooMany, "too many files are sent at a time"))
     }
 
-    /// Who carries out what no command does.
+    /// Returns the handler, for operations that are not commands.
     pub(super) fn handler(&self) -> Arc<dyn Handler> {
         Arc::clone(&self.handler)
     }
 
-    /// Changes with each event.
+    /// Returns a receiver that is notified of each new event.
     pub(super) fn follow(&self) -> watch::Receiver<u64> {
         self.event_watch.follow(&self.handler)
     }
 
-    /// Makes a change, or begins to: as [`Jobs::change`].
+    /// Checks that the caller may make this change, then calls [`Jobs::change`].
     pub(super) async fn change(
         &self,
         caller: &Caller,
@@ -221,7 +221,7 @@ impl Provider {
         self.jobs.change(&self.handler, caller, what, key).await
     }
 
-    /// Makes a change that a page asks for: as [`Jobs::run_job`].
+    /// Checks that the caller may make this change, then calls [`Jobs::run_job`].
     pub(super) async fn run_job(
         &self,
         caller: &Caller,
@@ -231,12 +231,12 @@ impl Provider {
         self.jobs.run_job(&self.handler, caller, what).await
     }
 
-    /// Records who changed something, and how that ended.
+    /// Records a change, its caller and its outcome in the audit log.
     pub(super) async fn audit(&self, who: String, what: String, outcome: String) {
         let handler = Arc::clone(&self.handler);
         let work = tokio::task::spawn_blocking(move || handler.audit(&who, &what, &outcome));
         if let Err(cut) = work.await {
-            tracing::error!(%cut, "a change is not in the audit");
+            tracing::error!(%cut, "cannot record a change in the audit log");
         }
     }
 }

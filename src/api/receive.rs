@@ -1,4 +1,4 @@
-//! Files that are sent: a body as it is, or those of a form (RFC 7578).
+//! Receives uploads, either as a raw request body or as a multipart form (RFC 7578).
 
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::types::Name;
 
-/// Pieces of a body that wait to be written.
+/// Number of body chunks buffered ahead of the writer.
 const BUFFERED_CHUNKS: usize = 4;
-/// A sender that sends nothing for so long has gone.
+/// Idle time after which the client is considered disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Of a body whose end never came.
+/// Returns the error for a truncated body.
 fn cut() -> Failure {
     Failure::new(ErrorCode::Usage, "the body broke off: nothing of it is kept")
 }
 
-/// Writes what comes, to its end.
+/// Writes all chunks to `upload` and finishes it. Fails if the body is truncated.
 pub(super) fn write_all(
     mut upload: Box<dyn Upload>,
     pieces: &mut mpsc::Receiver<Option<Bytes>>,
@@ -41,7 +41,8 @@ pub(super) fn write_all(
     }
 }
 
-/// Gives a body, piece by piece, to who writes it. `None` is its end: without it, it broke off.
+/// Feeds a body to `write`, which runs on a blocking thread. A `None` chunk marks the end of the
+/// body; if the channel closes without one, the body was truncated.
 pub(super) async fn receive<T: Send + 'static, E>(
     provider: &Provider,
     mut pieces: impl Stream<Item = Result<Bytes, E>> + Unpin,
@@ -57,7 +58,7 @@ pub(super) async fn receive<T: Send + 'static, E>(
             Ok(Some(Err(_))) | Err(_) => break,
         };
         let is_last = piece.is_none();
-        // Nobody takes it any more: the writer has failed, and says why.
+        // A closed channel means that the writer failed; its result carries the error.
         if sender.send(piece).await.is_err() || is_last {
             break;
         }
@@ -67,19 +68,19 @@ pub(super) async fn receive<T: Send + 'static, E>(
     Ok(written.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??)
 }
 
-/// The name that a part gives its file, without the folders that some send before it (RFC 7578,
-/// 4.2). None where no file was chosen.
+/// Returns a part's file name without the directories that some clients prepend (RFC 7578, 4.2), or
+/// `None` if no file was chosen.
 fn name_of(field: &Field<'_>) -> Option<Vec<u8>> {
     let name = field.file_name()?.rsplit(['/', '\\']).next()?;
     Some(name.as_bytes().to_vec()).filter(|name| !name.is_empty())
 }
 
-/// Adds the files of a form to a directory, one after the other, each whole or not at all.
-/// Answers with what `cairn info` says of each.
+/// Writes the files of a multipart form to a directory, in order and each atomically. Returns the
+/// `cairn info` response for each.
 ///
 /// # Errors
-/// `MediaType` for what is no form; of the first file that is refused, with the names of those
-/// that are there by then.
+/// Returns `MediaType` if the body is not a multipart form. Otherwise returns the error of the
+/// first rejected file, along with the names of the files already added.
 pub(super) async fn form(
     provider: &Provider,
     (directory, access): (&[u8], &Access),
@@ -111,7 +112,7 @@ pub(super) async fn form(
             }
             Err(_) => return Err(before(&added, cut().into())),
         };
-        // What else the form has is no file.
+        // Skip fields that are not files.
         let Some(name) = name_of(&part) else { continue };
         let mut path = directory.to_vec();
         if !path.is_empty() && !path.ends_with(b"/") {

@@ -1,4 +1,5 @@
-//! One answer for all who ask at a time: after an event, every open page does.
+//! Coalesces concurrent requests for one response. Every open dashboard page refreshes after an
+//! event, and they can all share a single computation.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,36 +11,36 @@ use tokio::time::Instant;
 use super::error::Problem;
 use crate::protocol::handler::Seen;
 
-/// An answer is given again for so long while nobody changed anything: what changes by itself,
-/// as a backend that goes away, is not seen earlier by those who look for it either.
+/// How long a response is reused while no client changes anything. Background changes, such as a
+/// backend outage, are not detected faster than this anyway.
 const TTL: Duration = Duration::from_millis(100);
 
 struct CachedResponse {
-    /// The how many-th.
+    /// Sequence number of the computation that produced this response.
     number: u64,
-    /// What clients had done before its making began.
+    /// Client activity counters, sampled before the computation started.
     seen: Option<Seen>,
     at: Instant,
     answer: Result<Bytes, Problem>,
 }
 
-/// An answer that is being made, or was. Nobody gets one that lacks what a client had done before
-/// they asked.
+/// Caches the latest response. A caller never receives a response that misses a client change
+/// completed before its request.
 #[derive(Default)]
 pub(crate) struct ResponseCache {
-    /// How many were begun.
+    /// Number of computations started.
     begun: AtomicU64,
-    /// None at the beginning.
+    /// `None` until the first computation finishes.
     last: Mutex<Option<CachedResponse>>,
 }
 
 impl ResponseCache {
-    /// The answer that `make` gives, or gave to others: who asked meanwhile, or just before and
-    /// `seen` has not changed since.
+    /// Returns the result of `make`, or a shared result. A result is shared if its computation
+    /// started after this call, or if it is younger than [`TTL`] and `seen` has not changed.
     ///
     /// # Errors
-    /// Of `make`, for all who asked meanwhile: else each would wait for its own deadline, one
-    /// after the other.
+    /// Returns the error of `make` to all waiting callers. Otherwise they would each run into the
+    /// timeout in turn.
     pub async fn get(
         &self,
         seen: &(dyn Fn() -> Option<Seen> + Sync),
@@ -83,7 +84,7 @@ mod tests {
             })
         };
         let later = async {
-            // The first is under way by now: what it saw may be old.
+            // The first computation has started, so its result may be stale for later callers.
             tokio::task::yield_now().await;
             go.notify_one();
             let answers = join_all((0..5).map(|_| ask()));
@@ -96,7 +97,7 @@ mod tests {
         let (first, later) = tokio::join!(ask(), later);
         assert_eq!(first.unwrap(), "0");
         assert!(later.into_iter().all(|answer| answer.unwrap() == "1"));
-        // Nobody asks meanwhile: it is made anew.
+        // With no concurrent request, the response is recomputed.
         go.notify_one();
         assert_eq!(ask().await.unwrap(), "2");
         let fails = async || Err(Problem::new(ProblemCode::Failed, "no"));
@@ -112,7 +113,7 @@ mod tests {
             let make = async || {
                 let number = cached.fetch_add(1, Ordering::Relaxed);
                 if number == 3 {
-                    // While it is made: it may lack that.
+                    // A change during the computation may be missing from its result.
                     done.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(Bytes::from(number.to_string()))

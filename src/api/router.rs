@@ -8,10 +8,10 @@ use axum::middleware::from_fn_with_state;
 
 use super::provider::Provider;
 
-/// The longest body of a request that is no file.
+/// Maximum size of a request body, except for file uploads.
 const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// All that is answered over HTTP.
+/// Returns the complete HTTP router for a volume.
 pub fn router(provider: Arc<Provider>) -> Router {
     let guard = from_fn_with_state(Arc::clone(&provider), super::auth::middleware::guard);
     super::routes::router()

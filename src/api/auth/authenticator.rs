@@ -15,16 +15,16 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Clock;
 use crate::types::{Secret, Timestamp, hex};
 
-/// A browser signs in again after this.
+/// Lifetime of a browser session.
 pub const SESSION: Duration = Duration::from_hours(12);
 
-/// A sign-in that `cairn open` prints is good for this long, once.
+/// Lifetime of the single-use sign-in code that `cairn open` prints.
 pub const SIGN_IN: Duration = Duration::from_mins(5);
 
-/// Sessions at a time; the oldest ends for one more.
+/// Maximum number of sessions. A new session evicts the oldest.
 pub(super) const MAX_SESSIONS: usize = 256;
 
-/// Sign-ins that wait.
+/// Maximum number of unused sign-in codes.
 const MAX_SIGN_INS: usize = 16;
 
 /// Tokens and sessions of a volume.
@@ -35,7 +35,7 @@ pub struct Auth {
     pub(super) clock: Arc<dyn Clock>,
 }
 
-/// A new secret; `kind` lets people, and programs that look for leaked ones, know it.
+/// Generates a secret. The `kind` prefix makes it recognizable to people and secret scanners.
 fn secret(kind: &str) -> Result<Secret, Failure> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
@@ -44,7 +44,7 @@ fn secret(kind: &str) -> Result<Secret, Failure> {
 }
 
 impl Auth {
-    /// Of a volume's folder. Reads nothing yet.
+    /// Creates the authenticator for a volume directory. The token file is read on first use.
     #[must_use]
     pub fn new(volume: &Path, clock: Arc<dyn Clock>) -> Self {
         Self {
@@ -61,10 +61,11 @@ impl Auth {
         Timestamp { seconds: now.seconds.saturating_add(lifetime), ..now }
     }
 
-    /// Makes a token, which is seen this once.
+    /// Creates a token and returns its secret, which cannot be retrieved later.
     ///
     /// # Errors
-    /// `Usage` for a name that is taken or none, and for too many; of the file.
+    /// Returns `Usage` if the name is invalid or taken, or the token limit is reached. Also fails
+    /// if the token file cannot be read or written.
     pub fn create(
         &self,
         name: &str,
@@ -85,18 +86,19 @@ impl Auth {
         Ok((token, secret))
     }
 
-    /// All tokens, by name.
+    /// Returns all tokens, sorted by name.
     ///
     /// # Errors
-    /// Of the file.
+    /// Fails if the token file cannot be read.
     pub fn tokens(&self) -> Result<Vec<Token>, Failure> {
         self.tokens.all()
     }
 
-    /// Ends a token, and the sessions that began with it.
+    /// Revokes a token and the sessions that were started with it.
     ///
     /// # Errors
-    /// `NotFound`; of the file.
+    /// Returns `NotFound` for an unknown name. Also fails if the token file cannot be read or
+    /// written.
     pub fn revoke(&self, name: &str) -> Result<(), Failure> {
         self.tokens.remove(name)
     }
@@ -110,18 +112,18 @@ impl Auth {
         }))
     }
 
-    /// Whose token this is.
+    /// Returns the caller that `token` identifies, or `None` if it is unknown or expired.
     ///
     /// # Errors
-    /// Of the file.
+    /// Fails if the token file cannot be read.
     pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
         self.caller_for_digest(&token_digest(token))
     }
 
-    /// A sign-in for the owner of the volume, good once and for [`SIGN_IN`].
+    /// Issues a single-use sign-in code for the volume's owner, valid for [`SIGN_IN`].
     ///
     /// # Errors
-    /// Without random bytes.
+    /// Fails if the system's random number generator is unavailable.
     pub fn offer(&self) -> Result<Secret, Failure> {
         let secret = secret("once")?;
         let name = "the owner (cairn open)".to_owned();
@@ -138,10 +140,10 @@ impl Auth {
         Ok(secret)
     }
 
-    /// Begins a session with what `cairn open` printed, or with a token.
+    /// Starts a session from a sign-in code or a token. Returns `None` if `given` is not valid.
     ///
     /// # Errors
-    /// Of the file of tokens.
+    /// Fails if the token file cannot be read.
     pub fn sign_in(&self, given: &str) -> Result<Option<Secret>, Failure> {
         let sha256 = token_digest(given);
         let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
@@ -154,10 +156,10 @@ impl Auth {
         }
     }
 
-    /// Whose session this is.
+    /// Returns the caller of `session`, or `None` if the session or its token is no longer valid.
     ///
     /// # Errors
-    /// Of the file of tokens.
+    /// Fails if the token file cannot be read.
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
         let found = self.sessions.lock().find(&token_digest(session), self.clock.now());
         match found {
@@ -169,7 +171,7 @@ impl Auth {
 
     /// Ends a session.
     pub fn sign_out(&self, session: &str) {
-        // One that has ended already is as good.
+        // Signing out of an expired session is not an error.
         drop(self.sessions.lock().take(&token_digest(session), self.clock.now()));
     }
 }
@@ -202,7 +204,7 @@ mod tests {
         assert_eq!(auth.of_token("").unwrap(), None);
         let text = std::fs::read_to_string(dir.path().join("tokens.json")).unwrap();
         assert!(!text.contains(viewer.expose()) && text.contains("grafana"), "{text}");
-        // As the next daemon reads them.
+        // Tokens survive a daemon restart.
         let next = Auth::new(dir.path(), Arc::clone(&clock) as Arc<dyn Clock>);
         assert_eq!(role(next.of_token(admin.expose()).unwrap()), Some(Role::Admin));
         clock.advance(Duration::from_hours(24));

@@ -1,20 +1,21 @@
-//! The process that makes an HTTP request, and its role.
+//! The identity and role of an HTTP client.
 
 use crate::protocol::auth::{Access, Role};
 
-/// Who asks.
+/// An authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// For the audit: `token NAME`, or the owner of the volume.
+    /// Name in the audit log: `token NAME`, or the volume's owner.
     pub name: String,
-    /// What it may do.
+    /// Role that determines which requests are allowed.
     pub role: Role,
-    /// The user of this machine that it stands for.
+    /// Local user whose file permissions apply, if any.
     pub user: Option<String>,
 }
 
 impl Caller {
-    /// As whom it reads and writes files, as far as its role lets it.
+    /// Returns the permissions with which this caller accesses files. The role is checked
+    /// separately.
     #[must_use]
     pub fn access(&self) -> Access {
         match &self.user {

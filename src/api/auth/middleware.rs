@@ -1,4 +1,8 @@
-//! What is asked of each request before anything else: by which name, from which page, by whom.
+//! Middleware that runs before every handler.
+//!
+//! It checks the `Host` header against DNS rebinding, authenticates and rate-limits the caller, and
+//! checks the `Origin` of browser mutations against CSRF. Authenticated mutations require at least
+//! the operator role and are recorded in the audit log.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,11 +26,11 @@ use crate::api::provider::Provider;
 use crate::node::auth::credentials::bearer_token;
 use crate::protocol::auth::Role;
 
-/// A request is answered, at least begun to, within this time.
+/// Time limit for a handler to start its response.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// Nothing runs but our own modules, and nobody frames a page. `same-origin`: with
-/// `no-referrer`, browsers would send no origin with forms.
+/// Allows only the dashboard's own scripts and forbids framing. The referrer policy is
+/// `same-origin` because with `no-referrer` browsers send no origin with forms.
 const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (
         CONTENT_SECURITY_POLICY,
@@ -40,20 +44,21 @@ const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// What needs no caller: it says nothing of the volume.
+/// Returns whether `path` needs no authentication. These paths reveal nothing about the volume.
 fn is_public(path: &str) -> bool {
     matches!(path, "/healthz" | "/readyz" | "/sign-in" | "/sign-out")
         || path.starts_with("/assets/")
 }
 
-/// The name or address by which it was asked, and the port.
+/// Returns the host and port to which the request was addressed.
 fn request_authority(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()?.parse().ok());
     host.or_else(|| uri.authority().cloned())
 }
 
-/// A page of another site can make its own name lead to this machine, and read what is
-/// answered there: a name that is not ours is refused. An address is no such name.
+/// Returns whether `host` is an IP address, `localhost` or a configured name. Other names are
+/// rejected to prevent DNS rebinding, in which a foreign site points its own name at this machine
+/// to read the responses.
 fn is_known_host(host: &str, known: &[String]) -> bool {
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     bare.parse::<IpAddr>().is_ok()
@@ -61,8 +66,8 @@ fn is_known_host(host: &str, known: &[String]) -> bool {
         || known.iter().any(|known| known.eq_ignore_ascii_case(host))
 }
 
-/// Whether a browser says that one of our own pages asks. All send `Origin` with what changes
-/// something; the scheme is left out, as a proxy before us may speak TLS.
+/// Returns whether the `Origin` header matches this server. All browsers send it with mutating
+/// requests. The scheme is not compared because a reverse proxy may terminate TLS.
 fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
     let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.parse::<Uri>().ok());
     let port = |authority: &Authority, scheme: &str| {
@@ -77,7 +82,7 @@ fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
     })
 }
 
-/// The secret of a browser's session.
+/// Returns the session secret from the cookie named `cookie`.
 pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
     let all = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
     all.flat_map(|value| value.split(';')).find_map(|part| {
@@ -85,7 +90,7 @@ pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option
     })
 }
 
-/// Who asks, and whether it is a browser.
+/// Authenticates the request. Returns the caller and whether it used a browser session.
 fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bool)>, Problem> {
     if headers.contains_key(AUTHORIZATION) {
         let Some(token) = bearer_token(headers) else { return Ok(None) };
@@ -95,7 +100,7 @@ fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bo
     Ok(provider.auth.of_session(session)?.map(|caller| (caller, true)))
 }
 
-/// Lets a request in, with its [`Caller`], or says why not.
+/// Authorizes a request and forwards it with its [`Caller`] attached.
 async fn authorize(
     provider: &Arc<Provider>,
     mut request: Request,
@@ -114,7 +119,7 @@ async fn authorize(
     let cross_origin =
         || Problem::new(ProblemCode::CrossOrigin, "a page of another site asks for a change");
     if is_public(&path) {
-        // Nothing else there can be changed: it says so itself.
+        // Other public routes reject mutating methods themselves.
         if changes && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
             return Err(cross_origin());
         }
@@ -137,13 +142,13 @@ async fn authorize(
     if is_browser && !is_same_origin(headers, &server) {
         return Err(cross_origin());
     }
-    // Who only looks changes nothing, whatever a route forgets to ask for.
+    // Viewers can never mutate, even if a route omits its own role check.
     caller.need(Role::Operator)?;
     let allowed = check_route(&caller, request.method(), &path);
     let (who, what) = (caller.name.clone(), format!("{} {path}", request.method()));
     request.extensions_mut().insert(caller);
     let provider = Arc::clone(provider);
-    // Who hangs up is in the audit all the same.
+    // Run in a task so that the request is audited even if the client disconnects.
     let answered = tokio::spawn(async move {
         let response = match allowed {
             Ok(()) => next.run(request).await,
@@ -156,10 +161,10 @@ async fn authorize(
 }
 
 impl Caller {
-    /// Refuses who may not.
+    /// Checks that the caller has at least `role`.
     ///
     /// # Errors
-    /// `forbidden`.
+    /// Returns `forbidden` if it does not.
     pub fn need(&self, role: Role) -> Result<(), Problem> {
         if self.role >= role {
             return Ok(());
@@ -169,10 +174,10 @@ impl Caller {
         Err(Problem::new(ProblemCode::Forbidden, text))
     }
 
-    /// Refuses who may not change everything, or not read all files.
+    /// Checks that the caller is an admin who is not restricted to one user's files.
     ///
     /// # Errors
-    /// `forbidden`.
+    /// Returns `forbidden` otherwise.
     pub fn need_all_files(&self) -> Result<(), Problem> {
         self.need(Role::Admin)?;
         let Some(user) = &self.user else { return Ok(()) };
@@ -182,13 +187,13 @@ impl Caller {
     }
 }
 
-/// Whether a person looks: who asks for a page gets one.
+/// Returns whether the client expects an HTML page instead of JSON.
 pub(crate) fn wants_page(path: &str, headers: &HeaderMap) -> bool {
     let accepts = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
     !path.starts_with("/api/") && accepts.is_some_and(|accept| accept.contains("text/html"))
 }
 
-/// Put before all that is answered.
+/// Applies the concurrency limit, timeout, authorization and security headers to every request.
 pub(crate) async fn guard(
     State(provider): State<Arc<Provider>>,
     request: Request,
@@ -198,7 +203,7 @@ pub(crate) async fn guard(
     let is_page = wants_page(request.uri().path(), request.headers());
     let answer = match provider.requests.try_acquire() {
         Err(_) => Err(Problem::new(ProblemCode::TooMany, "too much is asked at a time")),
-        // Each piece of a file has a deadline of its own.
+        // Uploads have a timeout per chunk instead of per request.
         Ok(_permit)
             if matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
                 && ["/api/files/", "/api/uploads"]

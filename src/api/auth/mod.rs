@@ -1,8 +1,8 @@
-//! Who may ask over HTTP, and for what: tokens for programs, sessions for browsers.
+//! HTTP authentication and authorization: tokens for programs, sessions for browsers.
 //!
-//! Each secret has 256 random bits and is known here by its SHA-256 alone, which is compared
-//! in constant time. Tokens are in `tokens.json` of the volume (mode 0600) and outlast the
-//! daemon. A session ends after [`authenticator::SESSION`], with the token that began it, and with the daemon.
+//! Each secret has 256 random bits. Only its SHA-256 digest is stored, and digests are compared in
+//! constant time. Tokens persist in the volume's `tokens.json` (mode 0600). A session ends after
+//! [`authenticator::SESSION`], when its token becomes invalid, or when the daemon exits.
 
 pub(super) mod authenticator;
 mod caller;

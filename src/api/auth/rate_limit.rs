@@ -1,4 +1,4 @@
-//! How often one caller may ask: a script that runs wild does not hold up the others.
+//! Per-caller rate limiting, so that a runaway script cannot starve other clients.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -7,14 +7,14 @@ use parking_lot::Mutex;
 
 use crate::runtime::TokenBucket;
 
-/// Seconds for which a caller that was quiet may ask at once.
+/// Burst allowance of an idle caller, in seconds at the sustained rate.
 const BURST_S: u64 = 10;
-/// Callers that are remembered; with more, those that were quiet are forgotten.
+/// Number of tracked callers at which idle ones are evicted.
 const MAX_CALLERS: usize = 1024;
 
-/// What each caller has left (a token bucket).
+/// One token bucket per caller.
 pub(crate) struct RateLimiter {
-    /// Requests a second of one caller in the long run; 0 is no limit.
+    /// Sustained requests per second per caller; 0 disables the limit.
     per_second: u64,
     tokens: Mutex<HashMap<String, (TokenBucket, Instant)>>,
 }
@@ -24,7 +24,7 @@ impl RateLimiter {
         Self { per_second: u64::from(per_second), tokens: Mutex::default() }
     }
 
-    /// Counts a request; how long to wait when it is too many.
+    /// Counts a request, or returns how long to wait if the caller is over its limit.
     pub fn acquire(&self, caller: &str, now: Instant) -> Result<(), Duration> {
         if self.per_second == 0 {
             return Ok(());

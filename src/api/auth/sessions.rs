@@ -4,16 +4,16 @@ use super::caller::Caller;
 use crate::node::auth::credentials::digests_match;
 use crate::types::Timestamp;
 
-/// A secret that lets somebody in for a while.
+/// A temporary credential, identified by the digest of its secret.
 struct Session {
     sha256: String,
     caller: Caller,
-    /// The hash of the token that it stands for.
+    /// Digest of the token that started the session, if any.
     token: Option<String>,
     expires: Timestamp,
 }
 
-/// So many of them, the newest last.
+/// Holds at most `capacity` sessions, oldest first.
 pub(super) struct SessionTable {
     capacity: usize,
     sessions: Vec<Session>,
@@ -24,7 +24,7 @@ impl SessionTable {
         Self { capacity, sessions: Vec::new() }
     }
 
-    /// One more, in the place of the oldest when there are too many.
+    /// Adds a session, evicting the oldest if the table is full.
     pub fn add(
         &mut self,
         sha256: String,
@@ -45,13 +45,13 @@ impl SessionTable {
             .position(|session| digests_match(&session.sha256, sha256) && session.expires > now)
     }
 
-    /// Who it lets in, and by which token.
+    /// Returns the caller and token digest of an unexpired session.
     pub fn find(&self, sha256: &str, now: Timestamp) -> Option<(Caller, Option<String>)> {
         let session = &self.sessions[self.position(sha256, now)?];
         Some((session.caller.clone(), session.token.clone()))
     }
 
-    /// The same, for the last time.
+    /// Removes an unexpired session and returns its caller.
     pub fn take(&mut self, sha256: &str, now: Timestamp) -> Option<Caller> {
         let at = self.position(sha256, now)?;
         Some(self.sessions.remove(at).caller)

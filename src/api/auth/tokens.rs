@@ -13,41 +13,41 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::{SecretSource, replace_file};
 use crate::types::Timestamp;
 
-/// The newest format of the file.
+/// Current version of the file format.
 const FORMAT: u32 = 2;
-/// Each request looks through all.
+/// Maximum number of tokens. Authentication scans them linearly.
 const MAX_TOKENS: usize = 100;
-/// The longest name, in bytes.
+/// Maximum length of a token name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
-/// What is kept of a token.
+/// The stored record of a token. It does not include the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// Who has it, or what for.
+    /// Name of the token's holder or purpose.
     pub name: String,
-    /// What it allows.
+    /// Role that the token grants.
     pub role: Role,
-    /// Of the secret, in hexadecimal digits.
+    /// SHA-256 digest of the secret, in hexadecimal.
     pub sha256: String,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// Good until then; `None`: until it is revoked.
+    /// Expiry time, or `None` if the token is valid until revoked.
     pub expires: Option<Timestamp>,
-    /// As whom of this machine it reads and writes files (since format 2).
+    /// Local user whose file permissions apply (since format 2).
     #[serde(default)]
     pub user: Option<String>,
 }
 
 impl Token {
-    /// Whether it is still good.
+    /// Returns whether the token is unexpired at `now`.
     #[must_use]
     pub fn holds(&self, now: Timestamp) -> bool {
         self.expires.is_none_or(|expires| now < expires)
     }
 }
 
-/// `tokens.json`.
+/// The contents of `tokens.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Tokens {
@@ -55,10 +55,10 @@ struct Tokens {
     tokens: Vec<Token>,
 }
 
-/// The file, and what it said. Only the process that holds the volume has it open.
+/// The token file and a cache of its contents. Only the process that holds the volume uses it.
 pub(super) struct TokenFile {
     path: PathBuf,
-    /// `None` before it is asked for anything.
+    /// `None` until the file is first read.
     known: Mutex<Option<Vec<Token>>>,
 }
 

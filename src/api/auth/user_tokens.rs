@@ -1,5 +1,5 @@
-//! Limits a token that stands for a local user (`--user`) to requests that reveal none of the
-//! files that the user cannot read. A new route is closed to such tokens until it is listed here.
+//! Restricts a token bound to a local user (`--user`) to requests that cannot reveal files the user
+//! may not read. Routes are denied to such tokens unless they are listed here.
 
 use axum::http::Method;
 
@@ -8,7 +8,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
 
-/// Routes that apply the caller's permissions, or say nothing about single files.
+/// Read-only routes that apply the caller's permissions or reveal nothing about individual files.
 const READS: [&str; 17] = [
     "/",
     "/api",
@@ -29,7 +29,7 @@ const READS: [&str; 17] = [
     "/metrics",
 ];
 const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
-/// The same for every method. Operations are narrowed down by [`check_change`].
+/// Routes allowed for every method. [`check_change`] further restricts the operations.
 const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
 const ALL_METHODS_BELOW: [&str; 2] = ["/api/files/", "/api/uploads/"];
 

@@ -1,6 +1,7 @@
-//! Files that pages refer to, in the program itself. Their addresses change with their bytes, so
-//! that browsers keep them for ever. Scripts import nothing from each other: such an address
-//! would not change.
+//! Static assets embedded in the binary.
+//!
+//! Each URL includes a content hash, so browsers can cache it indefinitely. Scripts must not import
+//! each other, because an import URL would lack the hash.
 
 use std::sync::LazyLock;
 
@@ -14,7 +15,7 @@ use crate::types::hex;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name, media type, bytes.
+/// Name, media type and content of each asset.
 const FILES: &[(&str, &str, &str)] = &[
     ("style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -23,11 +24,11 @@ const FILES: &[(&str, &str, &str)] = &[
     ("upload.js", SCRIPT, include_str!("assets/upload.js")),
 ];
 
-/// The address of the styles.
+/// URL of the stylesheet.
 pub(super) static STYLE: LazyLock<String> = LazyLock::new(|| address("style.css"));
-/// The address of the icon.
+/// URL of the icon.
 pub(super) static ICON: LazyLock<String> = LazyLock::new(|| address("icon.svg"));
-/// The addresses of all scripts.
+/// URLs of all scripts.
 pub(super) static SCRIPTS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let scripts = FILES.iter().filter(|(_, kind, _)| *kind == SCRIPT);
     scripts.map(|(name, ..)| address(name)).collect()
@@ -39,7 +40,7 @@ fn address(name: &str) -> String {
     format!("/assets/{name}?{hash}")
 }
 
-/// `GET /assets/NAME`.
+/// Serves `GET /assets/NAME`.
 pub(super) async fn asset(PathParam(name): PathParam) -> Response {
     let Some((_, kind, bytes)) = FILES.iter().find(|file| file.0 == name) else {
         return Problem::new(ProblemCode::NotFound, "there is no such file").into_response();

@@ -1,4 +1,4 @@
-//! What a backend's URL says of it, as a form: prices, limits, its tier.
+//! The form that edits the settings in a backend's URL: tier, failure domain, limits and prices.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use url::Url;
 use super::components::button;
 use super::fields::Fields;
 
-/// A setting of every kind, what a person reads, and an example.
+/// Key, label and example value of each setting that all backend kinds share.
 const VALUES: &[(&str, &str, &str)] = &[
     ("tier", "Tier of policies", "archive"),
     ("domain", "Fails with (places of one name count once)", "cellar"),
@@ -32,7 +32,7 @@ fn url_setting(url: &str, key: &str) -> String {
     pairs.find(|(known, _)| known == key).map_or_else(String::new, |(_, value)| value.into_owned())
 }
 
-/// The form of the backend with this URL.
+/// Renders the form with the current settings from `url`.
 pub(super) fn form(id: &str, url: &str) -> Markup {
     html! {
         details {
@@ -51,7 +51,7 @@ pub(super) fn form(id: &str, url: &str) -> Markup {
     }
 }
 
-/// What was changed in it.
+/// Returns the submitted settings that differ from those in `url`.
 pub(super) fn parse_form(url: &str, fields: &Fields) -> BTreeMap<String, String> {
     let values = VALUES.iter().map(|(key, ..)| ((*key).to_owned(), fields.one(key).to_owned()));
     values.filter(|(key, value)| *value != url_setting(url, key)).collect()

@@ -1,4 +1,4 @@
-//! Lines over time, as SVG.
+//! Renders time series as SVG line charts.
 
 use std::fmt::Write as _;
 
@@ -6,25 +6,25 @@ use maud::{Markup, html};
 
 use super::components::format_time;
 
-/// Width and height of the drawing, which is stretched to its place.
+/// Width and height of the drawing, which is scaled to fit its container.
 const SIZE: (f64, f64) = (1000.0, 200.0);
-/// Lines that differ in colour; more differ in dashes.
+/// Number of line colours. Further lines are dashed.
 const COLOURS: usize = 6;
 
-/// One line: its name, and its points by the second.
+/// A named series of (Unix time in seconds, value) points.
 pub(super) struct Line<'a> {
     pub name: &'a str,
-    /// The number now.
+    /// Most recent value.
     pub newest: f64,
     pub points: &'a [(i64, f64)],
 }
 
-/// What all charts of a page share.
+/// The time axis shared by all charts on a page.
 #[derive(Clone, Copy)]
 pub(super) struct Frame {
     pub from: i64,
     pub to: i64,
-    /// Seconds of a point; where more are missing, nothing was measured.
+    /// Seconds between points. A gap of more than two steps breaks the line.
     pub step: i64,
 }
 
@@ -43,19 +43,20 @@ impl Frame {
             let y = height - value / most * height;
             let goes_on = last.is_some_and(|last| at - last <= 2 * self.step);
             last = Some(*at);
-            // One point alone is a dot.
+            // `h0` makes an isolated point visible as a dot.
             let written = if goes_on {
                 write!(path, "L{x:.1} {y:.1}")
             } else {
                 write!(path, "M{x:.1} {y:.1}h0")
             };
-            // A string takes everything.
+            // Writing to a `String` cannot fail.
             written.unwrap_or_default();
         }
         path
     }
 
-    /// A chart from zero to the greatest value. `shown` writes a value with its unit.
+    /// Renders a chart scaled from zero to the maximum value. `shown` formats a value with its
+    /// unit.
     pub fn chart(&self, title: &str, lines: &[Line<'_>], shown: fn(f64) -> String) -> Markup {
         let values = lines.iter().flat_map(|line| line.points).map(|(_, value)| *value);
         let most = values.fold(0.0, f64::max);
@@ -89,8 +90,7 @@ fn class(number: usize) -> String {
     format!("line-{}{dashes}", number % COLOURS)
 }
 
-/// How much a number changes in a second, by the line that fits its points best; `None` while
-/// they span less than an hour.
+/// Returns the least-squares slope per second, or `None` if the points span less than an hour.
 pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
     let (first, last) = (points.first()?.0, points.last()?.0);
     if last - first < 3600 {

@@ -1,4 +1,4 @@
-//! Pieces that pages share: numbers with their units, states with their words.
+//! Shared page components: formatted values, state badges and table cells.
 
 use std::time::SystemTime;
 
@@ -11,17 +11,17 @@ use crate::protocol::status::{Backend, VolumeState};
 use crate::replication::{BackendState, CopyStatus};
 use crate::types::{ByteSize, Cid, Timestamp, grouped};
 
-/// Letters of an event that are shown at once.
+/// Number of characters of an event detail shown before it is collapsed.
 const DETAIL: usize = 120;
 
-/// A number of bytes as people read it.
+/// Formats a byte count with a unit.
 pub(super) fn bytes(bytes: u64) -> String {
     ByteSize(bytes).to_string()
 }
 
 pub(super) use crate::types::counted;
 
-/// A time in one unit.
+/// Formats a duration in a single unit.
 pub(super) fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -31,32 +31,32 @@ pub(super) fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// A time of RFC 3339 to the second.
+/// Renders an RFC 3339 time with second precision.
 pub(super) fn moment(at: &str) -> Markup {
     let shown = at.get(..19).unwrap_or(at).replace('T', " ");
     html! { time datetime=(at) { (shown) " UTC" } }
 }
 
-/// A time in seconds since 1970, to the minute.
+/// Formats a Unix time with minute precision.
 pub(super) fn format_time(seconds: i64) -> String {
     let at = Timestamp { seconds, nanoseconds: 0 }.to_system();
     let at = humantime::format_rfc3339_seconds(at).to_string();
     at.get(..16).unwrap_or(&at).replace('T', " ")
 }
 
-/// How long ago a time of RFC 3339 was.
+/// Renders the age of an RFC 3339 time.
 pub(super) fn ago(at: &str) -> Markup {
     let past = humantime::parse_rfc3339_weak(at).ok();
     let past = past.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
     html! { time datetime=(at) title=(at) { (format_duration(past.as_secs())) " ago" } }
 }
 
-/// A word of a state.
+/// Renders a state label.
 pub(super) fn badge(class: &str, word: &str) -> Markup {
     html! { span class={ "badge " (class) } { (word) } }
 }
 
-/// A CID, cut where there is little room; all of it can be copied.
+/// Renders an abbreviated CID, with the full value in its `title`.
 pub(super) fn cid(cid: &str) -> Markup {
     let short = match (cid.get(..8), cid.len().checked_sub(6).and_then(|at| cid.get(at..))) {
         (Some(first), Some(last)) if cid.len() > 20 => format!("{first}…{last}"),
@@ -65,7 +65,7 @@ pub(super) fn cid(cid: &str) -> Markup {
     html! { code.cid title=(cid) { (short) } }
 }
 
-/// What an event is about: a content leads to its pin.
+/// Renders an event's subject. A CID links to its pin.
 pub(super) fn subject(text: &str) -> Markup {
     html! {
         @if Cid::try_from(text).is_ok() {
@@ -76,7 +76,7 @@ pub(super) fn subject(text: &str) -> Markup {
     }
 }
 
-/// The same with the place where it happened.
+/// Renders an event's subject and backend.
 pub(super) fn about(event: &Event) -> Markup {
     let place = event.backend.as_ref().filter(|backend| **backend != event.subject);
     html! {
@@ -85,7 +85,7 @@ pub(super) fn about(event: &Event) -> Markup {
     }
 }
 
-/// Text in which what programs say stands between backticks.
+/// Renders text, with backticked spans as code.
 pub(super) fn words(text: &str) -> Markup {
     html! {
         @for (number, part) in text.split('`').enumerate() {
@@ -94,9 +94,9 @@ pub(super) fn words(text: &str) -> Markup {
     }
 }
 
-/// What an event says; much of it is opened by who wants to know.
+/// Renders an event's detail, collapsed if it is long.
 pub(super) fn detail(text: &str) -> Markup {
-    // Of a list of contents their number is enough at first.
+    // Summarize a list of CIDs by its count.
     let listed = text.split_once(": ").map(|(first, _)| first);
     let listed = listed.filter(|first| first.ends_with(" contents"));
     let long = || text.char_indices().nth(DETAIL).and_then(|(end, _)| text.get(..end));
@@ -109,17 +109,17 @@ pub(super) fn detail(text: &str) -> Markup {
     }
 }
 
-/// What something costs, where prices are known.
+/// Returns the amount, or a dash if it is unknown or zero.
 pub(super) fn price(amount: Option<&str>) -> &str {
     amount.filter(|amount| *amount != "0").unwrap_or("–")
 }
 
-/// A fact with its name.
+/// Renders a labelled value in a definition list.
 pub(super) fn fact(name: &str, value: impl Render) -> Markup {
     html! { div { dt { (name) } dd { (value) } } }
 }
 
-/// The head of a table; columns that begin with `#` are numbers.
+/// Renders a table header. A leading `#` marks a numeric column.
 pub(super) fn head(columns: &[&str]) -> Markup {
     html! {
         thead { tr {
@@ -134,22 +134,22 @@ pub(super) fn head(columns: &[&str]) -> Markup {
     }
 }
 
-/// A cell that names its column where rows are cards.
+/// Renders a cell that carries its column name, for layouts that show rows as cards.
 pub(super) fn cell(column: &str, value: impl Render) -> Markup {
     html! { td data-column=(column) { div { (value) } } }
 }
 
-/// The same of a number.
+/// Like [`cell`], for a numeric column.
 pub(super) fn number(column: &str, value: impl Render) -> Markup {
     html! { td.number data-column=(column) { div { (value) } } }
 }
 
-/// A button that posts the form that it stands in.
+/// Renders a submit button that posts `do=action`.
 pub(super) fn button(action: &str, words: &str) -> Markup {
     html! { button type="submit" name="do" value=(action) { (words) } }
 }
 
-/// The class of a volume's state, and its word.
+/// Returns the CSS class and label for a volume state.
 pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
     match state {
         VolumeState::Ok => ("good", "Safe"),
@@ -158,7 +158,8 @@ pub(super) fn volume_style(state: VolumeState) -> (&'static str, &'static str) {
     }
 }
 
-/// The same of a backend; what the user set comes before its health.
+/// Returns the CSS class and label for a backend. States set by the user take precedence over its
+/// health, unless it is down.
 pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
     match backend.state {
         BackendState::Down => ("bad", "down"),
@@ -172,7 +173,7 @@ pub(super) fn backend_style(backend: &Backend) -> (&'static str, &'static str) {
     }
 }
 
-/// The same of a pin.
+/// Returns the CSS class and label for a pin state.
 pub(super) fn pin_style(state: PinState) -> (&'static str, &'static str) {
     match state {
         PinState::BelowMin => ("bad", "too few copies"),
@@ -182,7 +183,7 @@ pub(super) fn pin_style(state: PinState) -> (&'static str, &'static str) {
     }
 }
 
-/// The same of an event.
+/// Returns the CSS class and label for an event severity.
 pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
     match severity {
         Severity::Info => ("plain", "info"),
@@ -192,7 +193,7 @@ pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
     }
 }
 
-/// Class, sign and word of a copy.
+/// Returns the CSS class, symbol and label for a replica state.
 fn replica_style(state: CopyStatus) -> (&'static str, &'static str, &'static str) {
     match state {
         CopyStatus::Verified => ("good", "✓", "verified"),
@@ -208,13 +209,13 @@ fn replica_style(state: CopyStatus) -> (&'static str, &'static str, &'static str
     }
 }
 
-/// The word of a copy's state, with its class.
+/// Renders a replica state as a badge.
 pub(super) fn copy_state(state: CopyStatus) -> Markup {
     let (class, _, word) = replica_style(state);
     badge(class, word)
 }
 
-/// Copies as badges.
+/// Renders one badge per replica.
 pub(super) fn copies(all: &[Copy]) -> Markup {
     html! {
         ul.copies {
@@ -231,16 +232,16 @@ pub(super) fn copies(all: &[Copy]) -> Markup {
     }
 }
 
-/// How many copies there are of those that are wanted.
+/// Renders a pin's replica count against its target.
 pub(super) fn have(pin: &Pin) -> Markup {
     let class = pin.pin.map_or("plain", |state| pin_style(state).0);
     html! { span class=(class) { (pin.have) " of " (pin.target) } }
 }
 
-/// Parts of a whole, as wide as they are many: class, word, count, and where they are listed.
+/// Renders a stacked bar with a legend. Each part is (CSS class, label, count, link).
 pub(super) fn shares(parts: &[(&str, &str, u64, &str)]) -> Markup {
     let all = parts.iter().map(|part| part.2).sum::<u64>().max(1);
-    // A part that is there is seen, however small.
+    // Give nonzero parts a minimum width so that they stay visible.
     let width = |count: u64| if count == 0 { 0 } else { (count * 1000 / all).max(6) };
     let from = |number: usize| parts[..number].iter().map(|part| width(part.2)).sum::<u64>();
     html! {
@@ -257,7 +258,7 @@ pub(super) fn shares(parts: &[(&str, &str, u64, &str)]) -> Markup {
     }
 }
 
-/// What a place has, and how full it is.
+/// Renders a backend's used space, with a meter if its capacity is known.
 pub(super) fn used(backend: &Backend) -> Markup {
     html! {
         (bytes(backend.used_bytes))
@@ -269,7 +270,7 @@ pub(super) fn used(backend: &Backend) -> Markup {
     }
 }
 
-/// How long a read there takes, once there was one.
+/// Formats a backend's read latency, or a dash if none has been measured.
 pub(super) fn read_time(backend: &Backend) -> String {
     let answered = backend.answers_by_ms.as_ref().is_some_and(|all| !all.is_empty());
     match backend.latency_ms.filter(|_| answered) {
@@ -279,7 +280,7 @@ pub(super) fn read_time(backend: &Backend) -> String {
     }
 }
 
-/// How far something is, when it is known how much there is to do.
+/// Renders a progress bar, or only a count if the total is unknown.
 pub(super) fn progress(name: &str, done: u64, total: Option<u64>) -> Markup {
     html! {
         @if let Some(total) = total.filter(|total| *total > 0) {
@@ -291,7 +292,7 @@ pub(super) fn progress(name: &str, done: u64, total: Option<u64>) -> Markup {
     }
 }
 
-/// The way to the next page of a list, and back to the first.
+/// Renders links to the first and next pages of a list.
 pub(super) fn pager(first: Option<&str>, next: Option<&str>) -> Markup {
     html! {
         @if first.is_some() || next.is_some() {

@@ -1,4 +1,4 @@
-//! What forms post.
+//! Extractor for URL-encoded form bodies.
 
 use axum::Form;
 use axum::extract::{FromRequest, Request};
@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use super::response::ErrorPage;
 use crate::api::error::{Problem, ProblemCode};
 
-/// Names and values, in the form's order; a name may come more than once.
+/// Submitted name-value pairs in form order. Names may repeat.
 pub(super) struct Fields(Vec<(String, String)>);
 
 impl<S: Send + Sync> FromRequest<S> for Fields {
@@ -22,7 +22,7 @@ impl<S: Send + Sync> FromRequest<S> for Fields {
 }
 
 impl Fields {
-    /// None: a form that was not filled in.
+    /// Returns an empty form.
     pub fn empty() -> Self {
         Self(Vec::new())
     }
@@ -32,27 +32,27 @@ impl Fields {
         Self(fields)
     }
 
-    /// The value without blanks around it; empty where there is none.
+    /// Returns the first value of `name`, trimmed, or an empty string if it is absent.
     pub fn one(&self, name: &str) -> &str {
         self.0.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value.trim())
     }
 
-    /// The same; `None` where it is empty.
+    /// Like [`Fields::one`], but returns `None` for an empty value.
     pub fn some(&self, name: &str) -> Option<String> {
         Some(self.one(name)).filter(|value| !value.is_empty()).map(str::to_owned)
     }
 
-    /// All values of a name.
+    /// Returns all values of `name`.
     pub fn all(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(known, _)| known == name).map(|(_, value)| value.clone()).collect()
     }
 
-    /// A path that stands there as in a URL.
+    /// Returns the percent-decoded bytes of a path field.
     pub fn path(&self, name: &str) -> Vec<u8> {
         percent_decode_str(self.one(name)).collect()
     }
 
-    /// Of a button that the page does not have.
+    /// Returns the error page for an unknown `do` action.
     pub fn unknown(&self) -> ErrorPage {
         let text = format!("`{}` is nothing that this page can do", self.one("do").escape_debug());
         Problem::new(ProblemCode::Usage, text).hint("go back, and use one of its buttons").into()

@@ -1,13 +1,13 @@
-//! Pages for people, rendered here and whole without scripts.
+//! The web dashboard: server-rendered pages that work without JavaScript.
 //!
-//! A page is a function like that of a route: it asks its [`view::View`] for the typed answer to a
-//! command ([`super::answers`]) and gives it the markup of its body; `?` makes a page of a
-//! problem. `overview` is the pattern. A form is posted to its own page, which makes the change
-//! a job and comes back with what became of it ([`view::View::change`]); the auth middleware
-//! accepts a change only from our own pages.
-//! Styles and scripts are files in `assets`: the policy for content allows
-//! nothing inline. Scripts only add to what is there: `live.js` takes the parts of a page that
-//! have `data-live` and an id anew.
+//! A page handler gets typed command responses ([`super::answers`]) from its [`view::View`] and
+//! passes it the markup of the page body; `?` turns a problem into an error page. See `overview`
+//! for an example. A form posts to its own page, which runs the change as a job and redirects to
+//! show the result ([`view::View::change`]). The auth middleware rejects cross-origin posts.
+//!
+//! Styles and scripts live in `assets` because the Content Security Policy forbids inline code.
+//! Scripts are progressive enhancements: `live.js` refreshes the elements that have `data-live` and
+//! an id.
 
 mod assets;
 mod backend_form;

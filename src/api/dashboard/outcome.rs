@@ -1,4 +1,4 @@
-//! What came of a change, for the page on which it was asked for.
+//! Renders the result of a job on the page that started it.
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
@@ -7,7 +7,7 @@ use super::components::{bytes, counted, fact, format_duration, head, progress, w
 use crate::api::jobs::{Job, JobState};
 use crate::types::{grouped, path_in_url};
 
-/// A job as a notice. One that runs is taken anew until it has ended.
+/// Renders a job as a notice, which refreshes while the job is running.
 pub(super) fn notice(job: &Job) -> Markup {
     let (class, word) = match job.state {
         JobState::Running => ("warn", "goes on"),
@@ -32,7 +32,7 @@ pub(super) fn notice(job: &Job) -> Markup {
     }
 }
 
-/// With a capital first letter, unless it begins with a name.
+/// Capitalizes `text`, unless its first word contains non-letters and may be a name.
 pub(super) fn capital(text: &str) -> String {
     let first = text.split(' ').next().unwrap_or_default();
     if !first.chars().all(char::is_alphabetic) {
@@ -42,13 +42,13 @@ pub(super) fn capital(text: &str) -> String {
     letters.next().map_or_else(String::new, |first| first.to_uppercase().chain(letters).collect())
 }
 
-/// Advice as a sentence of its own.
+/// Renders a hint as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(text: &str) -> Markup {
-    // What is to be typed stays as it is.
+    // A leading backticked command keeps its case.
     html! { (words(&capital(text))) @if !text.ends_with('.') { "." } }
 }
 
-/// An answer in words.
+/// Renders a command's response, choosing the layout from its fields.
 fn describe_result(answer: &Value) -> Markup {
     match answer {
         Value::Object(fields) if fields.contains_key("places_left") => loss(answer),
@@ -60,7 +60,7 @@ fn describe_result(answer: &Value) -> Markup {
     }
 }
 
-/// Whatever it says in single values.
+/// Renders the scalar fields of a response.
 fn facts(fields: &Map<String, Value>) -> Markup {
     let shown = |name: &str, value: &Value| match value {
         Value::Number(number) => match number.as_u64() {
@@ -97,7 +97,7 @@ fn steps(answer: &Value) -> Markup {
     }
 }
 
-/// Files by directory (`cairn pin map`): the more of a row are in a cell, the stronger it is.
+/// Renders `cairn pin map` as a heat map. A cell's intensity is its share of the row's files.
 fn map(answer: &Value) -> Markup {
     const COLUMNS: [(&str, &str); 6] = [
         ("#Too few copies", "bad"),
@@ -149,7 +149,7 @@ fn tally(part: &Value) -> String {
     format!("{}, {}", counted(contents, "content", "contents"), bytes(size))
 }
 
-/// What the loss of places would mean.
+/// Renders the result of a loss simulation.
 pub(super) fn loss(answer: &Value) -> Markup {
     let heal = &answer["heal"];
     let number = |name: &str| heal[name].as_u64().unwrap_or_default();
@@ -182,7 +182,7 @@ pub(super) fn loss(answer: &Value) -> Markup {
     }
 }
 
-/// What another policy would change.
+/// Renders the result of a policy dry run.
 pub(super) fn preview(answer: &Value) -> Markup {
     let number = |part: &Value| part.as_u64().unwrap_or_default();
     let change = |state: &str| {

@@ -7,13 +7,13 @@ use super::components::words;
 use super::view::frame;
 use crate::api::error::{Problem, ProblemCode};
 
-/// A page, or why there is none.
+/// A rendered page or an error page.
 pub(super) type Page = Result<Markup, ErrorPage>;
 
-/// What a form is answered by.
+/// The response to a form submission.
 pub(super) type FormResult = Result<Response, ErrorPage>;
 
-/// A problem as a page.
+/// A [`Problem`] rendered as HTML.
 pub(super) struct ErrorPage(pub Problem);
 
 impl From<Problem> for ErrorPage {

@@ -12,7 +12,7 @@ use crate::api::auth::middleware::wants_page;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 
-/// What is at no path.
+/// Responds with 404 for an unknown path, as HTML or JSON depending on the client.
 pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
     let problem = Problem::new(ProblemCode::NotFound, "there is nothing at this address");
     if wants_page(uri.path(), &headers) {
@@ -21,7 +21,7 @@ pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
     problem.into_response()
 }
 
-/// The pages.
+/// Returns the router for the dashboard's pages and assets.
 pub(crate) fn router() -> Router<Arc<Provider>> {
     Router::new()
         .route("/", get(super::pages::overview::overview))

@@ -1,4 +1,4 @@
-//! How copies are kept: times, limits, and whether that happens by itself.
+//! The form for the `[replication]` and `[capacity]` settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,18 +12,18 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::released::command::Command;
 use crate::types::ByteSize;
 
-/// What a value is.
+/// How a setting is formatted and parsed.
 #[derive(Clone, Copy)]
 enum Kind {
-    /// Kept in seconds, written as `15m`.
+    /// Stored in seconds and shown like `15m`.
     Time,
-    /// Bytes, written as `64MiB`.
+    /// Stored in bytes and shown like `64MiB`.
     Size,
-    /// As it is.
+    /// Passed through unchanged.
     Text,
 }
 
-/// `section.key`, what a person reads, and what it is.
+/// Key (`section.key`), label and kind of each setting.
 const VALUES: &[(&str, &str, Kind)] = &[
     ("replication.grace_s", "Make copies elsewhere when a backend is away for", Kind::Time),
     ("replication.check_interval_s", "Compare all contents with their policy every", Kind::Time),
@@ -51,7 +51,7 @@ fn written(kind: Kind, value: &Value) -> String {
     }
 }
 
-/// In the largest unit that leaves nothing out.
+/// Formats a size in the largest unit that divides it exactly.
 fn exact(bytes: u64) -> String {
     let units =
         [("TiB", 1 << 40), ("TB", 1_000_000_000_000), ("GiB", 1 << 30), ("GB", 1_000_000_000)];
@@ -60,7 +60,7 @@ fn exact(bytes: u64) -> String {
     whole.map_or_else(|| bytes.to_string(), |(name, unit)| format!("{}{name}", bytes / unit))
 }
 
-/// The form, of what `GET /api/replication/settings` says.
+/// Renders the form from the response of `GET /api/replication/settings`.
 pub(super) fn form(settings: &Value) -> Markup {
     let value = |key: &str| {
         let (section, key) = key.split_once('.').unwrap_or_default();
@@ -87,7 +87,7 @@ pub(super) fn form(settings: &Value) -> Markup {
     }
 }
 
-/// What the form asks for.
+/// Converts the submitted form to the command that applies it.
 pub(super) fn parse_form(fields: &Fields) -> Result<Command, Problem> {
     let mut values = BTreeMap::new();
     values

@@ -1,4 +1,4 @@
-//! Who looks at a page, and what all pages have.
+//! The per-request context of page handlers, and the layout that all pages share.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::api::provider::{Provider, typed};
 use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 
-/// Pages of the navigation: path and title.
+/// Path and title of each page in the navigation bar.
 const PAGES: &[(&str, &str)] = &[
     ("/", "Overview"),
     ("/files", "Files"),
@@ -30,11 +30,11 @@ const PAGES: &[(&str, &str)] = &[
     ("/trends", "Trends"),
 ];
 
-/// Somebody who looks at a page.
+/// The context of one page request.
 pub(super) struct View {
     pub provider: Arc<Provider>,
     pub caller: Caller,
-    /// What was asked for here a moment ago.
+    /// The job named by the `job` query parameter, whose result the page shows.
     job: Option<Job>,
 }
 
@@ -50,38 +50,38 @@ impl FromRequestParts<Arc<Provider>> for View {
         let caller = caller.ok_or_else(nobody)?;
         let query = parts.uri.query().unwrap_or_default();
         let job = query.split('&').find_map(|part| part.strip_prefix("job="));
-        // One that is forgotten by now has nothing to say.
+        // Ignore a job that is no longer retained.
         let job = job.and_then(|id| provider.jobs.get_for(&caller, id).ok());
         Ok(Self { provider: Arc::clone(provider), caller, job })
     }
 }
 
 impl View {
-    /// The typed answer to a command that only looks.
+    /// Runs a read-only command as the caller and deserializes its response.
     pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
         typed(self.provider.value_for(&self.caller, command).await?)
     }
 
-    /// Whether forms that need this role are shown.
+    /// Returns whether the caller has at least `role`. Pages use this to hide forms.
     pub fn may(&self, role: Role) -> bool {
         self.caller.role >= role
     }
 
-    /// Makes a change, and goes back to a page of ours, which says what came of it.
+    /// Runs a change as a job and redirects to `back`, which shows the result.
     pub async fn change(&self, role: Role, what: (&str, Command), back: &str) -> FormResult {
         self.caller.need(role)?;
         let job = self.provider.run_job(&self.caller, what).await?;
         Ok(Self::to(back, &job))
     }
 
-    /// Goes to a page of ours, which says what came of a job.
+    /// Redirects to `page`, which shows the result of `job`.
     pub fn to(page: &str, job: &Job) -> Response {
         let and = if page.contains('?') { '&' } else { '?' };
         let to = format!("{page}{and}job={}", job.id);
         (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response()
     }
 
-    /// A page.
+    /// Wraps `body` in the layout, preceded by the notice of the requested job.
     pub fn page(&self, title: &str, body: &Markup) -> Markup {
         let body = html! {
             @if let Some(job) = &self.job { (outcome::notice(job)) }
@@ -91,12 +91,12 @@ impl View {
     }
 }
 
-/// What all pages have. `caller`: who looks, where that is known.
+/// Wraps `body` in the shared layout. `caller` is `None` if the client is not signed in.
 pub(super) fn layout(title: &str, caller: Option<&Caller>, body: &Markup) -> Markup {
     frame(title, caller, caller.is_some(), body)
 }
 
-/// The same; `is_known`: somebody who may go to other pages.
+/// Like [`layout`]. `is_known` controls whether the navigation and footer are shown.
 pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)
@@ -141,7 +141,7 @@ fn navigation(title: &str) -> Markup {
     }
 }
 
-/// When the page's data is from, and how often it is taken anew.
+/// Renders the footer with the page's timestamp and the refresh interval selector.
 fn footer() -> Markup {
     let now = Timestamp::from_system(std::time::SystemTime::now()).to_system();
     let now = humantime::format_rfc3339_seconds(now).to_string();

@@ -19,22 +19,22 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
 use crate::protocol::status::Backend;
 
-/// Where a backend is.
+/// The backend to add.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BackendUrl {
-    /// As in `cairn backend add`; secrets are named by `auth=`, never written into it.
+    /// Backend URL, as for `cairn backend add`. Reference secrets with `auth=`; never embed them.
     #[schema(example = "file:///mnt/disk-b/cairn")]
     url: String,
 }
 
-/// All backends, the local store first.
+/// List all backends, starting with the local store.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
 pub(super) async fn list(State(provider): ProviderState) -> JsonResult {
     provider.value(Command::BackendList).await.map(Json)
 }
 
-/// Add a backend; what is missing there is copied (admin).
+/// Add a backend and replicate missing copies to it (admin).
 #[utoipa::path(post, path = "/api/replication/backends", tag = "backends", request_body = BackendUrl, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn add(
     State(provider): ProviderState,
@@ -44,19 +44,19 @@ pub(super) async fn add(
     change.submit(&provider, Role::Admin, ("add a backend", Command::BackendAdd { url })).await
 }
 
-/// Where something is tried.
+/// The backend to test.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Tested)]
 pub(super) struct TestBackendRequest {
-    /// As for a backend that is added.
+    /// Backend URL, as for adding a backend.
     url: String,
-    /// Makes it a place where it is none yet, as adding it would.
+    /// Initialize the backend if necessary, as adding it would.
     #[serde(default)]
     make: bool,
 }
 
-/// Write, read, list and delete at a place that is no backend yet, with times (admin).
+/// Test and time write, read, list and delete operations on a backend before adding it (admin).
 #[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackendRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn test_url(
     State(provider): ProviderState,
@@ -67,7 +67,7 @@ pub(super) async fn test_url(
     change.submit(&provider, Role::Admin, ("test a place", command)).await
 }
 
-/// One backend.
+/// Get a backend.
 #[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Backend)))]
 pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
     let mut all = provider.value(Command::BackendList).await?;
@@ -78,19 +78,19 @@ pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathPara
     })
 }
 
-/// What can be set of a backend; what is absent stays.
+/// Changes to a backend. Set exactly one field; the others stay unchanged.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BackendSettings {
-    /// Nothing is written or deleted there; its copies count.
+    /// Block writes and deletes. The backend's copies still count.
     read_only: Option<bool>,
-    /// Nothing is sent there for now.
+    /// Pause uploads to the backend.
     paused: Option<bool>,
-    /// Settings of its URL, such as `tier` or `bandwidth`; an empty value takes one away.
+    /// URL settings to change, such as `tier` or `bandwidth`; an empty value removes the setting.
     settings: Option<BTreeMap<String, String>>,
 }
 
-/// Make a backend read-only, hold the work there, end that, or change its settings (admin).
+/// Change a backend's read-only state, paused state or settings (admin).
 #[utoipa::path(put, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendSettings, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn set(
     State(provider): ProviderState,
@@ -112,18 +112,18 @@ pub(super) async fn set(
     change.submit(&provider, Role::Admin, ("set a backend", command)).await
 }
 
-/// How a backend is removed.
+/// Options for removing a backend.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RemoveBackendParams {
-    /// Give up what only it holds.
+    /// Remove the backend even if data stored only there is lost.
     #[serde(default)]
     #[param(required = false)]
     force: bool,
 }
 
-/// Remove a backend; refused while it holds last verified copies (admin).
+/// Remove a backend; fails if it holds the last verified copy of any file (admin).
 #[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id"), RemoveBackendParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn remove(
     State(provider): ProviderState,
@@ -135,17 +135,17 @@ pub(super) async fn remove(
     change.submit(&provider, Role::Admin, ("remove a backend", command)).await
 }
 
-/// How copies leave a backend.
+/// Options for draining a backend.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Draining)]
 pub(super) struct DrainRequest {
-    /// Use it again.
+    /// Stop draining and return the backend to service.
     #[serde(default)]
     stop: bool,
 }
 
-/// Move all copies away from a backend, or end that (admin).
+/// Start or stop moving all copies off a backend (admin).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = DrainRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn drain(
     State(provider): ProviderState,
@@ -157,7 +157,7 @@ pub(super) async fn drain(
     change.submit(&provider, Role::Admin, ("drain a backend", command)).await
 }
 
-/// A backend is well again: ask it now, forget its failures, prove its copies (operator).
+/// Return a backend to service: probe it now, clear its failures and verify its copies (operator).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn recover(
     State(provider): ProviderState,
@@ -168,17 +168,17 @@ pub(super) async fn recover(
     change.submit(&provider, Role::Operator, ("recover a backend", command)).await
 }
 
-/// How what lies at a backend is adopted.
+/// Options for adopting data that is already on a backend.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Importing)]
 pub(super) struct BackendImportRequest {
-    /// Only say what would be adopted.
+    /// Report what would be adopted without changing anything.
     #[serde(default)]
     dry_run: bool,
 }
 
-/// Adopt the copies that lie at a backend already, without sending them again (admin).
+/// Adopt the copies that are already on a backend, without uploading them again (admin).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendImportRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn import(
     State(provider): ProviderState,
@@ -190,18 +190,18 @@ pub(super) async fn import(
     change.submit(&provider, Role::Admin, ("import from a backend", command)).await
 }
 
-/// How the archive of a backend is written.
+/// Options for exporting a backend.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Exporting)]
 pub(super) struct BackendExportRequest {
-    /// 1, or 2 with an index.
+    /// CAR format version: 1, or 2 (includes an index).
     #[serde(default = "super::car::newest")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
 }
 
-/// A CAR archive of all contents that have a good copy at a backend, each by its CID (admin).
+/// Export all content with a good copy on a backend as a CAR archive, keyed by CID (admin).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
     State(provider): ProviderState,
@@ -214,7 +214,7 @@ pub(super) async fn export(
     archive(&provider, "backend", |fd| Command::BackendExport { id, fd, version }).await
 }
 
-/// Write, read, list and delete at a backend, with times (operator).
+/// Test and time write, read, list and delete operations on a backend (operator).
 #[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn test(
     State(provider): ProviderState,

@@ -21,30 +21,30 @@ pub(super) fn newest() -> u8 {
     2
 }
 
-/// Refuses what is no version of an archive.
+/// Rejects an unsupported CAR version.
 pub(super) fn check(version: u8) -> Result<(), Problem> {
     let known = (1..=newest()).contains(&version);
     known.then_some(()).ok_or_else(|| Problem::new(ProblemCode::Usage, "version is 1 or 2"))
 }
 
-/// What goes into an archive.
+/// The path to export and the archive options.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Exported)]
 pub(super) struct ExportRequest {
-    /// A file or directory, from the volume's root.
+    /// File or directory, relative to the volume root.
     #[serde(default)]
     path: String,
-    /// 1, or 2 with an index.
+    /// CAR format version: 1, or 2 (includes an index).
     #[serde(default = "newest")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
-    /// With a second root, which has modes, owners, times, attributes and hard links.
+    /// Include modes, owners, times, attributes and hard links under a second root.
     #[serde(default)]
     metadata: bool,
 }
 
-/// A tree as a CAR archive, as `cairn export` writes it (admin).
+/// Export a file or directory as a CAR archive, like `cairn export` (admin).
 #[utoipa::path(post, path = "/api/car/export", tag = "files", request_body = ExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
     State(provider): ProviderState,
@@ -57,18 +57,17 @@ pub(super) async fn export(
     archive(&provider, "export", |fd| Command::Export { path, fd, version, metadata }).await
 }
 
-/// Where the tree goes.
+/// The destination of an import.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ImportParams {
-    /// A path that does not exist, from the volume's root.
+    /// Destination, relative to the volume root; must not exist.
     #[serde(rename = "path")]
     _path: String,
 }
 
-/// Add the tree of a CAR archive, whole or not at all; answered when it has the copies that its
-/// policy waits for (admin).
+/// Import a CAR archive atomically. Responds once its policy's durability level is met (admin).
 #[utoipa::path(post, path = "/api/car/import", tag = "files", params(ImportParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is there", body = Info)))]
 pub(super) async fn import(
     State(provider): ProviderState,

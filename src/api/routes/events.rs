@@ -22,30 +22,30 @@ use crate::protocol::events::{Event, EventsPage};
 use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 
-/// Events of a page, unless it is said how many.
+/// Default number of events per page.
 const DEFAULT_PAGE_SIZE: usize = 100;
 
-/// Which events.
+/// Filters for the event log.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct EventsParams {
-    /// The first ones after this number; without it, the last ones there are.
+    /// Return the events that follow this event number (default: the newest events).
     #[param(format = "uint64")]
     after: Option<u64>,
-    /// Not before: `2h` (ago), or `2026-11-22T08:00:00Z`.
+    /// Start time: an age such as `2h`, or a time such as `2026-11-22T08:00:00Z`.
     since: Option<String>,
-    /// Not after.
+    /// End time, in the same format as `since`.
     until: Option<String>,
-    /// Only of these kinds, with commas between them.
+    /// Comma-separated event kinds to include.
     kind: Option<String>,
-    /// At least: `info`, `notice`, `warning`, `alarm`.
+    /// Minimum severity: `info`, `notice`, `warning` or `alarm`.
     severity: Option<String>,
-    /// Only about this backend.
+    /// Only events about this backend.
     backend: Option<String>,
-    /// Only about what begins so: a CID, a path, a backend.
+    /// Only events whose subject (a CID, path or backend) starts with this prefix.
     subject: Option<String>,
-    /// At most so many: 1 to 10000, 100 unless it is said.
+    /// Maximum number of events: 1 to 10000 (default: 100).
     #[param(minimum = 1, maximum = 10000)]
     limit: Option<usize>,
 }
@@ -85,7 +85,7 @@ impl EventsParams {
     }
 }
 
-/// What happened: policies, copies, backends, alarms, who changed what.
+/// List events about policies, copies, backends, alarms and audited changes.
 #[utoipa::path(get, path = "/api/events", tag = "events", params(EventsParams), responses((status = 200, body = EventsPage)))]
 pub(super) async fn events(
     State(provider): ProviderState,
@@ -95,19 +95,19 @@ pub(super) async fn events(
     provider.value(command).await.map(Json)
 }
 
-/// Events between two looks whether the client still takes them.
+/// Number of events buffered for a slow client.
 const BUFFERED_EVENTS: usize = 64;
-/// It is looked for new ones at least this often.
+/// Maximum interval between checks for new events.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// A proxy between does not take the connection for dead.
+/// Interval of the keep-alive messages that stop proxies from closing an idle connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Goes on after this event, whatever `after` says: browsers send it when they connect again.
+/// Returns the `Last-Event-ID` header, which browsers send on reconnect. It overrides `after`.
 fn last_event_id(headers: &HeaderMap) -> Option<u64> {
     headers.get("last-event-id")?.to_str().ok()?.trim().parse().ok()
 }
 
-/// Events as they come (Server-Sent Events), from now on, or after `after` or Last-Event-ID.
+/// Stream events as Server-Sent Events, starting now, or after `after` or Last-Event-ID.
 #[utoipa::path(get, path = "/api/events/stream", tag = "events", params(EventsParams), responses((status = 200, body = Event, content_type = "text/event-stream")))]
 pub(super) async fn follow(
     State(provider): ProviderState,
@@ -124,7 +124,7 @@ pub(super) async fn follow(
         let page = provider.value(Command::Events { query: last, follow: false }).await?;
         query.after = page["next"].as_u64();
     } else {
-        // What is wrong with the question is said before the stream begins.
+        // Validate the query before the stream starts.
         provider.value(Command::Events { query: query.clone(), follow: false }).await?;
     }
     let (sender, mut receiver) = mpsc::channel::<Result<Sent, Infallible>>(BUFFERED_EVENTS);
@@ -134,7 +134,7 @@ pub(super) async fn follow(
         loop {
             event_watch.mark_unchanged();
             let command = Command::Events { query: query.clone(), follow: false };
-            // The volume is being unmounted: the client asks again, and finds the next daemon.
+            // The volume is being unmounted. The client reconnects to the next daemon.
             let Ok(page) = provider.value(command).await else { return };
             for event in page["events"].as_array().into_iter().flatten() {
                 let sent = Sent::default().id(event["number"].to_string()).data(event.to_string());

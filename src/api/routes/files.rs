@@ -22,20 +22,20 @@ use crate::protocol::handler::Expected;
 use crate::protocol::info::Info;
 use crate::protocol::released::command::Command;
 
-/// The longest refusal of the part that reads files.
+/// Maximum size of an error body read from the file router.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
-/// Of what.
+/// The path to describe.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct InfoParams {
-    /// From the volume's root.
+    /// Path relative to the volume root.
     #[serde(rename = "path")]
     _path: String,
 }
 
-/// A file's or directory's CID, size, policy and copies.
+/// Get the CID, size, policy and copies of a file or directory.
 #[utoipa::path(get, path = "/api/info", tag = "files", params(InfoParams), responses((status = 200, body = Info)))]
 pub(super) async fn info(
     State(provider): ProviderState,
@@ -46,30 +46,30 @@ pub(super) async fn info(
     provider.value_for(&caller, Command::Info { path: path.unwrap_or_default() }).await.map(Json)
 }
 
-/// Entries of a page, unless it is said how many.
+/// Default number of entries per page.
 const DEFAULT_PAGE_SIZE: u16 = 100;
-/// And at most.
+/// Maximum number of entries per page.
 const MAX_PAGE_SIZE: u16 = 1000;
 
-/// Which entries.
+/// The directory, search term and page to list.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TreeParams {
-    /// A directory, from the volume's root; left out: the root.
+    /// Directory relative to the volume root (default: the root).
     #[serde(rename = "path")]
     _path: Option<String>,
-    /// All below it whose names have this, whatever the case.
+    /// Search recursively for names that contain this text, ignoring case.
     name: Option<String>,
-    /// At most so many: 1 to 1000, 100 unless it is said.
+    /// Maximum number of entries: 1 to 1000 (default: 100).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u16>,
-    /// `next` of the page before.
+    /// Cursor: `next` of the previous page.
     after: Option<String>,
 }
 
-/// A page of a directory: each entry with its copies. Of a search it may be empty although more
-/// follow.
+/// List a directory, with the copies of each entry. A page of search results may be empty even
+/// though more pages follow.
 #[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeParams), responses((status = 200, body = Tree)))]
 pub(super) async fn tree(
     State(provider): ProviderState,
@@ -85,7 +85,7 @@ pub(super) async fn tree(
     provider.value_for(&caller, Command::List { path, name, limit, after }).await.map(Json)
 }
 
-/// What the part that reads files says when it refuses.
+/// Converts an error response of the file router to a [`Problem`].
 async fn problem(response: Response) -> Problem {
     let status = response.status();
     let code = match status {
@@ -108,9 +108,10 @@ async fn problem(response: Response) -> Problem {
     }
 }
 
-/// A file, or a part of it (`Range`); of a directory 1,000 entries, `next` being the query of the
-/// page after it. `format=car` and `raw` give its blocks (operator: what others may read; admin:
-/// all). `PATH/info`, where nothing is called so, is what `/api/info?path=PATH` answers.
+/// Download a file (`Range` is supported) or list a directory. Listings have up to 1,000 entries,
+/// and `next` is the query for the next page. `format=car` or `raw` returns blocks. Operators can
+/// read world-readable files, admins all files. `PATH/info` is equivalent to `/api/info?path=PATH`
+/// unless a file has that name.
 #[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"), (status = 206, description = "The part")))]
 pub(super) async fn get(
     State(provider): ProviderState,
@@ -128,9 +129,9 @@ pub(super) async fn get(
         .parse()
         .map_err(|error| Problem::new(ProblemCode::Usage, format!("{rest}: {error}")))?;
     *request.uri_mut() = uri;
-    // Directories are answered as data; `format=` asks for blocks all the same.
+    // Request JSON directory listings; `format=` still selects blocks.
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
-    // It cannot fail: refusals are answers.
+    // The router is infallible: errors are returned as responses.
     let Ok(response) = files.oneshot(request).await;
     if let Some(path) = about.filter(|_| response.status() == StatusCode::NOT_FOUND) {
         let about = provider.value_for(&caller, Command::Info { path }).await?;
@@ -143,7 +144,7 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// The root: the same as of any directory.
+/// List the root directory.
 #[utoipa::path(get, path = "/api/files/", tag = "files", responses((status = 200, body = Value)))]
 pub(super) async fn root(
     state: ProviderState,
@@ -153,30 +154,30 @@ pub(super) async fn root(
     get(state, caller, request).await
 }
 
-/// From the volume's root; names may be no UTF-8.
+/// Returns the request's path relative to the volume root. Names need not be UTF-8.
 fn path_of(uri: &Uri) -> Vec<u8> {
     percent_decode_str(uri.path().strip_prefix("/api/files/").unwrap_or_default()).collect()
 }
 
-/// What is sent.
+/// Options for an upload.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct PutParams {
-    /// `car`: an archive, of which a tree is made; left out: a file as it is.
+    /// `car` to unpack the body as a CAR archive (default: store it as a file).
     format: Option<String>,
-    /// A file that stands there is replaced, whatever it is.
+    /// Replace an existing file unconditionally.
     replace: Option<bool>,
 }
 
-/// What `If-Match` (RFC 9110, 13.1.1) lets stand there; without it, `or`.
+/// Returns the precondition in `If-Match` (RFC 9110, 13.1.1), or `or` if the header is absent.
 pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Problem> {
     let mut tags = Vec::new();
     for value in headers.get_all(IF_MATCH) {
         let value = value
             .to_str()
             .map_err(|error| Problem::new(ProblemCode::Usage, format!("If-Match: {error}")))?;
-        // Ours have no comma in them.
+        // Cairn's entity tags never contain a comma.
         tags.extend(value.split(',').map(|tag| tag.trim().to_owned()));
     }
     Ok(match tags.as_slice() {
@@ -186,9 +187,8 @@ pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Pr
     })
 }
 
-/// Add a file, or the tree of a CAR archive, whole or not at all; answered when it has the copies
-/// that its policy waits for (admin). A file that exists is replaced when `If-Match` has its
-/// `ETag`, or with `replace`.
+/// Upload a file or unpack a CAR archive atomically. Responds once its policy's durability level is
+/// met (admin). An existing file is replaced only with `replace`, or if `If-Match` has its `ETag`.
 #[utoipa::path(put, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root"), PutParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is new", body = Info), (status = 200, description = "It replaces another one", body = Info)))]
 pub(super) async fn put(
     State(provider): ProviderState,
@@ -210,7 +210,7 @@ pub(super) async fn put(
     }
     let (path, handler) = (path_of(&uri), provider.handler());
     if is_archive {
-        // It may bring owners with it.
+        // An archive can set file owners.
         caller.need_all_files()?;
     }
     let access = caller.access();
@@ -232,17 +232,17 @@ pub(super) async fn put(
     Ok(response)
 }
 
-/// What a form may replace.
+/// Options for a multipart upload.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct FormUploadParams {
-    /// Files that stand there are replaced, whatever they are.
+    /// Replace existing files unconditionally.
     replace: Option<bool>,
 }
 
-/// Add the files of a form to a directory, each whole or not at all; answered when they have the
-/// copies that their policy waits for (admin).
+/// Upload the files of a multipart form to a directory, each atomically. Responds once their
+/// policy's durability level is met (admin).
 #[utoipa::path(post, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "A directory, from the volume's root"), FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
 pub(super) async fn add(
     State(provider): ProviderState,
@@ -259,7 +259,7 @@ pub(super) async fn add(
     Ok((StatusCode::CREATED, Json(added)))
 }
 
-/// The same to the root.
+/// Upload the files of a multipart form to the root directory (admin).
 #[utoipa::path(post, path = "/api/files/", tag = "files", params(FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
 pub(super) async fn add_to_root(
     state: ProviderState,
@@ -272,7 +272,7 @@ pub(super) async fn add_to_root(
     add(state, caller, params, headers, uri, body).await
 }
 
-/// Remove a file or an empty directory (admin); with `If-Match` only while it has that `ETag`.
+/// Delete a file or an empty directory (admin). With `If-Match`, its `ETag` must match.
 #[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 204, description = "It is gone")))]
 pub(super) async fn remove(
     State(provider): ProviderState,

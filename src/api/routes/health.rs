@@ -12,16 +12,16 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::protocol::released::command::Command;
 use crate::protocol::status::Health;
 
-/// Whether the daemon runs.
+/// Check that the daemon is running.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]
 pub(super) async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// Whether the volume answers.
+/// Check that the volume responds to commands.
 #[utoipa::path(get, path = "/readyz", tag = "about", security(()), responses((status = 200, body = String)))]
 pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static str, Problem> {
-    // Nobody is known who asks: why it does not is for the log.
+    // The caller is unauthenticated, so the cause is only logged.
     let ready = provider.value(Command::Status).await;
     ready.map(|_| "ready\n").map_err(|problem| {
         tracing::warn!(detail = %problem.detail, "the volume is not ready");
@@ -29,7 +29,7 @@ pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static st
     })
 }
 
-/// Metrics in Prometheus' text format.
+/// Get metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "about", responses((status = 200, body = String, content_type = "application/openmetrics-text")))]
 pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, Problem> {
     let value = provider.value(Command::Stats).await?;
@@ -38,7 +38,7 @@ pub(super) async fn metrics(State(provider): ProviderState) -> Result<Response, 
     Ok(([(CONTENT_TYPE, kind)], text).into_response())
 }
 
-/// How safe the data is, in one sentence, and the alarms.
+/// Get the volume's health state, a one-sentence summary and the active alarms.
 #[utoipa::path(get, path = "/api/health", tag = "about", responses((status = 200, body = Health)))]
 pub(super) async fn health(
     State(provider): ProviderState,
@@ -49,7 +49,7 @@ pub(super) async fn health(
     Ok(Json(json!({ "state": state, "summary": summary, "alarms": alarms })))
 }
 
-/// The version of this daemon.
+/// Get the daemon's version.
 #[utoipa::path(get, path = "/api/version", tag = "about", responses((status = 200, body = Value)))]
 pub(super) async fn version() -> Json<Value> {
     Json(json!({ "name": "cairn", "version": env!("CARGO_PKG_VERSION") }))

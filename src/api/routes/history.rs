@@ -13,27 +13,28 @@ use crate::api::limits::HISTORY_POINTS;
 use crate::protocol::history::History;
 use crate::protocol::released::command::Command;
 
-/// And at most.
+/// Maximum number of points in a series.
 const MAX_POINTS: u16 = 2000;
 
-/// Which numbers, of which time.
+/// The metrics and time range to return.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct HistoryParams {
-    /// Only these, with commas between them; a wrong one is answered with all that there are.
+    /// Comma-separated metric names. An unknown name returns the list of available metrics.
     metric: Option<String>,
-    /// `2h` (ago), or `2026-11-22T08:00:00Z`; left out: a day before `to`.
+    /// Start time: an age such as `2h`, or a time such as `2026-11-22T08:00:00Z` (default: one day
+    /// before `to`).
     from: Option<String>,
-    /// Left out: now.
+    /// End time (default: now).
     to: Option<String>,
-    /// Points of a series at most: 1 to 2000, 300 unless it is said. More are put together.
+    /// Maximum points per series: 1 to 2000 (default: 300). Longer series are downsampled.
     #[param(minimum = 1, maximum = 2000)]
     points: Option<u16>,
 }
 
-/// How the volume was: files, bytes, copies that lack, backends; by the minute for a day, by the
-/// quarter of an hour for a fortnight, by half a day for two years.
+/// Get the metrics history: files, bytes, missing copies and backends. The resolution is one minute
+/// for a day, 15 minutes for two weeks, and 12 hours for two years.
 #[utoipa::path(get, path = "/api/history", tag = "replication", params(HistoryParams), responses((status = 200, body = History)))]
 pub(super) async fn history(
     State(provider): ProviderState,

@@ -10,13 +10,13 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 
-/// Changes that were asked for since the daemon began, the newest first; at most 256.
+/// List up to 256 jobs submitted since the daemon started, newest first.
 #[utoipa::path(get, path = "/api/jobs", tag = "jobs", responses((status = 200, body = Vec<Job>)))]
 pub(super) async fn list(State(provider): ProviderState) -> Json<Vec<Job>> {
     Json(provider.jobs.list())
 }
 
-/// One of them: how far it is, and what came of it.
+/// Get the progress or result of a job.
 #[utoipa::path(get, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Job)))]
 pub(super) async fn show(
     State(provider): ProviderState,
@@ -26,7 +26,7 @@ pub(super) async fn show(
     provider.jobs.get_for(&caller, &id).map(Json)
 }
 
-/// Forget a job that has ended (operator).
+/// Delete the record of a finished job (operator).
 #[utoipa::path(delete, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 204)))]
 pub(super) async fn forget(
     State(provider): ProviderState,

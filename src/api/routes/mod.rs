@@ -1,5 +1,5 @@
-//! What programs ask for. Each route is in the document of the API (`/api/openapi.json`), as
-//! there is no other way to add one.
+//! The routes of the HTTP API. Registering a route also adds it to `/api/openapi.json`, so the
+//! document is always complete.
 
 mod backends;
 mod car;

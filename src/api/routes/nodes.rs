@@ -19,19 +19,19 @@ use crate::api::provider::Provider;
 use crate::protocol::released::command::Command;
 use crate::protocol::status::Backend;
 
-/// What other Cairns are as backends.
+/// Backend kind of a Cairn storage node.
 const KIND: &str = "cairn";
 
-/// Another Cairn that keeps copies, as it answers now.
+/// The result of testing a Cairn storage node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct CheckedNode {
-    /// Its id as a backend.
+    /// Backend ID of the node.
     pub id: String,
-    /// Where it is.
+    /// URL of the node.
     pub url: String,
-    /// It took a block, gave it back, and deleted it.
+    /// Whether a test block was written, read back and deleted successfully.
     pub answers: bool,
-    /// What each of that took, or what failed.
+    /// Duration of each step, or the error message.
     pub result: Value,
 }
 
@@ -40,13 +40,13 @@ async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
     Ok(all.into_iter().filter(|backend| backend.kind == KIND).collect())
 }
 
-/// The other Cairns that keep copies of this volume (`cairn serve`).
+/// List the Cairn storage nodes (`cairn serve`) that are backends of this volume.
 #[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<Backend>)))]
 pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<Backend>>, Problem> {
     nodes(&provider).await.map(Json)
 }
 
-/// Ask each of them now: a block is written, read and deleted there (operator).
+/// Test every node by writing, reading and deleting a block (operator).
 #[utoipa::path(get, path = "/api/nodes/check", tag = "nodes", responses((status = 200, body = Vec<CheckedNode>)))]
 pub(super) async fn check(
     State(provider): ProviderState,
@@ -65,7 +65,7 @@ pub(super) async fn check(
     Ok(Json(join_all(params).await))
 }
 
-/// A node is well again: ask it now, forget its failures, prove its copies (operator).
+/// Return a node to service: probe it now, clear its failures and verify its copies (operator).
 #[utoipa::path(post, path = "/api/nodes/{id}/recover", tag = "nodes", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn recover(
     state: ProviderState,

@@ -17,17 +17,17 @@ use crate::protocol::released::command::Command;
 use crate::protocol::released::pin_requests::RequestCommand;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 
-/// Named in one request, at most.
+/// Maximum number of CIDs and paths in one request.
 const MAX_PINS_PER_REQUEST: usize = 1000;
 
-/// Which pins. A path stands for all files below it.
+/// A selection of pins. A directory selects all files under it.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Pins {
-    /// Roots of contents.
+    /// Root CIDs of the content.
     #[serde(default)]
     cids: Vec<String>,
-    /// From the volume's root.
+    /// Paths relative to the volume root.
     #[serde(default)]
     paths: Vec<String>,
 }
@@ -61,7 +61,7 @@ fn replicate_command(of: Vec<What>, to: Option<String>) -> (&'static str, Comman
     ("replicate pins", Command::Pin { pin: PinCommand::Replicate { of, to, wait: false } })
 }
 
-/// Read copies back and hash them, now (operator).
+/// Verify copies now by reading and hashing them (operator).
 #[utoipa::path(post, path = "/api/replication/pins/verify", tag = "pins", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn verify(
     State(provider): ProviderState,
@@ -71,7 +71,7 @@ pub(super) async fn verify(
     change.submit(&provider, Role::Operator, verify_command(pins.some()?)).await
 }
 
-/// The same of one pin (operator).
+/// Verify the copies of one pin (operator).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn verify_one(
     State(provider): ProviderState,
@@ -81,23 +81,22 @@ pub(super) async fn verify_one(
     change.submit(&provider, Role::Operator, verify_command(vec![What::Cid(cid)])).await
 }
 
-/// Which pins, and where to.
+/// The pins to replicate and an optional destination.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Replicated)]
 pub(super) struct ReplicateRequest {
-    /// Roots of contents.
+    /// Root CIDs of the content.
     #[serde(default)]
     cids: Vec<String>,
-    /// From the volume's root.
+    /// Paths relative to the volume root.
     #[serde(default)]
     paths: Vec<String>,
-    /// A backend that is to have a copy, whether one is missing or not.
+    /// Backend on which to create a copy, even if none is missing.
     to: Option<String>,
 }
 
-/// Make the copies that are missing, without waiting for the end of pauses, or one more at a
-/// place (operator).
+/// Create missing copies now, skipping retry delays, or add a copy on a given backend (operator).
 #[utoipa::path(post, path = "/api/replication/pins/replicate", tag = "pins", request_body = ReplicateRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn replicate(
     State(provider): ProviderState,
@@ -108,7 +107,7 @@ pub(super) async fn replicate(
     change.submit(&provider, Role::Operator, replicate_command(of, to)).await
 }
 
-/// The same of one pin (operator).
+/// Create the missing copies of one pin now (operator).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn replicate_one(
     State(provider): ProviderState,
@@ -118,26 +117,26 @@ pub(super) async fn replicate_one(
     change.submit(&provider, Role::Operator, replicate_command(vec![What::Cid(cid)], None)).await
 }
 
-/// Which pins are to go, and how.
+/// The pins to unpin, and options.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Unpinned)]
 pub(super) struct UnpinRequest {
-    /// Roots of contents.
+    /// Root CIDs of the content.
     #[serde(default)]
     cids: Vec<String>,
-    /// From the volume's root.
+    /// Paths relative to the volume root.
     #[serde(default)]
     paths: Vec<String>,
-    /// A CID stands for every file that has it; without this, one that files have is refused.
+    /// Apply a CID to every file with that content. Otherwise a CID that files use is rejected.
     #[serde(default)]
     files: bool,
-    /// Only say what would become of them.
+    /// Report the effect without changing anything.
     #[serde(default)]
     dry_run: bool,
 }
 
-/// End the wish for copies elsewhere: one proven copy stays (admin).
+/// Stop replicating pins and keep one verified copy (admin).
 #[utoipa::path(post, path = "/api/replication/pins/unpin", tag = "pins", request_body = UnpinRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn unpin(
     State(provider): ProviderState,
@@ -149,7 +148,7 @@ pub(super) async fn unpin(
     change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
 }
 
-/// The same of one pin; refused while files have it (admin).
+/// Unpin one CID; fails if any file uses it (admin).
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn unpin_one(
     State(provider): ProviderState,
@@ -160,16 +159,16 @@ pub(super) async fn unpin_one(
     change.submit(&provider, Role::Admin, ("unpin", Command::Pin { pin })).await
 }
 
-/// Contents of others.
+/// External content to pin.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Registered)]
 pub(super) struct RegisterRequest {
-    /// Their roots: 1 to 1,000.
+    /// Root CIDs of the content: 1 to 1,000.
     cids: Vec<String>,
 }
 
-/// Keep contents of others, all or none; each is a request of `/psa/pins` (admin).
+/// Pin external content, all or none. Each CID becomes a request in `/psa/pins` (admin).
 #[utoipa::path(post, path = "/api/replication/pins/register", tag = "pins", request_body = RegisterRequest, responses((status = 200, body = PinRequests), (status = 202, body = Job)))]
 pub(super) async fn register_all(
     State(provider): ProviderState,
@@ -184,8 +183,8 @@ pub(super) async fn register_all(
     change.submit(&provider, Role::Admin, ("register pins", Command::Requests { request })).await
 }
 
-/// Keep content of others: a Kubo of the volume gets it, and it is a file or directory in
-/// `pinned/` (admin). `GET /psa/pins/{id}` says how far it is.
+/// Pin external content: one of the volume's Kubo backends fetches it, and it appears under
+/// `pinned/` (admin). `GET /psa/pins/{id}` reports the progress.
 #[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn register(
     State(provider): ProviderState,
@@ -197,8 +196,7 @@ pub(super) async fn register(
     change.submit(&provider, Role::Admin, ("register a pin", Command::Requests { request })).await
 }
 
-/// Try again now what waits for the end of a pause, or was cancelled; without names, all
-/// (operator).
+/// Retry delayed or cancelled replication now. An empty selection retries everything (operator).
 #[utoipa::path(post, path = "/api/replication/queue/retry", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn retry(
     State(provider): ProviderState,
@@ -209,7 +207,7 @@ pub(super) async fn retry(
     change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
 }
 
-/// The same of one (operator).
+/// Retry the replication of one pin now (operator).
 #[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn retry_one(
     State(provider): ProviderState,
@@ -220,7 +218,7 @@ pub(super) async fn retry_one(
     change.submit(&provider, Role::Operator, ("retry", Command::Queue { queue })).await
 }
 
-/// Leave what one lacks alone for a day (operator).
+/// Suspend the replication of one pin for a day (operator).
 #[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn cancel_one(
     State(provider): ProviderState,
@@ -231,7 +229,7 @@ pub(super) async fn cancel_one(
     change.submit(&provider, Role::Operator, ("cancel", Command::Queue { queue })).await
 }
 
-/// Leave what these lack alone for a day (operator).
+/// Suspend the replication of the selected pins for a day (operator).
 #[utoipa::path(post, path = "/api/replication/queue/cancel", tag = "queue", request_body = Pins, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn cancel(
     State(provider): ProviderState,

@@ -15,23 +15,23 @@ use crate::api::jobs::Job;
 use crate::protocol::policy::{Explanation, Policies};
 use crate::protocol::released::command::Command;
 
-/// The volume's policy, and those that have a name.
+/// List the volume's policy and the named policies.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]
 pub(super) async fn policies(State(provider): ProviderState) -> JsonResult {
     provider.value(Command::PolicyList).await.map(Json)
 }
 
-/// Of what.
+/// The path to explain.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ExplainParams {
-    /// From the volume's root.
+    /// Path relative to the volume root.
     #[serde(rename = "path")]
     _path: String,
 }
 
-/// Which rule comes from where, where copies are, and what is missing and why.
+/// Explain where each rule originates, where the copies are, and why any are missing.
 #[utoipa::path(get, path = "/api/policies/explain", tag = "policies", params(ExplainParams), responses((status = 200, body = Explanation)))]
 pub(super) async fn explain(
     State(provider): ProviderState,
@@ -42,24 +42,25 @@ pub(super) async fn explain(
     let path = path.unwrap_or_default();
     provider.value_for(&caller, Command::PolicyExplain { path }).await.map(Json)
 }
-/// A policy that is to hold.
+/// A policy and its scope.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = PolicyGiven)]
 pub(super) struct SetPolicyRequest {
-    /// Makes or changes this named policy.
+    /// Named policy to create or update.
     name: Option<String>,
-    /// Sets it for a file or all below a directory; from the volume's root.
+    /// File or directory tree to set the policy on, relative to the volume root.
     path: Option<String>,
-    /// Parts, as `min=2,target=3`; for a path also a name with parts after it, and empty
-    /// inherits again. Without name and path, parts of the volume's own policy.
+    /// Policy parts, such as `min=2,target=3`. With `path`, this may also be a policy name followed
+    /// by overrides, or empty to inherit. Without `name` and `path`, the parts update the volume's
+    /// policy.
     text: String,
-    /// Only says what would change; of the volume's own alone.
+    /// Report the effect without changing anything. Applies only to the volume's policy.
     #[serde(default)]
     dry_run: bool,
 }
 
-/// Set the policy of the volume, of a path, or one with a name (admin).
+/// Set the volume's policy, a path's policy or a named policy (admin).
 #[utoipa::path(put, path = "/api/policies", tag = "policies", request_body = SetPolicyRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn set(
     State(provider): ProviderState,
@@ -81,16 +82,16 @@ pub(super) async fn set(
     change.submit(&provider, Role::Admin, ("set a policy", command)).await
 }
 
-/// Of a policy.
+/// Selects a named policy.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct PolicyNameParams {
-    /// Its name.
+    /// Policy name.
     name: String,
 }
 
-/// Remove a named policy; refused while it is used (admin).
+/// Remove a named policy; fails if it is in use (admin).
 #[utoipa::path(delete, path = "/api/policies", tag = "policies", params(PolicyNameParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn remove(
     State(provider): ProviderState,

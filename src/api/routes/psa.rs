@@ -1,5 +1,6 @@
-//! The IPFS Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec): others ask that
-//! their content be kept here. `ipfs pin remote service add NAME http://HOST:PORT/psa TOKEN`.
+//! The IPFS Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec), through which
+//! clients pin their content in this volume. Configure a client with `ipfs pin remote service add
+//! NAME http://HOST:PORT/psa TOKEN`.
 
 use std::collections::BTreeMap;
 
@@ -21,35 +22,35 @@ use crate::protocol::pin_requests::{
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pin_requests::RequestCommand;
 
-/// Requests of a page, unless it is said how many, and at most.
+/// Default and maximum number of pin requests per page.
 const DEFAULT_PAGE_SIZE: usize = 10;
 const MAX_PAGE_SIZE: usize = 1000;
-/// CIDs of one question.
+/// Maximum number of CIDs in one filter.
 const MAX_CIDS: usize = 10;
 
-/// Which requests.
+/// Filters for listing pin requests.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct Filter {
-    /// Up to ten CIDs, with commas between them.
+    /// Up to ten comma-separated CIDs.
     cid: Option<String>,
-    /// What it is called.
+    /// Pin name to match.
     name: Option<String>,
-    /// How the name is compared.
+    /// Strategy for matching `name`.
     #[serde(rename = "match")]
     #[param(inline)]
     matching: Option<NameMatch>,
-    /// `queued`, `pinning`, `pinned`, `failed`, with commas; `pinned` unless it is said.
+    /// Comma-separated states: `queued`, `pinning`, `pinned`, `failed` (default: `pinned`).
     status: Option<String>,
-    /// Came before then; RFC 3339.
+    /// Only requests created before this time (RFC 3339).
     before: Option<String>,
-    /// Came after then.
+    /// Only requests created after this time (RFC 3339).
     after: Option<String>,
-    /// At most so many: 1 to 1000, 10 unless it is said.
+    /// Maximum number of requests: 1 to 1000 (default: 10).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<usize>,
-    /// A JSON object: requests that have all of it.
+    /// JSON object; only requests whose metadata contains all of its entries match.
     meta: Option<String>,
 }
 
@@ -57,7 +58,7 @@ fn usage(text: impl Into<String>) -> Problem {
     Problem::new(ProblemCode::Usage, text)
 }
 
-/// Words with commas between them.
+/// Parses a comma-separated list. `what` names an element in error messages.
 fn parse_list<T: DeserializeOwned>(text: Option<&str>, what: &str) -> Result<Vec<T>, Problem> {
     let word = |word: &str| {
         serde_json::from_value(Value::from(word.trim()))
@@ -107,7 +108,7 @@ async fn send(provider: &crate::api::provider::Provider, request: RequestCommand
     value.map(Json).map_err(Problem::for_pins)
 }
 
-/// Requests to keep content, the newest first (IPFS Pinning Service API).
+/// List pin requests, newest first (IPFS Pinning Service API).
 #[utoipa::path(get, path = "/psa/pins", tag = "pinning service", params(Filter), responses((status = 200, body = PinRequests)))]
 pub(super) async fn list(
     State(provider): ProviderState,
@@ -129,7 +130,8 @@ async fn add_to(
     Ok((StatusCode::ACCEPTED, added))
 }
 
-/// Keep this: a Kubo of the volume gets it, and it is a file or directory in `pinned/` (admin).
+/// Pin content: one of the volume's Kubo backends fetches it, and it appears under `pinned/`
+/// (admin).
 #[utoipa::path(post, path = "/psa/pins", tag = "pinning service", request_body = WantedPin, responses((status = 202, body = PinRequest)))]
 pub(super) async fn add(
     State(provider): ProviderState,
@@ -139,13 +141,13 @@ pub(super) async fn add(
     add_to(&provider, &caller, pin, None).await
 }
 
-/// How far a request is.
+/// Get the status of a pin request.
 #[utoipa::path(get, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = PinRequest)))]
 pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
     send(&provider, RequestCommand::Get { id }).await
 }
 
-/// Keep this in place of what another request brought (admin).
+/// Replace a pin request and its content with a new one (admin).
 #[utoipa::path(post, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), request_body = WantedPin, responses((status = 202, body = PinRequest)))]
 pub(super) async fn replace(
     State(provider): ProviderState,
@@ -156,7 +158,7 @@ pub(super) async fn replace(
     add_to(&provider, &caller, pin, Some(id)).await
 }
 
-/// End a request; what it brought is removed, unless it was changed since (admin).
+/// Remove a pin request and its content, unless the content was modified since (admin).
 #[utoipa::path(delete, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 202, description = "It is gone")))]
 pub(super) async fn remove(
     State(provider): ProviderState,

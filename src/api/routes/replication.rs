@@ -17,9 +17,9 @@ use crate::protocol::released::pins::{PinCommand, QueueCommand};
 use crate::protocol::safety::StatusReport;
 use crate::types::ByteSize;
 
-/// Rows of a page, unless it is said how many.
+/// Default number of rows per page.
 const DEFAULT_PAGE_SIZE: u16 = 100;
-/// And at most.
+/// Maximum number of rows per page.
 const MAX_PAGE_SIZE: u16 = 1000;
 
 fn rows(limit: Option<u16>) -> Result<u16, Problem> {
@@ -39,7 +39,7 @@ fn seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {
     Ok(Some(at.seconds))
 }
 
-/// The volume's state: copies, queue, backends, checkpoint, alarms.
+/// Get the volume's status: copies, queue, backends, checkpoint and alarms.
 #[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = StatusReport)))]
 pub(super) async fn status(
     State(provider): ProviderState,
@@ -57,42 +57,42 @@ pub(super) async fn status(
     Ok(([(CONTENT_TYPE, "application/json")], made.await?).into_response())
 }
 
-/// Which pins.
+/// Filters for listing pins.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct PinsParams {
-    /// Of a pin (`below_min`, `below_target`, `at_target`, `over_max`) or of one of its copies
-    /// (`wanted`, `queued`, `sending`, `claimed`, `verified`, `stale`, `corrupt`, `lost`,
+    /// State of the pin (`below_min`, `below_target`, `at_target`, `over_max`) or of one of its
+    /// copies (`wanted`, `queued`, `sending`, `claimed`, `verified`, `stale`, `corrupt`, `lost`,
     /// `draining`, `blocked`).
     state: Option<String>,
-    /// With a copy there; with a copy's state, in that state there.
+    /// Only pins with a copy on this backend. A copy state in `state` then applies to that copy.
     backend: Option<String>,
-    /// Of files at and below this path, from the volume's root.
+    /// Only files at or under this path, relative to the volume root.
     path: Option<String>,
-    /// What the CID begins with.
+    /// Only CIDs with this prefix.
     cid: Option<String>,
-    /// At least so large: `4096`, `10MiB`.
+    /// Minimum content size, such as `4096` or `10MiB`.
     #[param(value_type = Option<String>)]
     min_size: Option<ByteSize>,
-    /// At most so large.
+    /// Maximum content size.
     #[param(value_type = Option<String>)]
     max_size: Option<ByteSize>,
-    /// Contents that came in this time (`7d`), or since then (RFC 3339).
+    /// Only content added within this period (`7d`) or since this time (RFC 3339).
     since: Option<String>,
-    /// Contents that are older than this (`30d`), or came by then.
+    /// Only content older than this period (`30d`) or added by this time (RFC 3339).
     until: Option<String>,
-    /// `size` (the largest first) or `age` (the oldest first): looks at all that match. Not
-    /// with `path`.
+    /// Sort by `size` (largest first) or `age` (oldest first). Scans all matching pins, and cannot
+    /// be combined with `path`.
     sort: Option<String>,
-    /// At most so many: 1 to 1000, 100 unless it is said.
+    /// Maximum number of pins: 1 to 1000 (default: 100).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u16>,
-    /// `next` of the page before.
+    /// Cursor: `next` of the previous page.
     after: Option<String>,
 }
 
-/// A page of pins: contents of files, each with its copies.
+/// List pins (the content of files) and their copies.
 #[utoipa::path(get, path = "/api/replication/pins", tag = "replication", params(PinsParams), responses((status = 200, body = PinsPage)))]
 pub(super) async fn pins(
     State(provider): ProviderState,
@@ -121,7 +121,7 @@ pub(super) async fn pins(
     provider.value(Command::Pin { pin }).await.map(Json)
 }
 
-/// Each copy of a pin, and what is missing and why.
+/// Get the copies of a pin and the reason any are missing.
 #[utoipa::path(get, path = "/api/replication/pins/{cid}/status", tag = "replication", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = PinsOf)))]
 pub(super) async fn pin_status(
     State(provider): ProviderState,
@@ -131,19 +131,19 @@ pub(super) async fn pin_status(
     provider.value(Command::Pin { pin }).await.map(Json)
 }
 
-/// Which part of the queue.
+/// Pagination of the replication queue.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct QueueParams {
-    /// At most so many: 1 to 1000, 100 unless it is said.
+    /// Maximum number of entries: 1 to 1000 (default: 100).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u16>,
-    /// `next` of the page before.
+    /// Cursor: `next` of the previous page.
     after: Option<String>,
 }
 
-/// A page of what waits for copies, riskiest first.
+/// List pending replication, highest risk first.
 #[utoipa::path(get, path = "/api/replication/queue", tag = "replication", params(QueueParams), responses((status = 200, body = QueuePage)))]
 pub(super) async fn queue(
     State(provider): ProviderState,

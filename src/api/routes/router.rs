@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 
-/// The document without its paths.
+/// The base of the `OpenAPI` document, to which the routes add their paths.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -93,12 +93,12 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         .routes(routes!(super::jobs::show, super::jobs::forget))
 }
 
-/// The routes.
+/// Returns the router for all API routes.
 pub(crate) fn router() -> Router<Arc<Provider>> {
     documented_routes().split_for_parts().0
 }
 
-/// The document, with what holds for all routes.
+/// The `OpenAPI` document, including the security schemes and the default error response.
 static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = documented_routes().into_openapi();
     let components = document.components.get_or_insert_with(Components::new);
@@ -112,7 +112,7 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
         .description("What went wrong, and what to do")
         .content("application/problem+json", problem)
         .build();
-    // A path in a path: the document has no word for that.
+    // `OpenAPI` has no syntax for wildcard path parameters.
     let paths = std::mem::take(&mut document.paths.paths);
     document
         .paths
@@ -130,11 +130,11 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
         ];
         for (method, operation) in operations {
             let Some(operation) = operation else { continue };
-            // Of the functions' names, several are the same.
+            // Derive the operation ID from the path because handler names are not unique.
             let words = path.split(|c: char| !c.is_ascii_alphanumeric());
             let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
             operation.operation_id = Some(format!("{method}_{}", words.join("_")));
-            // An empty file has no body.
+            // The body is optional because a file may be empty.
             if let Some(RefOr::T(body)) = &mut operation.request_body
                 && body.content.contains_key("application/octet-stream")
             {
@@ -147,18 +147,18 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     serde_json::to_value(document).unwrap_or_default()
 });
 
-/// The document, for who reads it here.
+/// Returns the `OpenAPI` document.
 pub(crate) fn document() -> &'static Value {
     &DOCUMENT
 }
 
-/// This document.
+/// Get this API description.
 #[utoipa::path(get, path = "/api/openapi.json", tag = "about", responses((status = 200, body = Value)))]
 pub(super) async fn openapi() -> Json<&'static Value> {
     Json(document())
 }
 
-/// What cannot be done at a path.
+/// Responds with 405 for a method that the path does not support.
 pub(crate) async fn no_such_method() -> Problem {
     Problem::new(ProblemCode::Method, "this cannot be done at this path")
 }

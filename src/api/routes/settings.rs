@@ -17,103 +17,102 @@ use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::protocol::released::command::Command;
 
-/// `[replication]` of `cairn.toml` but for deadlines, which hold from the next mount on; what is
-/// absent stays.
+/// The `[replication]` section of `cairn.toml`, except for the deadlines, which apply only from the
+/// next mount. Omitted fields stay unchanged.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = ReplicationGiven)]
 struct ReplicationUpdate {
-    /// Copies of backends that are away are made elsewhere, all are read back, and what nothing
-    /// needs is collected, without being asked.
+    /// Automatically replace copies on unreachable backends, scrub all copies and collect garbage.
     automatic: Option<bool>,
-    /// Seconds between questions to backends that are up.
+    /// Seconds between probes of reachable backends.
     #[schema(minimum = 1, maximum = 316_224_000)]
     probe_interval_s: Option<u64>,
-    /// Seconds between questions to backends that are away.
+    /// Seconds between probes of unreachable backends.
     #[schema(minimum = 1, maximum = 316_224_000)]
     retry_interval_s: Option<u64>,
-    /// Seconds after which copies at a backend that is away stop counting.
+    /// Seconds after which copies on an unreachable backend stop counting.
     #[schema(minimum = 0, maximum = 316_224_000)]
     grace_s: Option<u64>,
-    /// Seconds between two looks at all contents.
+    /// Seconds between scans that check all content against its policy.
     #[schema(minimum = 1, maximum = 316_224_000)]
     check_interval_s: Option<u64>,
-    /// Seconds for which a proof lets another copy go.
+    /// Seconds for which a verification allows another copy to be released.
     #[schema(minimum = 1, maximum = 316_224_000)]
     proof_age_s: Option<u64>,
-    /// Days in which every copy is read back.
+    /// Days in which the scrub verifies every copy.
     #[schema(minimum = 1, maximum = 3660)]
     scrub_days: Option<u64>,
-    /// Bytes a second that are read back at most.
+    /// Maximum scrub rate, in bytes per second.
     #[schema(minimum = 1, maximum = 1_000_000_000_000_000_i64)]
     scrub_bytes_per_second: Option<u64>,
-    /// Contents of each place that are proven each day besides; 0: none.
+    /// Number of additional pins verified on each backend per day; 0 disables sampling.
     #[schema(minimum = 0, maximum = 4096)]
     sample_contents: Option<u64>,
-    /// Seconds for which a proof stands for a content that is written again.
+    /// Seconds for which a verification also covers identical content that is written again.
     #[schema(minimum = 0, maximum = 316_224_000)]
     dedup_proof_s: Option<u64>,
-    /// Seconds between collections of a backend; 0: only `cairn gc`.
+    /// Seconds between garbage collections on a backend; 0 collects only with `cairn gc`.
     #[schema(minimum = 0, maximum = 316_224_000)]
     collect_interval_s: Option<u64>,
-    /// Seconds that what nothing needs stays on a backend at least.
+    /// Minimum number of seconds that unreferenced data stays on a backend.
     #[schema(minimum = 0, maximum = 316_224_000)]
     collect_grace_s: Option<u64>,
 }
 
-/// `[capacity]` of `cairn.toml`; what is absent stays.
+/// The `[capacity]` section of `cairn.toml`. Omitted fields stay unchanged.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = CapacityGiven)]
 struct CapacityUpdate {
-    /// Bytes of files that are an alarm.
+    /// Total file size, in bytes, that raises an alarm.
     #[schema(minimum = 0, maximum = 1_000_000_000_000_000_000_i64)]
     alarm_bytes: Option<u64>,
-    /// Bytes in the local store that are an alarm.
+    /// Size of the local store, in bytes, that raises an alarm.
     #[schema(minimum = 0, maximum = 1_000_000_000_000_000_000_i64)]
     local_alarm_bytes: Option<u64>,
-    /// What copies may cost a month, as `12.50`; empty: anything.
+    /// Monthly cost ceiling for copies, such as `12.50`; empty for no limit.
     #[schema(pattern = "^([0-9]{1,9}([.][0-9]{1,6})?)?$")]
     cost_ceiling: Option<String>,
 }
 
-/// Parts of the volume's policy, and how copies are kept; what is absent stays.
+/// Changes to the volume's policy and replication settings. Omitted fields stay unchanged.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Settings {
-    /// Fewer copies are an alarm.
+    /// Minimum number of copies; fewer raise an alarm.
     #[schema(minimum = 1, maximum = 100)]
     min: Option<u8>,
-    /// Copies that are made.
+    /// Target number of copies.
     #[schema(minimum = 1, maximum = 100)]
     target: Option<u8>,
-    /// More are given up.
+    /// Maximum number of copies; surplus copies are released.
     #[schema(minimum = 1, maximum = 100)]
     max: Option<u8>,
-    /// What an acknowledgement waits for: `LOCAL_DURABILITY`, `SINGLE`, `QUORUM`, `ALL`,
-    /// `TIERED`, `PROGRESSIVE`.
+    /// Durability level at which a write is acknowledged: `LOCAL_DURABILITY`, `SINGLE`, `QUORUM`,
+    /// `ALL`, `TIERED` or `PROGRESSIVE`.
     level: Option<String>,
-    /// `close` or `fsync`.
+    /// System call that waits for the durability level: `close` or `fsync`.
     wait_on: Option<String>,
-    /// `queue` or `fail`, with too few places in reach.
+    /// Behaviour when too few backends are reachable: `queue` or `fail`.
     on_degraded: Option<String>,
-    /// What two copies must not share: `device`, `host`, `site`, `provider`.
+    /// Failure domain that two copies must not share: `device`, `host`, `site` or `provider`.
     distinct: Option<String>,
-    /// `balanced`, `performance`, `cost`, `priority`, `size`, `custom`.
+    /// Placement strategy: `balanced`, `performance`, `cost`, `priority`, `size` or `custom`.
     strategy: Option<String>,
-    /// Backends that come first; empty: none.
+    /// Backends to use first; empty clears the list.
     prefer: Option<Vec<String>>,
-    /// Backends that get no copy; empty: none.
+    /// Backends that receive no copies; empty clears the list.
     exclude: Option<Vec<String>>,
-    /// How copies are kept.
+    /// Replication settings.
     #[serde(skip_serializing)]
     replication: Option<ReplicationUpdate>,
-    /// What is an alarm, and what copies may cost.
+    /// Capacity alarms and the cost ceiling.
     #[serde(skip_serializing)]
     capacity: Option<CapacityUpdate>,
 }
 
-/// Values as `cairn config set` takes them.
+/// Flattens a section into the `section.key` pairs that `cairn config set` accepts.
 fn values(section: &str, given: &impl Serialize) -> Result<BTreeMap<String, String>, Problem> {
     let given = serde_json::to_value(given)
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
@@ -146,14 +145,14 @@ impl Settings {
     }
 }
 
-/// The volume's policy, and how copies are kept.
+/// Get the volume's policy and replication settings.
 #[utoipa::path(get, path = "/api/replication/settings", tag = "policies", responses((status = 200, body = Value)))]
 pub(super) async fn settings(State(provider): ProviderState) -> JsonResult {
     provider.value(Command::Settings).await.map(Json)
 }
 
-/// Change the volume's policy and how copies are kept; it holds at once, and for what is there
-/// already (admin).
+/// Change the volume's policy and replication settings. Changes apply immediately, including to
+/// existing files (admin).
 #[utoipa::path(post, path = "/api/replication/settings", tag = "policies", request_body = Settings, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn change_settings(
     State(provider): ProviderState,

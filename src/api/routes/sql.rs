@@ -13,24 +13,25 @@ use crate::api::limits::{SQL_ROWS, SQL_ROWS_MOST};
 use crate::protocol::files::Found;
 use crate::protocol::released::command::Command;
 
-/// Less than commands have here.
+/// Query timeout in seconds. It is shorter than the provider's command timeout.
 const TIMEOUT_S: u32 = 25;
 
-/// What is asked.
+/// A SQL query.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Question)]
 pub(super) struct SqlRequest {
-    /// One `SELECT`, as `SQLite` has it.
+    /// A single `SELECT` statement in the `SQLite` dialect.
     #[schema(example = "SELECT path, size FROM files ORDER BY size DESC LIMIT 10")]
     sql: String,
-    /// Rows of the answer at most: 1 to 10,000, 1,000 unless it is said.
+    /// Maximum number of rows: 1 to 10,000 (default: 1,000).
     #[schema(minimum = 1, maximum = 10000)]
     limit: Option<u32>,
 }
 
-/// Ask the tables of the metadata, as `cairn query`: `files`, `paths`, `inodes`, `dentries`,
-/// `xattrs`, `contents`, `copies`. Nothing can be changed (admin: names of all files are there).
+/// Run a read-only query on the metadata, like `cairn query`. The tables are `files`, `paths`,
+/// `inodes`, `dentries`, `xattrs`, `contents` and `copies` (admin, because they contain all file
+/// names).
 #[utoipa::path(post, path = "/api/query", tag = "files", request_body = SqlRequest, responses((status = 200, body = Found)))]
 pub(super) async fn query(
     State(provider): ProviderState,

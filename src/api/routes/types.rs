@@ -10,5 +10,5 @@ use crate::api::provider::Provider;
 
 pub(crate) type ProviderState = axum::extract::State<Arc<Provider>>;
 
-/// A command's answer, as it is.
+/// A command's JSON response, forwarded unchanged.
 pub(super) type JsonResult = Result<Json<Value>, Problem>;

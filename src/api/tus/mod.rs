@@ -1,4 +1,4 @@
-//! Resumable uploads by the tus protocol.
+//! Resumable uploads with the tus protocol.
 
 pub(super) mod routes;
 pub(super) mod store;

@@ -1,5 +1,5 @@
-//! Files in pieces, by tus 1.0.0 (tus.io/protocols/resumable-upload) with its extensions
-//! creation, creation-with-upload, expiration and termination: what its clients speak.
+//! Routes for tus 1.0.0 (tus.io/protocols/resumable-upload), with the creation,
+//! creation-with-upload, expiration and termination extensions that its clients use.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ fn number(headers: &HeaderMap, name: &HeaderName) -> Result<u64, Problem> {
     value.ok_or_else(|| usage(format!("the header {name} is missing, or is no number of bytes")))
 }
 
-/// `name BASE64,name BASE64`: the value of a name.
+/// Returns the decoded value of `name` from `Upload-Metadata` (`name BASE64,name BASE64`).
 fn metadata(headers: &HeaderMap, name: &str) -> Option<Vec<u8>> {
     let all = headers.get("upload-metadata")?.to_str().ok()?;
     let mut pairs = all.split(',').map(|pair| pair.trim().split_once(' ').unwrap_or((pair, "")));
@@ -69,7 +69,8 @@ fn tus_response(status: StatusCode, offset: Option<&UploadProgress>) -> Response
     response
 }
 
-/// Appends what comes. Bytes of a connection that breaks stay.
+/// Appends `body` at offset `from` and finishes the upload if it is complete. Bytes received before
+/// a disconnect are kept.
 async fn append(
     provider: &Arc<Provider>,
     access: Access,
@@ -106,7 +107,7 @@ async fn append(
     Ok(tus_response(StatusCode::NO_CONTENT, Some(&offset)))
 }
 
-/// What can be done (tus 1.0.0).
+/// Get the supported tus version (1.0.0) and extensions.
 #[utoipa::path(options, path = "/api/uploads", tag = "files", responses((status = 204, description = "In the headers")))]
 pub(crate) async fn options() -> Response {
     let mut response = tus_response(StatusCode::NO_CONTENT, None);
@@ -117,9 +118,8 @@ pub(crate) async fn options() -> Response {
     response
 }
 
-/// Begin a file that is sent in pieces, over connections that may break (tus 1.0.0; admin).
-/// `Upload-Metadata` has its `path`, or its `filename` in the root; `If-Match` or `replace true`
-/// say what it may replace.
+/// Create a resumable upload (tus 1.0.0; admin). `Upload-Metadata` gives the destination as `path`,
+/// or as a `filename` in the root. Use `If-Match` or `replace true` to replace an existing file.
 #[utoipa::path(post, path = "/api/uploads", tag = "files", params(("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Length" = u64, Header, description = "In bytes"), ("Upload-Metadata" = String, Header, description = "`path BASE64`")), responses((status = 201, description = "`Location` takes its pieces")))]
 pub(crate) async fn begin(
     State(provider): ProviderState,
@@ -137,7 +137,7 @@ pub(crate) async fn begin(
     let about = UploadInfo::new(path, length, expected(&headers, or)?);
     let (with, of) = (Arc::clone(&provider), caller.access());
     let begun = tokio::task::spawn_blocking(move || {
-        // What would be refused at the end is refused before it is sent.
+        // Check the destination now, so that the client does not upload data only to be rejected.
         drop(with.handler().upload(&about.path, about.expected.clone(), &of)?);
         with.partial.begin(&about)
     });
@@ -157,7 +157,7 @@ pub(crate) async fn begin(
     Ok(response)
 }
 
-/// How much of it is here (`Upload-Offset`); it is gone when all is.
+/// Get the number of bytes received (`Upload-Offset`). A completed upload no longer exists.
 #[utoipa::path(head, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 200, description = "In the headers")))]
 pub(crate) async fn show(
     State(provider): ProviderState,
@@ -170,8 +170,8 @@ pub(crate) async fn show(
     Ok(tus_response(StatusCode::OK, Some(&provider.partial.offset(&id)?)))
 }
 
-/// Send its next piece, from `Upload-Offset` on (admin). With the last one the file is in the tree
-/// and has the copies that its policy waits for.
+/// Append a chunk at `Upload-Offset` (admin). The last chunk creates the file and waits for its
+/// policy's durability level.
 #[utoipa::path(patch, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Offset" = u64, Header, description = "In bytes")), request_body(content = Vec<u8>, content_type = "application/offset+octet-stream"), responses((status = 204, description = "It is here")))]
 pub(crate) async fn send(
     State(provider): ProviderState,
@@ -189,7 +189,7 @@ pub(crate) async fn send(
     append(&provider, caller.access(), id, from, body).await
 }
 
-/// Give it up (admin).
+/// Abort an upload (admin).
 #[utoipa::path(delete, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 204, description = "It is gone")))]
 pub(crate) async fn forget(
     State(provider): ProviderState,

@@ -1,9 +1,8 @@
-//! Files that are sent in pieces, over connections that break: what came stays in a folder of
-//! the volume until the file is whole, also over a restart. The protocol is in
-//! `routes.rs`.
+//! On-disk staging for resumable uploads. Received data stays in the volume directory until the
+//! file is complete, and survives restarts. The protocol is in `routes.rs`.
 //!
-//! `uploads/ID/` has `about.json`, `data`, and `synced`: how much of `data` is on the disk for
-//! sure. After a restart only that counts.
+//! `uploads/ID/` contains `about.json`, `data` and `synced`, which records the durable length of
+//! `data`. A resumed upload discards any bytes beyond that length.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -19,27 +18,27 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::{Expected, Handler, Written};
 use crate::runtime::{Room, replace_file};
 
-/// The newest format of `about.json`.
+/// Current format version of `about.json`.
 const FORMAT: u32 = 1;
-/// Uploads that wait to be gone on with; more are refused.
+/// Maximum number of incomplete uploads. Further uploads are rejected.
 const MAX_UPLOADS: usize = 64;
-/// How long one waits for its next piece.
+/// Idle time after which an upload expires.
 const EXPIRY: Duration = Duration::from_hours(24);
-/// Of a piece, so much is at most sent again after a restart, in bytes.
+/// Bytes between syncs, which bounds the data that must be sent again after a crash.
 const SYNC_EVERY: u64 = 64 << 20;
-/// Bytes of a read when a whole file goes into the tree.
+/// Buffer size for copying a completed upload into the filesystem.
 const READ_BYTES: usize = 1 << 20;
 
-/// `about.json`: what is to become of it.
+/// The contents of `about.json`: the destination and size of an upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct UploadInfo {
     format: u32,
-    /// From the volume's root.
+    /// Destination path, relative to the volume root.
     pub path: Vec<u8>,
-    /// In bytes.
+    /// Total length in bytes.
     pub length: u64,
-    /// What may stand there.
+    /// Precondition on any existing file at `path`.
     pub expected: Expected,
 }
 
@@ -49,21 +48,21 @@ impl UploadInfo {
     }
 }
 
-/// How far an upload is.
+/// The progress of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct UploadProgress {
-    /// Bytes that are here.
+    /// Bytes stored durably.
     pub received: u64,
-    /// Bytes in all.
+    /// Total length in bytes.
     pub length: u64,
-    /// When it is given up.
+    /// Time at which the upload expires.
     pub expires: SystemTime,
 }
 
-/// All of a volume.
+/// The incomplete uploads of a volume.
 pub(crate) struct UploadStore {
     dir: PathBuf,
-    /// Those that a connection writes to.
+    /// IDs of the uploads that a connection has locked.
     busy: Mutex<HashSet<String>>,
 }
 
@@ -95,7 +94,7 @@ fn about(folder: &Path) -> io::Result<UploadInfo> {
     Ok(about)
 }
 
-/// Bytes that are on the disk, and since when.
+/// Returns the durable length of an upload and the time of its last sync.
 fn synced(folder: &Path) -> io::Result<(u64, SystemTime)> {
     let path = folder.join("synced");
     let bytes = fs::read(&path)?;
@@ -107,20 +106,20 @@ fn synced(folder: &Path) -> io::Result<(u64, SystemTime)> {
 }
 
 impl UploadStore {
-    /// In a folder that comes to be with the first one.
+    /// Creates a store in `dir`. The directory is created with the first upload.
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, busy: Mutex::default() }
     }
 
-    /// Its folder, and its id as we write it: one can be written in several ways, and nothing
-    /// else becomes a path.
+    /// Returns an upload's directory and canonical ID. Parsing the ID as a UUID unifies its
+    /// different spellings and prevents path traversal.
     fn folder(&self, id: &str) -> Result<(PathBuf, String), Failure> {
         let id = uuid::Uuid::parse_str(id).map_err(|_| not_found(id))?.to_string();
         let folder = self.dir.join(&id);
         if folder.is_dir() { Ok((folder, id)) } else { Err(not_found(&id)) }
     }
 
-    /// Keeps other connections away from one.
+    /// Locks an upload against other connections.
     fn lock(&self, id: String) -> Result<UploadLock<'_>, Failure> {
         if self.busy.lock().insert(id.clone()) {
             return Ok(UploadLock { busy: &self.busy, id });
@@ -129,7 +128,7 @@ impl UploadStore {
         Err(Failure::new(ErrorCode::Busy, text))
     }
 
-    /// Gives up what nobody went on with; how many are left.
+    /// Removes expired uploads and returns the number that remain.
     fn remove_expired(&self) -> io::Result<usize> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(0),
@@ -141,7 +140,7 @@ impl UploadStore {
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let late =
                 |(_, since): (u64, SystemTime)| since.elapsed().is_ok_and(|age| age > EXPIRY);
-            // What cannot be read was never begun, or is of no use.
+            // An upload with unreadable state is incomplete or damaged, so it is removed too.
             if !self.busy.lock().contains(&id) && synced(&folder).map_or(true, late) {
                 fs::remove_dir_all(&folder)?;
             } else {
@@ -151,10 +150,10 @@ impl UploadStore {
         Ok(left)
     }
 
-    /// Begins one; its id.
+    /// Creates an upload and returns its ID.
     ///
     /// # Errors
-    /// `Busy` when there are too many or no room.
+    /// Returns `Busy` if there are too many uploads or too little free space.
     pub fn begin(&self, about: &UploadInfo) -> Result<String, Failure> {
         let busy = |text: String| Err(Failure::new(ErrorCode::Busy, text));
         if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
@@ -168,7 +167,7 @@ impl UploadStore {
         }
         let id = uuid::Uuid::new_v4().to_string();
         let folder = self.dir.join(&id);
-        // A sweep would take it for what was never begun.
+        // The lock stops a concurrent sweep from removing the half-created directory.
         let _lock = self.lock(id.clone())?;
         let made = || {
             fs::create_dir(&folder)?;
@@ -182,10 +181,10 @@ impl UploadStore {
         Ok(id)
     }
 
-    /// How far one is.
+    /// Returns the progress of an upload.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Returns `NotFound` for an unknown ID.
     pub fn offset(&self, id: &str) -> Result<UploadProgress, Failure> {
         let (folder, _) = self.folder(id)?;
         let (received, since) = synced(&folder).map_err(failed)?;
@@ -193,13 +192,14 @@ impl UploadStore {
         Ok(UploadProgress { received, length, expires: since + EXPIRY })
     }
 
-    /// Takes one, to go on with it from `offset`.
+    /// Locks an upload and opens it for appending at `offset`.
     ///
     /// # Errors
-    /// `NotFound`; `Busy` while another connection has it, or when it is elsewhere.
+    /// Returns `NotFound` for an unknown ID, and `Busy` if another connection holds the upload or
+    /// `offset` is not its durable length.
     pub fn take(&self, id: &str, offset: u64) -> Result<ActiveUpload<'_>, Failure> {
         let lock = self.lock(self.folder(id)?.1)?;
-        // Another connection may have ended it just now.
+        // Check again: another connection may have finished it before the lock was taken.
         let (folder, _) = self.folder(id)?;
         let (received, _) = synced(&folder).map_err(failed)?;
         let about = about(&folder).map_err(failed)?;
@@ -209,7 +209,7 @@ impl UploadStore {
         }
         let mut data = File::options().read(true).write(true).open(folder.join("data"));
         if let Ok(data) = &mut data {
-            // What came after the last word of a life before this one.
+            // Discard bytes written after the last recorded sync.
             data.set_len(received).and_then(|()| data.seek(SeekFrom::End(0))).map_err(failed)?;
         }
         Ok(ActiveUpload {
@@ -222,10 +222,10 @@ impl UploadStore {
         })
     }
 
-    /// Gives one up.
+    /// Deletes an upload.
     ///
     /// # Errors
-    /// `NotFound`; `Busy` while a connection has it.
+    /// Returns `NotFound` for an unknown ID, and `Busy` if a connection holds the upload.
     pub fn forget(&self, id: &str) -> Result<(), Failure> {
         let (folder, id) = self.folder(id)?;
         let _lock = self.lock(id)?;
@@ -244,7 +244,7 @@ impl Drop for UploadLock<'_> {
     }
 }
 
-/// One that a connection writes to.
+/// A locked upload that one connection is writing to.
 pub(crate) struct ActiveUpload<'u> {
     _lock: UploadLock<'u>,
     folder: PathBuf,
@@ -255,10 +255,10 @@ pub(crate) struct ActiveUpload<'u> {
 }
 
 impl ActiveUpload<'_> {
-    /// Its next bytes.
+    /// Appends `data`, syncing every [`SYNC_EVERY`] bytes.
     ///
     /// # Errors
-    /// `Usage` for more than it was to have; of the disk.
+    /// Returns `Usage` if the data exceeds the declared length. Also fails on I/O errors.
     pub fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         let received = self.received + data.len() as u64;
         if received > self.about.length {
@@ -270,11 +270,13 @@ impl ActiveUpload<'_> {
         if self.received - self.synced >= SYNC_EVERY { self.sync() } else { Ok(()) }
     }
 
-    /// What came is here for sure; the last byte not before the file is in the tree: who is told
-    /// that all is here takes it for done, and a crash may come between.
+    /// Makes the received bytes durable and records their length.
+    ///
+    /// The final byte is never recorded. A client treats a full offset as success, but a crash
+    /// could still occur before the file is in the filesystem.
     ///
     /// # Errors
-    /// Of the disk.
+    /// Fails on I/O errors.
     pub fn sync(&mut self) -> Result<(), Failure> {
         let sure = self.received.min(self.about.length.saturating_sub(1));
         let said = || {
@@ -286,23 +288,24 @@ impl ActiveUpload<'_> {
         Ok(())
     }
 
-    /// Bytes that are here.
+    /// Returns the number of bytes received, including unsynced ones.
     pub fn received(&self) -> u64 {
         self.received
     }
 
-    /// Whether nothing is missing.
+    /// Returns whether all bytes have been received.
     pub fn is_complete(&self) -> bool {
         self.received == self.about.length
     }
 
-    /// Puts it into the tree. When that fails it stays, and its last byte is asked for again.
+    /// Copies the upload into the filesystem. On failure the upload is kept, and the client can
+    /// retry by sending the last byte again.
     ///
     /// # Errors
-    /// Those of [`Handler::upload`].
+    /// Returns the errors of [`Handler::upload`].
     pub fn finish(mut self, handler: &dyn Handler, access: &Access) -> Result<Written, Failure> {
         let ended = self.put(handler, access);
-        // With fewer copies than its policy waits for, the file is there all the same.
+        // `Degraded` means that the file was created, with fewer copies than its policy requires.
         let is_there = match &ended {
             Ok(_) => true,
             Err(failure) => failure.code == ErrorCode::Degraded,
@@ -310,7 +313,7 @@ impl ActiveUpload<'_> {
         if (is_there || self.about.length == 0)
             && let Err(error) = fs::remove_dir_all(&self.folder)
         {
-            tracing::warn!(%error, "what was sent is kept beside the tree for a day");
+            tracing::warn!(%error, "cannot remove the staged upload; it expires in a day");
         }
         ended
     }
@@ -343,7 +346,7 @@ mod tests {
         upload.write(b"abcd").unwrap();
         assert!(first.take(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
         upload.sync().unwrap();
-        // Lost with the power.
+        // These bytes are never synced, as in a power failure.
         upload.write(b"ef").unwrap();
         drop(upload);
         let second = uploads();
@@ -358,7 +361,7 @@ mod tests {
         upload.sync().unwrap();
         let otherwise = id.to_uppercase().replace('-', "");
         assert!(second.take(&otherwise, 9).is_err_and(|error| error.code == ErrorCode::Busy));
-        // It dies before the file is in the tree: nobody is told that all is done.
+        // After a crash before the file is created, the offset must not report completion.
         drop(upload);
         assert_eq!(second.offset(&id).unwrap().received, 9);
         second.forget(&id).unwrap();

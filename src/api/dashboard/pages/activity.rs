@@ -1,4 +1,4 @@
-//! What is being done, what waits, and what happened.
+//! The activity pages: the replication queue, jobs and the event log.
 
 use axum::extract::Query;
 use maud::{Markup, html};
@@ -24,11 +24,11 @@ use crate::protocol::released::pins::QueueCommand;
 use crate::protocol::status::Backend;
 use crate::types::path_in_url;
 
-/// Contents of the queue that are shown: the riskiest.
+/// Number of queue entries shown, highest risk first.
 const QUEUED: u16 = 50;
-/// Jobs that are shown: the newest.
+/// Number of jobs shown, newest first.
 const JOBS: usize = 50;
-/// Events of a page.
+/// Number of events per page.
 const EVENTS: usize = 100;
 
 fn tabs(here: &str) -> Markup {
@@ -41,7 +41,7 @@ fn tabs(here: &str) -> Markup {
     }
 }
 
-/// `GET /activity`.
+/// Serves `GET /activity`: the queue and recent jobs.
 pub(crate) async fn activity(view: View) -> Page {
     let queue = QueueCommand::List { limit: QUEUED, after: None };
     let queue: QueuePage = view.get(Command::Queue { queue }).await?;
@@ -140,7 +140,7 @@ fn job_table(jobs: &[Job]) -> Markup {
     }
 }
 
-/// `POST /activity`.
+/// Handles `POST /activity`: queue controls, heal and checkpoint.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let queue = |queue| Command::Queue { queue };
     let (what, command) = match fields.one("do") {
@@ -154,7 +154,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     view.change(Role::Operator, (what, command), "/activity").await
 }
 
-/// Which events are shown.
+/// Query parameters that filter the event log.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct EventFilter {
@@ -189,7 +189,7 @@ impl EventFilter {
         })
     }
 
-    /// Parts of an address, with a `&` behind each; `until` is left to who asks.
+    /// Encodes the filter as `name=value&` pairs, omitting `until` so that the caller can add it.
     fn address(&self) -> String {
         let parts = [
             ("severity", &self.severity),
@@ -206,7 +206,7 @@ impl EventFilter {
     }
 }
 
-/// `GET /events`.
+/// Serves `GET /events`: the filtered event log.
 pub(crate) async fn events(view: View, Query(asked): Query<EventFilter>) -> Page {
     let page: EventsPage =
         view.get(Command::Events { query: asked.query()?, follow: false }).await?;
@@ -250,7 +250,7 @@ fn search(asked: &EventFilter, backends: &[Backend]) -> Markup {
     }
 }
 
-/// The newest first.
+/// Renders events as a table, newest first.
 fn table(events: &[Event]) -> Markup {
     html! {
         table {

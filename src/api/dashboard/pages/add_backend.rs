@@ -1,4 +1,4 @@
-//! How a backend is added: a form for each kind, which is tested before it is kept.
+//! The pages that test and add a backend, with one form per backend kind.
 
 use axum::extract::Query;
 use axum::response::IntoResponse;
@@ -20,13 +20,13 @@ use crate::types::path_in_url;
 /// A setting: name in the URL, label, example.
 type Setting = (&'static str, &'static str, &'static str);
 
-/// A kind of backend.
+/// The form definition for one kind of backend.
 struct BackendKind {
-    /// Schemes of its URL, with how each connects; one needs no choice.
+    /// URL schemes and their labels. A selector is shown only if there are several.
     schemes: &'static [(&'static str, &'static str)],
     title: &'static str,
     about: &'static str,
-    /// What stands behind the scheme.
+    /// Label and example for the part of the URL after the scheme.
     place: (&'static str, &'static str),
     settings: &'static [Setting],
 }
@@ -136,7 +136,7 @@ const KINDS: &[BackendKind] = &[
     },
 ];
 
-/// Settings of all kinds.
+/// Settings that all backend kinds share.
 const COMMON: &[Setting] = &[
     ("id", "Name in this volume; empty: made from the place", "disk-b"),
     ("domain", "What it fails with; two places of one domain count as one copy", "cellar"),
@@ -158,7 +158,7 @@ impl BackendKind {
         })
     }
 
-    /// The URL that the fields say.
+    /// Builds the backend URL from the submitted fields.
     fn url(&self, fields: &Fields) -> String {
         let chosen = fields.one("scheme");
         let scheme = self.schemes.iter().find(|(scheme, _)| *scheme == chosen);
@@ -178,13 +178,13 @@ impl BackendKind {
     }
 }
 
-/// Which form.
+/// Query parameter that selects the backend kind.
 #[derive(Deserialize)]
 pub(crate) struct KindParams {
     kind: Option<String>,
 }
 
-/// `GET /backends/add[?kind=]`.
+/// Serves `GET /backends/add[?kind=]`: the list of kinds, or the form for one.
 pub(crate) async fn choose(view: View, Query(asked): Query<KindParams>) -> Page {
     view.caller.need(Role::Admin)?;
     if let Some(name) = asked.kind {
@@ -210,7 +210,7 @@ fn input((name, label, example): &Setting, fields: &Fields, required: bool) -> M
     }
 }
 
-/// The form with what was written, and what came of it.
+/// Renders the form with the submitted values and the result of the last action.
 fn page(view: &View, kind: &BackendKind, fields: &Fields, outcome: &Markup) -> Markup {
     let (label, example) = kind.place;
     let body = html! {
@@ -241,7 +241,7 @@ fn page(view: &View, kind: &BackendKind, fields: &Fields, outcome: &Markup) -> M
     view.page("Backends", &body)
 }
 
-/// `POST /backends/add`.
+/// Handles `POST /backends/add`: tests or adds the backend.
 pub(crate) async fn add(view: View, fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     let kind = BackendKind::find(fields.one("kind"))?;
@@ -256,7 +256,7 @@ pub(crate) async fn add(view: View, fields: Fields) -> FormResult {
     if is_added && job.state != JobState::Failed {
         return Ok(View::to("/backends", &job));
     }
-    // What was written stays in the form.
+    // Show the form again with the submitted values.
     Ok(page(&view, kind, &fields, &outcome::notice(&job)).into_response())
 }
 
@@ -269,7 +269,7 @@ mod tests {
     fn the_example_of_each_form_is_a_backend() {
         for kind in KINDS {
             let mut fields = vec![("place".to_owned(), kind.place.1.to_owned())];
-            // Certificates go with TLS alone.
+            // The `ca` setting is valid only with TLS.
             let by_tls = kind.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
             fields.extend(by_tls.map(|(scheme, _)| ("scheme".to_owned(), (*scheme).to_owned())));
             for (name, _, example) in kind.settings.iter().chain(COMMON) {

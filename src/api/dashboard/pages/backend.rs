@@ -1,4 +1,4 @@
-//! One place with copies, and what can be done with it.
+//! The detail page of a backend and its actions.
 
 use maud::{Markup, html};
 use serde_json::Value;
@@ -26,7 +26,7 @@ async fn find(view: &View, id: &str) -> Result<Backend, Problem> {
     })
 }
 
-/// `GET /backends/ID`.
+/// Serves `GET /backends/ID`.
 pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
     let backend = find(&view, &id).await?;
     let (class, word) = backend_style(&backend);
@@ -98,7 +98,7 @@ fn actions(view: &View, backend: &Backend) -> Markup {
     }
 }
 
-/// `GET /backends/ID/remove`: what it would cost.
+/// Serves `GET /backends/ID/remove`: a confirmation that shows the impact of the removal.
 pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     view.caller.need(Role::Admin)?;
     let backend = find(&view, &id).await?;
@@ -117,10 +117,10 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     Ok(view.page("Backends", &body))
 }
 
-/// `POST /backends/ID`.
+/// Handles `POST /backends/ID`: runs the selected action on the backend.
 pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
     let backend = find(&view, &id).await?;
-    // One that is gone has no page.
+    // A removed backend has no page, so redirect to the list.
     let back = if fields.one("do") == "remove" { String::new() } else { format!("/{id}") };
     let queue = |queue| Command::Queue { queue };
     let (role, what, command) = match fields.one("do") {

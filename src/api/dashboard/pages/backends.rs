@@ -1,4 +1,4 @@
-//! All places with copies.
+//! The page that lists all backends.
 
 use maud::{Markup, html};
 
@@ -16,7 +16,7 @@ use crate::protocol::safety::StatusReport;
 use crate::protocol::status::Backend;
 use crate::types::grouped;
 
-/// `GET /backends`.
+/// Serves `GET /backends`.
 pub(crate) async fn backends(view: View) -> Page {
     let StatusReport { status, safety, .. } = view.get(Command::Status).await?;
     let body = html! {
@@ -80,7 +80,7 @@ fn table(all: &[Backend], can_choose: bool) -> Markup {
     }
 }
 
-/// `POST /backends`.
+/// Handles `POST /backends`: simulates a loss or starts a rebalance.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let (role, what, command) = match fields.one("do") {
         "loss" => {

@@ -1,4 +1,4 @@
-//! One file or directory: its copies, its policy and where that comes from, and what can be done.
+//! The detail page of a file or directory: its replicas, effective policy and actions.
 
 use maud::{Markup, html};
 
@@ -21,7 +21,7 @@ use crate::protocol::status::Backend;
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 
-/// `GET /file?path=`.
+/// Serves `GET /file?path=`.
 pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     let path = path.unwrap_or_default();
     let info: Info = view.get(Command::Info { path: path.clone() }).await?;
@@ -54,7 +54,7 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     Ok(view.page("Files", &body))
 }
 
-/// Where everybody finds it, when it lies where others look.
+/// Renders a public gateway link if a gateway is configured and an IPFS backend holds a replica.
 async fn shared(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
     const PUBLIC: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
     let gateway = &view.provider.site.gateway;
@@ -94,7 +94,7 @@ fn actions(view: &View, href: &str, name: &str, is_directory: bool) -> Markup {
     }
 }
 
-/// Each copy of a pin, and what is missing and why.
+/// Renders the replicas of a pin and the reason any are missing.
 pub(crate) fn copies(pin: &Pin) -> Markup {
     html! {
         h2 { "Copies" }
@@ -163,7 +163,7 @@ fn policy(view: &View, href: &str, explained: &Explanation) -> Markup {
     }
 }
 
-/// `POST /file`.
+/// Handles `POST /file`: replicates, verifies or sets the policy of a path.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let path = fields.path("path");
     let back = format!("/file?path={}", path_in_url(&path));

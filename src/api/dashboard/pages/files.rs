@@ -1,4 +1,4 @@
-//! Directories, and what is found in them by name.
+//! The file browser: directory listings, search by name and uploads.
 
 use axum::body::Body;
 use axum::extract::Query;
@@ -19,10 +19,10 @@ use crate::protocol::handler::Expected;
 use crate::protocol::released::command::Command;
 use crate::types::path_in_url;
 
-/// Entries of a page.
+/// Number of entries per page.
 const PAGE_SIZE: u16 = 100;
 
-/// Of a page of a directory.
+/// Search term and pagination cursor of a listing.
 #[derive(Deserialize)]
 pub(crate) struct ListingParams {
     #[serde(default)]
@@ -30,7 +30,7 @@ pub(crate) struct ListingParams {
     after: Option<String>,
 }
 
-/// The directories on the way to a path, each with its address.
+/// Renders breadcrumbs for `path`.
 pub(crate) fn way(path: &[u8]) -> Markup {
     let parts: Vec<&[u8]> = path.split(|b| *b == b'/').filter(|part| !part.is_empty()).collect();
     html! {
@@ -49,7 +49,7 @@ pub(crate) fn way(path: &[u8]) -> Markup {
     }
 }
 
-/// `GET /files?path=&name=&after=`.
+/// Serves `GET /files?path=&name=&after=`.
 pub(crate) async fn files(
     view: View,
     VolumePath(path): VolumePath,
@@ -90,7 +90,7 @@ pub(crate) async fn files(
     Ok(view.page("Files", &body))
 }
 
-/// `POST /files`: a browser without scripts sends files to a directory.
+/// Handles `POST /files`: the multipart upload for browsers without JavaScript.
 pub(crate) async fn send(
     view: View,
     VolumePath(path): VolumePath,
@@ -117,7 +117,7 @@ fn empty_state(is_search: bool, more: bool) -> Markup {
     }
 }
 
-/// Where files are dropped, or chosen, to be sent: a script does it, piece by piece.
+/// Renders the upload field, from which a script uploads files in chunks, and a fallback form.
 fn sending(path: &[u8]) -> Markup {
     let to = path_in_url(path);
     let to = if to.is_empty() || to.ends_with('/') { to } else { format!("{to}/") };

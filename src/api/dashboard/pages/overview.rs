@@ -1,4 +1,4 @@
-//! Whether the data is safe, in one look.
+//! The overview page, which summarizes whether the volume's data is safe.
 
 use maud::{Markup, html};
 
@@ -16,10 +16,10 @@ use crate::protocol::safety::{Safety, StatusReport};
 use crate::protocol::status::{Alarm, Backend, Move, Status, VolumeState};
 use crate::types::grouped;
 
-/// Events of the overview.
+/// Number of events shown on the overview.
 const RECENT_EVENTS: usize = 6;
 
-/// `GET /`.
+/// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
     let StatusReport { status, safety: recovery, .. } = view.get(Command::Status).await?;
     let query = EventQuery {
@@ -27,7 +27,7 @@ pub(crate) async fn overview(view: View) -> Page {
         limit: RECENT_EVENTS,
         ..EventQuery::default()
     };
-    // Events name files, so a token that stands for a user does not get them.
+    // Events contain file names, so they are hidden from tokens bound to a user.
     let events: Option<EventsPage> = match view.caller.user {
         None => Some(view.get(Command::Events { query, follow: false }).await?),
         Some(_) => None,
@@ -65,7 +65,7 @@ pub(crate) async fn overview(view: View) -> Page {
     Ok(view.page("Overview", &body))
 }
 
-/// What somebody has to act on.
+/// Renders the active alarms with their advice.
 pub(crate) fn alarms(all: &[Alarm]) -> Markup {
     html! {
         @for alarm in all {
@@ -77,7 +77,7 @@ pub(crate) fn alarms(all: &[Alarm]) -> Markup {
     }
 }
 
-/// A few of them by their names.
+/// Joins up to three names and counts the rest.
 fn named(places: &[String]) -> String {
     let (shown, others) = places.split_at(places.len().min(3));
     let more =
@@ -122,7 +122,7 @@ fn safety(status: &Status) -> Markup {
     }
 }
 
-/// Copies that are on their way to another place.
+/// Renders the progress of replica migrations.
 pub(crate) fn moves(all: &[Move]) -> Markup {
     html! {
         @for one in all {
@@ -161,7 +161,7 @@ fn backends(all: &[Backend], recovery: &Safety) -> Markup {
     }
 }
 
-/// Events, the newest first.
+/// Renders events as a list, newest first.
 pub(crate) fn lately(events: &[Event]) -> Markup {
     html! {
         @if events.is_empty() { p.quiet { "Nothing that matters happened." } }

@@ -1,4 +1,4 @@
-//! Contents of files, with their copies: found, chosen, and changed many at a time.
+//! The pin pages: a filterable list with bulk actions, and the details of one pin.
 
 use axum::extract::Query;
 use maud::{Markup, html};
@@ -23,12 +23,12 @@ use crate::protocol::released::pins::{PinCommand, QueueCommand};
 use crate::protocol::status::Backend;
 use crate::types::{Timestamp, grouped, path_in_url};
 
-/// Pins of a page.
+/// Number of pins per page.
 const PAGE_SIZE: u16 = 100;
-/// Events of one pin.
+/// Number of events shown for one pin.
 const HISTORY: usize = 50;
 
-/// States by which pins are found, with their words.
+/// Value and label of each state filter.
 const STATES: &[(&str, &str)] = &[
     ("", "Any state"),
     ("below_min", "Too few copies"),
@@ -46,7 +46,7 @@ const STATES: &[(&str, &str)] = &[
     ("draining", "Leaving a backend"),
 ];
 
-/// For how many days contents have been here, at least.
+/// Value (minimum age in days) and label of each age filter.
 const AGES: &[(&str, &str)] = &[
     ("", "any time"),
     ("1", "more than a day"),
@@ -55,7 +55,7 @@ const AGES: &[(&str, &str)] = &[
     ("365", "more than a year"),
 ];
 
-/// Which pins are shown.
+/// Query parameters that filter the pin list.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PinFilter {
@@ -63,7 +63,7 @@ pub(crate) struct PinFilter {
     backend: String,
     find: String,
     sort: String,
-    /// In days.
+    /// Minimum age in days.
     older: String,
     after: Option<String>,
 }
@@ -102,7 +102,7 @@ impl PinFilter {
     }
 }
 
-/// `GET /pins`.
+/// Serves `GET /pins`.
 pub(crate) async fn pins(view: View, Query(asked): Query<PinFilter>) -> Page {
     let page: PinsPage = view.get(asked.command()).await?;
     let backends: Vec<Backend> = view.get(Command::BackendList).await?;
@@ -163,8 +163,7 @@ fn search(asked: &PinFilter, backends: &[Backend]) -> Markup {
     }
 }
 
-/// What can be done with those that are chosen. A backend's button is also where rows are
-/// dropped.
+/// Renders the bulk actions. Each backend's button is also a drop target for dragged rows.
 fn tools(view: &View, backends: &[Backend]) -> Markup {
     html! {
         div.bulk {
@@ -216,7 +215,7 @@ fn table(pins: &[Pin], can_choose: bool) -> Markup {
     }
 }
 
-/// `GET /pins/CID`.
+/// Serves `GET /pins/CID`.
 pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     let pin = PinCommand::Status { of: vec![What::Cid(id.clone())] };
     let found: PinsOf = view.get(Command::Pin { pin }).await?;
@@ -258,7 +257,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     Ok(view.page("Pins", &body))
 }
 
-/// `POST /pins`.
+/// Handles `POST /pins`: applies an action to the selected pins.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let of: Vec<What> = fields.all("cid").into_iter().map(What::Cid).collect();
     if of.is_empty() {

@@ -1,4 +1,4 @@
-//! How many copies there are to be, and where: of the volume, and policies with a name.
+//! The page that edits the volume's policy, its replication settings and named policies.
 
 use axum::response::IntoResponse;
 use maud::{Markup, html};
@@ -15,7 +15,7 @@ use crate::protocol::policy::Policies;
 use crate::protocol::released::command::Command;
 use crate::protocol::status::Backend;
 
-/// A value and what it means.
+/// Value and label of a select option.
 type Choice = (&'static str, &'static str);
 
 const LEVELS: &[Choice] = &[
@@ -40,7 +40,7 @@ const STRATEGIES: &[Choice] = &[
     ("custom", "by weights"),
 ];
 
-/// The volume's policy, as its form has it.
+/// The volume's policy as form values.
 struct PolicyForm {
     numbers: [String; 3],
     level: String,
@@ -53,7 +53,7 @@ struct PolicyForm {
 }
 
 impl PolicyForm {
-    /// Of what `cairn policy show` says.
+    /// Builds the form from the values that `cairn policy show` returns.
     fn of(values: &Value) -> Self {
         let text = |name: &str| match &values[name] {
             Value::String(text) => text.clone(),
@@ -89,7 +89,7 @@ impl PolicyForm {
         }
     }
 
-    /// As a policy is written.
+    /// Formats the form as policy text.
     fn text(&self) -> String {
         let [min, target, max] = &self.numbers;
         let Self { level, wait_on, on_degraded, distinct, strategy, prefer, exclude, .. } = self;
@@ -102,7 +102,7 @@ impl PolicyForm {
     }
 }
 
-/// `GET /policies`.
+/// Serves `GET /policies`.
 pub(crate) async fn policies(view: View) -> Page {
     let shown: Value = view.get(Command::Settings).await?;
     Ok(page(&view, (&PolicyForm::of(&shown["values"]), &shown), &html! {}).await?)
@@ -232,7 +232,7 @@ fn named(policies: &Policies, is_admin: bool) -> Markup {
     }
 }
 
-/// `POST /policies`.
+/// Handles `POST /policies`: previews or applies changes to policies and settings.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.one("name").to_owned();
     let (what, command) = match fields.one("do") {
@@ -242,7 +242,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
             let command = Command::PolicySet { path: None, text: settings.text(), dry_run: true };
             let job = view.provider.run_job(&view.caller, ("look at a policy", command)).await?;
             let shown: Value = view.get(Command::Settings).await?;
-            // What was chosen stays in the form.
+            // Show the form again with the submitted values.
             let page = page(&view, (&settings, &shown), &outcome::notice(&job)).await?;
             return Ok(page.into_response());
         }

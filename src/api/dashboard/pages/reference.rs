@@ -1,4 +1,4 @@
-//! The API's document, to be read: every route with what it takes and answers.
+//! Renders the `OpenAPI` document as an HTML reference of routes and types.
 
 use axum::Extension;
 use maud::{Markup, html};
@@ -13,7 +13,7 @@ fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
-/// A schema in a word: its name, or its type.
+/// Returns a short description of a schema: its name or its type.
 fn kind(schema: &Value) -> String {
     if let Some(name) = schema["$ref"].as_str() {
         return name.rsplit('/').next().unwrap_or_default().to_owned();
@@ -59,7 +59,7 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
     }
 }
 
-/// `GET /api`.
+/// Serves `GET /api`.
 pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let document = document();
     let paths = document["paths"].as_object();

@@ -1,4 +1,4 @@
-//! How a browser gets its session: by the address that `cairn open` prints, or by a token.
+//! Browser sign-in and sign-out. A session starts from a `cairn open` link or a token.
 
 use axum::Form;
 use axum::extract::State;
@@ -18,13 +18,13 @@ use crate::api::provider::Provider;
 
 type ProviderState = State<std::sync::Arc<Provider>>;
 
-/// Of the address that `cairn open` prints.
+/// Query parameter that carries the single-use code of a `cairn open` link.
 #[derive(Deserialize)]
 pub(crate) struct SignInParams {
     once: Option<String>,
 }
 
-/// What the form has.
+/// Body of the sign-in form.
 #[derive(Deserialize)]
 pub(crate) struct SignInForm {
     token: String,
@@ -59,8 +59,8 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Error
     let session = provider.auth.sign_in(given).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
-    // A redirection would still count as asked for by whoever opened the address, and the
-    // browser would leave the cookie out.
+    // Use `Refresh` instead of a redirect. A redirect would keep the link's cross-site initiator,
+    // and the browser would omit the `SameSite=Strict` cookie.
     let body = html! {
         h1 { "Signed in" }
         p { a href="/" { "Go on to the overview" } }
@@ -71,7 +71,7 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Error
     ))
 }
 
-/// `GET /sign-in[?once=..]`.
+/// Serves `GET /sign-in[?once=..]`: shows the form, or redeems a sign-in code.
 pub(crate) async fn ask(
     State(provider): ProviderState,
     QueryParams(offered): QueryParams<SignInParams>,
@@ -82,7 +82,7 @@ pub(crate) async fn ask(
     Ok(signed_in(&provider, &once)?.unwrap_or_else(refused))
 }
 
-/// `POST /sign-in`.
+/// Handles `POST /sign-in`: starts a session from a token.
 pub(crate) async fn begin(
     State(provider): ProviderState,
     Form(given): Form<SignInForm>,
@@ -92,7 +92,7 @@ pub(crate) async fn begin(
     Ok(signed_in(&provider, given.token.trim())?.unwrap_or_else(refused))
 }
 
-/// `POST /sign-out`.
+/// Handles `POST /sign-out`: ends the session and clears its cookie.
 pub(crate) async fn end(
     State(provider): ProviderState,
     headers: HeaderMap,

@@ -1,4 +1,4 @@
-//! How the volume was, and when a place will be full.
+//! The trends page: charts of the metrics history, and capacity forecasts.
 
 use std::collections::BTreeMap;
 
@@ -19,27 +19,27 @@ use crate::protocol::released::pins::PinCommand;
 use crate::protocol::status::Status;
 use crate::types::{Timestamp, grouped};
 
-/// Times that can be chosen: name, words, seconds.
+/// Key, label and length in seconds of each selectable time range.
 const SPANS: &[(&str, &str, i64)] = &[
     ("day", "24 hours", 86_400),
     ("week", "7 days", 7 * 86_400),
     ("month", "30 days", 30 * 86_400),
     ("year", "a year", 365 * 86_400),
 ];
-/// Of fewer bytes of files, what a store sets aside is most of what it takes.
+/// Minimum total file size for the storage ratio. Below it, preallocated space dominates.
 const MIN_BYTES_FOR_RATIO: f64 = 100_000_000.0;
-/// What is farther away is no forecast.
+/// Forecasts beyond this many seconds are not shown.
 const FORECAST_HORIZON_S: f64 = 3650.0 * 86_400.0;
 
-/// Which time.
+/// Query parameter that selects the time range.
 #[derive(Deserialize)]
 pub(crate) struct TrendParams {
     #[serde(default)]
     span: String,
 }
 
-/// A chart: its title, its metrics with their names (empty: that of the backend), and how a value
-/// is written.
+/// A chart's title, its metrics with their labels (empty to use the backend's ID), and its value
+/// formatter.
 type Chart = (&'static str, &'static [(&'static str, &'static str)], fn(f64) -> String);
 
 const CHARTS: &[Chart] = &[
@@ -70,7 +70,7 @@ fn size(value: f64) -> String {
     bytes(whole(value))
 }
 
-/// Means of small numbers are seldom whole.
+/// Formats a count. Small values keep one decimal because they are often fractional means.
 fn number(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.1}");
@@ -82,7 +82,7 @@ fn money(value: f64) -> String {
     if value > 0.0 && value < 0.01 { "under 0.01".to_owned() } else { format!("{value:.2}") }
 }
 
-/// `GET /trends?span=`.
+/// Serves `GET /trends?span=`.
 pub(crate) async fn trends(view: View, Query(asked): Query<TrendParams>) -> Page {
     let chosen = SPANS.iter().find(|span| span.0 == asked.span).unwrap_or(&SPANS[0]);
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
@@ -126,7 +126,7 @@ pub(crate) async fn trends(view: View, Query(asked): Query<TrendParams>) -> Page
     Ok(view.page("Trends", &body))
 }
 
-/// `POST /trends`.
+/// Handles `POST /trends`: computes the per-directory pin map.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     if fields.one("do") != "map" {
         return Err(fields.unknown());
@@ -135,7 +135,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     view.change(Role::Operator, ("count files by directory", command), "/trends").await
 }
 
-/// A young volume has its first hours on all of the chart.
+/// Returns the time axis. It starts at the first sample, so a short history fills the chart.
 fn frame(history: &History) -> Frame {
     let first =
         history.series.iter().filter_map(|series| series.points.first()).map(|point| point.0);
@@ -143,8 +143,8 @@ fn frame(history: &History) -> Frame {
     Frame { from, to: history.to, step: history.step_s }
 }
 
-/// What all places take for each byte of files, now and over time: copies, less what files
-/// share.
+/// Returns the current and historical ratio of stored bytes to file bytes. Replication raises the
+/// ratio and deduplication lowers it.
 fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     let of = |metric: &'static str| history.series.iter().filter(move |one| one.metric == metric);
     let files = of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
@@ -174,12 +174,13 @@ fn render_chart(history: &History, (title, metrics, shown): &Chart) -> Markup {
     }
 }
 
-/// Seconds until `left` is used up, when it shrinks by `less` a second.
+/// Returns the seconds until `left` reaches zero at a rate of `less` per second, if that is within
+/// the forecast horizon.
 fn until(left: f64, less: f64) -> Option<f64> {
     (less > 0.0).then(|| left / less).filter(|seconds| *seconds < FORECAST_HORIZON_S)
 }
 
-/// When limits are reached, the nearest first.
+/// Renders when each capacity limit will be reached, soonest first.
 fn forecasts(history: &History, status: &Status, span: &str) -> Markup {
     let mut all: Vec<(f64, String)> = Vec::new();
     let mut is_known = false;
