@@ -9,13 +9,13 @@ use crate::backends::peer::wire;
 use crate::backends::peer::wire::Said;
 use crate::backends::{BackendError, ErrorKind};
 
-/// Who is told to come back later comes back after so many seconds.
+/// Default value of the `Retry-After` header, in seconds.
 const RETRY_AFTER_S: u64 = 5;
 
-/// Of a request.
+/// The result of a request handler.
 pub(super) type HttpResult = Result<Response, HttpError>;
 
-/// An answer that says no.
+/// A backend error with its HTTP status.
 #[derive(Debug)]
 pub(super) struct HttpError {
     pub(super) status: StatusCode,

@@ -1,9 +1,9 @@
-//! Over HTTP: a storage node, a store of blocks for other Cairns (`cairn serve`), and a
-//! gateway to a volume (`cairn gateway`).
+//! Two HTTP servers: the storage node (`cairn serve`), a block store for other Cairn volumes, and
+//! the gateway to a volume (`cairn gateway`).
 //!
-//! Reads by the trustless gateway specification (`gateway`); writes, listings and names of a
-//! node by requests of its own (`routes`): `src/docs/node.md`, `src/docs/gateway.md`. What a
-//! node stores it compares with its CID. It replicates nothing: what is stored here stays here.
+//! Reads follow the trustless gateway specification (`gateway`). Writes, listings and names use the
+//! node's own API (`routes`). A node verifies every block against its CID before storing it, and
+//! does no replication of its own. See `src/docs/node.md` and `src/docs/gateway.md`.
 
 pub(crate) mod auth;
 mod error;

@@ -1,4 +1,4 @@
-//! Requests of a node's own: all but reads of blocks.
+//! The storage node's own API. Block reads are served by the gateway routes.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -25,26 +25,26 @@ use crate::backends::{BackendError, ErrorKind, check};
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
-/// Blocks on a page unless it is said how many.
+/// Default number of blocks per page.
 const PAGE_SIZE: usize = 1000;
 
 fn invalid(message: String) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
-/// `GET /health`: whether the store answers, for who watches it. Without a token.
+/// `GET /health`: probes the store for monitoring. Needs no token.
 pub(super) async fn health(State(node): State<SharedNode>) -> HttpResult {
     node.backend.probe().await?;
     Ok(text("ok\n".to_owned()))
 }
 
-/// What is at no path.
+/// Responds with 404 for an unknown path.
 pub(super) async fn not_found() -> HttpError {
     let message = "there is nothing here: see docs/node.md for what can be asked";
     HttpError::new(StatusCode::NOT_FOUND, ErrorKind::Unsupported, message)
 }
 
-/// `GET /v1/node`.
+/// `GET /v1/node`: returns the protocol version, store ID, caller's role and capabilities.
 pub(super) async fn about(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -53,7 +53,7 @@ pub(super) async fn about(
     Json(About { format: FORMAT, store: node.store, role, capabilities })
 }
 
-/// The blocks of a CAR, each compared with its CID.
+/// Parses a CAR and verifies each block against its CID.
 fn blocks_of(car: &[u8]) -> Result<Vec<Block>, HttpError> {
     let bad = |error: CarError| -> HttpError {
         BackendError::new(ErrorKind::Corrupt, format!("the CAR that was sent: {error}")).into()
@@ -66,7 +66,7 @@ fn blocks_of(car: &[u8]) -> Result<Vec<Block>, HttpError> {
     Ok(blocks)
 }
 
-/// `POST /v1/blocks`: a CAR; all of it is durable when this answers.
+/// `POST /v1/blocks`: stores the blocks of a CAR. All are durable when the response is sent.
 pub(super) async fn put_blocks(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -80,7 +80,7 @@ pub(super) async fn put_blocks(
     Ok(Json(Stored { store: node.store, blocks: blocks.len() }).into_response())
 }
 
-/// CIDs, one a line.
+/// Parses one CID per line.
 fn cids_of(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
     let text = std::str::from_utf8(body).map_err(|error| invalid(error.to_string()))?;
     let mut cids = Vec::new();
@@ -94,7 +94,7 @@ fn cids_of(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
     Ok(cids)
 }
 
-/// `POST /v1/has`: a line each.
+/// `POST /v1/has`: reports the presence of each CID, one per line.
 pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResult {
     let cids = cids_of(&node.body(body).await?)?;
     let found = node.backend.presence(&cids).await?;
@@ -102,7 +102,7 @@ pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResul
     Ok(text(lines.collect()))
 }
 
-/// `POST /v1/delete`.
+/// `POST /v1/delete`: deletes the listed blocks.
 pub(super) async fn delete(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -115,14 +115,14 @@ pub(super) async fn delete(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// Of a listing.
+/// Pagination of a block listing.
 #[derive(Deserialize)]
 pub(super) struct ListParams {
     from: Option<String>,
     limit: Option<usize>,
 }
 
-/// `GET /v1/blocks`.
+/// `GET /v1/blocks`: returns a page of CIDs and block lengths.
 pub(super) async fn list(
     State(node): State<SharedNode>,
     Query(wanted): Query<ListParams>,
@@ -133,14 +133,14 @@ pub(super) async fn list(
     Ok(Json(Page { blocks, next: page.next }).into_response())
 }
 
-/// Of names.
+/// Prefix filter of a name listing.
 #[derive(Deserialize)]
 pub(super) struct NamesParams {
     #[serde(default)]
     prefix: String,
 }
 
-/// `GET /v1/names`.
+/// `GET /v1/names`: returns the matching names and their CIDs.
 pub(super) async fn names(
     State(node): State<SharedNode>,
     Query(wanted): Query<NamesParams>,
@@ -150,7 +150,7 @@ pub(super) async fn names(
     Ok(Json(names).into_response())
 }
 
-/// `PUT /v1/names/NAME`: a CID.
+/// `PUT /v1/names/NAME`: points the name at the CID in the body.
 pub(super) async fn put_name(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -165,7 +165,7 @@ pub(super) async fn put_name(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// `DELETE /v1/names/NAME`.
+/// `DELETE /v1/names/NAME`: removes the name.
 pub(super) async fn delete_name(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -177,12 +177,12 @@ pub(super) async fn delete_name(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// `GET /v1/usage`.
+/// `GET /v1/usage`: returns the store's space usage.
 pub(super) async fn usage(State(node): State<SharedNode>) -> HttpResult {
     Ok(Json(node.backend.usage().await?).into_response())
 }
 
-/// `POST /v1/probe`.
+/// `POST /v1/probe`: runs the store's health probe.
 pub(super) async fn probe(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -192,7 +192,7 @@ pub(super) async fn probe(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// `POST /v1/compact`: gives room back, a piece; whether there is more to do.
+/// `POST /v1/compact`: runs one compaction step and returns whether more work remains.
 pub(super) async fn compact(
     State(node): State<SharedNode>,
     Extension(role): Extension<Role>,
@@ -201,7 +201,7 @@ pub(super) async fn compact(
     Ok(Json(node.backend.compact().await?))
 }
 
-/// What a node is asked for, and who answers.
+/// Returns the node's router, including the gateway routes for block reads.
 pub(super) fn router(node: SharedNode) -> Router {
     let source = Arc::new(StoreSource(Arc::clone(&node.backend)));
     Router::new()
@@ -219,7 +219,7 @@ pub(super) fn router(node: SharedNode) -> Router {
         .merge(gateway::routes::router(Gateway { source, tree: None }))
 }
 
-/// Plain text.
+/// Builds a plain text response.
 pub(super) fn text(body: String) -> Response {
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
 }

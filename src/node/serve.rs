@@ -1,4 +1,4 @@
-//! What listens: addresses, certificates, signals.
+//! Runs the HTTP servers: listening, TLS, reloading of secrets and graceful shutdown.
 
 use std::future::IntoFuture as _;
 use std::io;
@@ -27,29 +27,29 @@ use super::state::Node;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 
-/// Who opens a connection asks for something in this time.
+/// Time limit for the first request on a new connection.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// What is under way at the end may take so long.
+/// Time that in-flight requests get to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A gateway looks so often whether it goes on.
+/// Interval between calls to `keep_running`.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two looks at the files of certificates: who renews them need tell nobody.
+/// Interval between checks of the certificate files, so that a renewal needs no signal.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Threads that wait for files and blocks.
+/// Size of the thread pool for blocking file and block reads.
 const MAX_BLOCKING_THREADS: usize = 32;
 
-/// How a node is served.
+/// Listener, TLS and authentication options of a server.
 #[derive(Debug, Clone)]
 pub struct Serve {
-    /// Where it listens; port 0: any.
+    /// Address to listen on. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// A file of certificates and one of their key, in PEM form.
+    /// Paths of the certificate chain and its private key, in PEM format.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// A file of lines `ROLE TOKEN`, of mode 0600. Without one a gateway serves everybody, and
-    /// a store serves its own user and root, or everybody if it is `insecure`.
+    /// File of `ROLE TOKEN` lines, with mode 0600. Without it, a gateway serves everyone, and a
+    /// store serves its own user and root, or everyone if `insecure` is set.
     pub tokens: Option<PathBuf>,
-    /// Bytes and tokens go unencrypted, or everybody may ask, beyond this machine.
+    /// Allows a non-loopback address without TLS or tokens.
     pub insecure: bool,
 }
 
@@ -58,10 +58,11 @@ fn invalid(message: String) -> BackendError {
 }
 
 impl Serve {
-    /// `may`: what strangers could do.
+    /// Checks that a non-loopback listener has tokens and TLS. `may` describes, for the error
+    /// message, what an unauthenticated client could do.
     ///
     /// # Errors
-    /// `Invalid` with what is missing before others can be let in.
+    /// Returns `Invalid`, naming the missing option.
     fn check(&self, may: &str) -> Result<(), BackendError> {
         if self.listen.ip().is_loopback() || self.insecure {
             return Ok(());
@@ -77,7 +78,7 @@ impl Serve {
         )))
     }
 
-    /// Blocks while it reads the file.
+    /// Reads and parses the token file, if one is configured. Blocks on I/O.
     fn read_tokens(&self) -> Result<Option<Tokens>, BackendError> {
         let Some(path) = &self.tokens else { return Ok(None) };
         let text = SecretSource::File(path.clone()).read().map_err(invalid)?;
@@ -86,12 +87,12 @@ impl Serve {
     }
 }
 
-/// Serves a store until SIGINT or SIGTERM; SIGHUP reads tokens and certificates anew.
-/// `ready` is told the address when it listens.
+/// Serves a store until SIGINT or SIGTERM. SIGHUP reloads the tokens and certificates. `ready`
+/// receives the bound address.
 ///
 /// # Errors
-/// `Invalid` for bad settings, `Unsupported` for a store that cannot be served, else of the
-/// network.
+/// Returns `Invalid` for bad options and `Unsupported` for a store that cannot be served. Also
+/// fails on network errors.
 pub fn serve(
     backend: Arc<dyn Backend>,
     options: &Serve,
@@ -105,10 +106,10 @@ pub fn serve(
     runtime()?.block_on(listen(options, app, ready, end))
 }
 
-/// Serves a volume's contents while `keep_running` says so, which is asked every now and then.
+/// Serves a gateway until `keep_running`, which is polled periodically, returns false.
 ///
 /// # Errors
-/// As [`serve`].
+/// Fails like [`serve`].
 pub fn serve_gateway(
     gateway: Gateway,
     options: &Serve,
@@ -132,10 +133,10 @@ pub(crate) fn serve_gateway_with(
     serve_routes(app, options, ready, keep_running)
 }
 
-/// Serves routes that ask by themselves who comes, while `keep_running` says so.
+/// Serves `app`, which must do its own authentication, until `keep_running` returns false.
 ///
 /// # Errors
-/// Of certificates and the network.
+/// Fails if the certificates cannot be loaded, or on network errors.
 pub fn serve_routes(
     app: Router,
     options: &Serve,
@@ -163,7 +164,7 @@ fn fail(what: String) -> impl FnOnce(io::Error) -> BackendError {
 }
 
 fn runtime() -> Result<Runtime, BackendError> {
-    // Set once in a process; who comes second finds the same one.
+    // The provider is process-wide; an error means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .thread_name("cairn-http")
@@ -174,7 +175,7 @@ fn runtime() -> Result<Runtime, BackendError> {
     runtime.map_err(fail("no threads".to_owned()))
 }
 
-/// Listens, and serves until `end` has come to its end.
+/// Binds the listener and serves `app` until the future from `end` completes.
 async fn listen<E: Future<Output = io::Result<()>>>(
     options: &Serve,
     app: Router,
@@ -196,7 +197,8 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     let end = end(tls.clone());
     let app = app.into_make_service();
     let broken = || fail("cannot serve".to_owned());
-    // A head and its body are two writes: the second would wait 40 ms for the other side's word.
+    // `PeerAcceptor` sets `TCP_NODELAY`. Headers and body are separate writes, and the second would
+    // otherwise wait 40 ms for a delayed ACK.
     let serving: BoxFuture<'_, io::Result<()>> = if let Some(config) = tls {
         let server = axum_server::from_tcp(listener).map_err(broken())?;
         let server = server.acceptor(RustlsAcceptor::new(config).acceptor(PeerAcceptor));
@@ -219,7 +221,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     serving.await.map_err(broken())
 }
 
-/// Comes to its end with a signal, or reads secrets anew when it is told to.
+/// Reloads secrets on SIGHUP, and returns on SIGINT or SIGTERM.
 async fn handle_signals(
     auth: Arc<Authenticator>,
     options: Serve,
@@ -235,15 +237,15 @@ async fn handle_signals(
             _ = interrupt.recv() => break,
         }
     }
-    tracing::info!("the node ends");
+    tracing::info!("node is shutting down");
     Ok(())
 }
 
-/// Certificates that are read anew when their files have changed.
+/// Reloads the TLS certificate when its files change.
 struct CertificateWatcher {
     config: RustlsConfig,
     files: (PathBuf, PathBuf),
-    /// When the files changed, as of the last look.
+    /// Modification times of the certificate and key at the last check.
     changed: Option<[SystemTime; 2]>,
     checked_at: Instant,
 }
@@ -253,8 +255,8 @@ impl CertificateWatcher {
         Self { config, files, changed: None, checked_at: Instant::now() }
     }
 
-    /// Half of a renewal does not fit together: then the old ones hold until the other half is
-    /// there.
+    /// Reloads the files if they changed. During a renewal the certificate and key may not match;
+    /// the old pair then stays in use until both are replaced.
     async fn poll(&mut self) {
         if self.changed.is_some() && self.checked_at.elapsed() < CERTIFICATE_CHECK_INTERVAL {
             return;
@@ -274,8 +276,8 @@ impl CertificateWatcher {
 
 async fn reload_certificates(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
     match config.reload_from_pem_file(cert, key).await {
-        Ok(()) => tracing::info!("certificates were read anew"),
-        Err(error) => tracing::error!(%error, "the old certificates hold"),
+        Ok(()) => tracing::info!("reloaded the certificates"),
+        Err(error) => tracing::error!(%error, "cannot reload certificates; keeping the old ones"),
     }
 }
 
@@ -284,10 +286,10 @@ async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&Rust
     match tokio::task::spawn_blocking(move || read.read_tokens()).await {
         Ok(Ok(tokens)) => {
             *auth.tokens.write() = tokens;
-            tracing::info!("tokens were read anew");
+            tracing::info!("reloaded the tokens");
         }
-        Ok(Err(error)) => tracing::error!(%error, "the old tokens hold"),
-        Err(error) => tracing::error!(%error, "the old tokens hold"),
+        Ok(Err(error)) => tracing::error!(%error, "cannot reload tokens; keeping the old ones"),
+        Err(error) => tracing::error!(%error, "cannot reload tokens; keeping the old ones"),
     }
     if let (Some(config), Some(files)) = (tls, &options.tls) {
         reload_certificates(config, files).await;

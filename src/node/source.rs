@@ -1,4 +1,4 @@
-//! Where a gateway has its blocks from.
+//! The block source of a gateway, and its access policy.
 
 use std::any::Any;
 use std::ops::Range;
@@ -10,33 +10,34 @@ use axum::body::Bytes;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::types::{Cid, cid};
 
-/// Blocks by their CIDs. Identity CIDs are not asked for.
+/// Provides blocks by CID. It is never called with an identity CID.
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
-    /// A whole block that is what its CID says.
+    /// Returns a whole block, verified against its CID.
     ///
     /// # Errors
-    /// `NotFound`, `Corrupt`, or what keeps it from being read now.
+    /// Returns `NotFound` for a missing block and `Corrupt` for a damaged one. Also fails if the
+    /// block is temporarily unreadable.
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError>;
 
-    /// Its length.
+    /// Returns the length of a block in bytes.
     ///
     /// # Errors
-    /// As [`Source::whole`].
+    /// Fails like [`Source::whole`].
     async fn len(&self, id: &Cid) -> Result<u64, BackendError> {
         Ok(self.whole(id).await?.len() as u64)
     }
 
-    /// A part of it, which is within its length.
+    /// Returns a byte range of a block. `range` must be within the block.
     ///
     /// # Errors
-    /// As [`Source::whole`].
+    /// Fails like [`Source::whole`].
     async fn part(&self, id: &Cid, range: Range<u64>) -> Result<Bytes, BackendError> {
         let data = self.whole(id).await?;
         Ok(data.slice(range.start as usize..range.end as usize))
     }
 
-    /// Keeps all that is there until it is dropped.
+    /// Returns a guard that keeps existing blocks from being removed until it is dropped.
     fn hold(&self) -> Option<Box<dyn Any + Send>> {
         None
     }
@@ -45,14 +46,14 @@ pub trait Source: Send + Sync + 'static {
 /// Decides which CIDs users other than the server's own may fetch.
 #[async_trait]
 pub(crate) trait CidPolicy: Send + Sync + 'static {
-    /// The source for `root` and everything that it links to.
+    /// Returns the source for `root` and everything that it links to.
     ///
     /// # Errors
-    /// `NotFound` for a CID that is absent or private.
+    /// Returns `NotFound` if the CID is absent or private.
     async fn admit(self: Arc<Self>, root: Cid) -> Result<Arc<dyn Source>, BackendError>;
 }
 
-/// A storage node's blocks.
+/// A [`Source`] backed by a storage node's store.
 pub(super) struct StoreSource(pub Arc<dyn Backend>);
 
 #[async_trait]

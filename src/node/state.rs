@@ -12,13 +12,13 @@ use super::error::HttpError;
 use crate::backends::peer::wire::BODY_MAX;
 use crate::backends::{Backend, BackendError, ErrorKind};
 
-/// Bodies that are taken in at a time: each is in memory.
+/// Maximum number of request bodies received concurrently. Each is buffered in memory.
 const MAX_CONCURRENT_BODIES: usize = 8;
 
-/// A body comes within this time.
+/// Time limit for receiving a request body.
 const BODY_DEADLINE: Duration = Duration::from_mins(2);
 
-/// What a node serves.
+/// The store that a node serves.
 pub(super) struct Node {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) store: Uuid,
@@ -28,10 +28,11 @@ pub(super) struct Node {
 pub(super) type SharedNode = Arc<Node>;
 
 impl Node {
-    /// Over a store.
+    /// Creates a node for `backend`.
     ///
     /// # Errors
-    /// `Unsupported` for one without an id: who asks could not tell it from another.
+    /// Returns `Unsupported` if the store has no ID, because clients could not distinguish it from
+    /// another store.
     pub(super) fn new(backend: Arc<dyn Backend>) -> Result<SharedNode, BackendError> {
         let Some(store) = backend.id() else {
             let message = format!(
@@ -43,7 +44,7 @@ impl Node {
         Ok(Arc::new(Self { backend, store, bodies: Semaphore::new(MAX_CONCURRENT_BODIES) }))
     }
 
-    /// A whole body.
+    /// Reads a whole request body, subject to the concurrency, size and time limits.
     pub(super) async fn body(&self, body: Body) -> Result<Bytes, HttpError> {
         let _permit = self.bodies.acquire().await.map_err(|closed| {
             HttpError::from(BackendError::new(ErrorKind::Unavailable, closed.to_string()))

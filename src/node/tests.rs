@@ -1,3 +1,5 @@
+//! Tests a storage node over HTTP: backend conformance, roles and gateway responses.
+
 use std::net::TcpListener;
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ const READ: &str = "read-0123456789abcdef";
 const WRITE: &str = "write-0123456789abcdef";
 const ADMIN: &str = "admin-0123456789abcdef";
 
-/// A node over a directory, which ends with it.
+/// A running node over a temporary directory. Dropping it stops the server.
 struct Served {
     dir: tempfile::TempDir,
     port: u16,
@@ -31,7 +33,7 @@ struct Served {
 
 impl Drop for Served {
     fn drop(&mut self) {
-        // Connections that are open end, too.
+        // Also closes open connections.
         self.handle.shutdown();
         self.serving.abort();
     }
@@ -136,7 +138,7 @@ async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothin
     assert_eq!(refused.kind, ErrorKind::Corrupt, "{refused}");
     let there = admin.presence(&[block("three").cid, wrong.cid]).await.unwrap();
     assert_eq!(there, [crate::backends::Presence::Absent; 2]);
-    // Another store at the same address.
+    // Serve a different store at the same address.
     let port = served.port;
     let place = served.dir.path().join("store/cairn-backend.json");
     let text = std::fs::read_to_string(&place).unwrap();
@@ -152,7 +154,7 @@ async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothin
     };
     let server = axum_server::from_tcp(listener).unwrap().http1_only();
     let serving = tokio::spawn(async move { server.serve(other.into_make_service()).await });
-    // Connections of the old one end first.
+    // Retry until the connections to the old server have closed.
     let mut said = String::new();
     for _ in 0..100 {
         let error = admin.presence(&[block("one").cid]).await.unwrap_err();
@@ -169,7 +171,7 @@ async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothin
 async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
     let served = Served::start("car");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
-    // A file of two leaves in a directory.
+    // Build a directory that contains a file with two leaves.
     let leaves = [block("hello "), block("world")];
     let links = |names: [&str; 2], cids: [Cid; 2], sizes: [u64; 2]| -> Vec<u8> {
         let mut out = Vec::new();
@@ -211,7 +213,7 @@ async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
     );
     assert_eq!(part.bytes().await.unwrap(), "th");
     assert_eq!(served.ask(&path, READ, Some("bytes=9-")).await.status(), 416);
-    // By a path, and what cannot be.
+    // Lookup by path, then invalid requests.
     let by_path = served.ask(&format!("/ipfs/{}/b?format=raw", folder.cid), READ, None).await;
     assert_eq!(by_path.bytes().await.unwrap(), other.data);
     for (path, status) in [
@@ -235,7 +237,7 @@ async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
         ("/a&dag-scope=entity", vec![&folder, &file, &leaves[0], &leaves[1]]),
         ("/a&dag-scope=block", vec![&folder, &file]),
         ("/b", vec![&folder, &other]),
-        // Bytes of a file; its first leaf has six.
+        // Byte ranges of a file whose first leaf has six bytes.
         ("/a&entity-bytes=0:5", vec![&folder, &file, &leaves[0]]),
         ("/a&entity-bytes=5:6", vec![&folder, &file, &leaves[0], &leaves[1]]),
         ("/a&entity-bytes=6:*", vec![&folder, &file, &leaves[1]]),
@@ -262,7 +264,7 @@ async fn blocks_parts_and_dags_are_read_as_the_gateway_specification_says() {
         }
         assert_eq!(found, cids(&wanted), "{path}");
     }
-    // What is missing below cuts the connection: nobody takes a part for the whole.
+    // A missing block aborts the connection, so a truncated CAR cannot pass as complete.
     admin.delete(&leaves[1].cid).await.unwrap();
     let cut = served.ask(&format!("/ipfs/{}?format=car", folder.cid), READ, None).await;
     assert_eq!(cut.status(), 200);
@@ -303,14 +305,14 @@ async fn a_name_in_a_sharded_directory_takes_the_shards_of_its_hash_alone() {
     };
     let way = sections(&path).await;
     assert_eq!((way[0], *way.last().unwrap()), (root, leaf.cid));
-    // None of the others is needed.
+    // The lookup must not need any other shard.
     let others: Vec<Cid> =
         shards.iter().map(|shard| shard.cid).filter(|id| !way.contains(id)).collect();
     assert!(others.len() > 90, "{}", others.len());
     admin.delete_many(&others).await.unwrap();
     assert_eq!(sections(&path).await, way);
     assert_eq!(served.ask(&format!("/ipfs/{root}/x?format=raw"), READ, None).await.status(), 404);
-    // What a directory has twice comes twice when that is asked for.
+    // A block that is linked twice is repeated only with `car-dups=y`.
     let twice = ["one", "two"].map(|name| DirectoryEntry { name: name.into(), ..entry(0) });
     let mut node = Vec::new();
     let folder = build_directory(&Profile::UNIXFS_V1_2025, twice.to_vec(), &mut |cid, data| {

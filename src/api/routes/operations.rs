@@ -15,88 +15,88 @@ use crate::protocol::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 
-/// What is to be done with the volume. Paths are from its root.
+/// A maintenance operation. Paths are relative to the volume root.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(tag = "operation", rename_all = "snake_case", deny_unknown_fields)]
 pub(super) enum Operation {
-    /// Make missing copies now (operator).
+    /// Create missing copies now (operator).
     Heal {
-        /// Only of contents with a copy there.
+        /// Heal only files with a copy on this backend. Cannot be combined with `path`.
         backend: Option<String>,
-        /// Only below it.
+        /// Heal only files under this path.
         path: Option<String>,
-        /// The job ends when all is healed, or nothing more can be.
+        /// Keep the job running until healing finishes or can make no more progress.
         #[serde(default)]
         wait: bool,
     },
-    /// Read copies back and hash them; bad ones are repaired (operator).
+    /// Verify copies by reading and hashing them, and repair bad ones (operator).
     Scrub {
-        /// Only there.
+        /// Verify only the copies on this backend.
         backend: Option<String>,
-        /// Only below it.
+        /// Verify only files under this path.
         path: Option<String>,
-        /// Presence of all, and some of the bytes.
+        /// Check that every block exists and read only a sample.
         #[serde(default)]
         audit: bool,
-        /// Not those that were found good in the last so many seconds.
+        /// Skip copies verified within this many seconds.
         older_than_s: Option<u64>,
     },
-    /// Give up copies that are more than their policies let stay (operator).
+    /// Release copies in excess of their policy (operator).
     Trim {
-        /// The job ends when all is done, or nothing more can be.
+        /// Keep the job running until trimming finishes or can make no more progress.
         #[serde(default)]
         wait: bool,
     },
-    /// Send nothing more, to any backend or to one (operator).
+    /// Pause uploads to all backends, or to one (operator).
     Pause {
-        /// Only there.
+        /// Pause only this backend.
         backend: Option<String>,
     },
-    /// Go on (operator).
+    /// Resume paused uploads (operator).
     Resume {
-        /// Only there.
+        /// Resume only this backend.
         backend: Option<String>,
     },
-    /// Write a checkpoint of the metadata now (operator).
+    /// Write a metadata checkpoint now (operator).
     Checkpoint {},
-    /// Say what the loss of backends would mean; nothing is changed (operator).
+    /// Report the impact of losing backends without changing anything (operator).
     SimulateLoss {
-        /// Those that are lost at once; `local` is the volume's own store.
+        /// Backends to treat as lost at the same time; `local` is the local store.
         backends: Vec<String>,
     },
-    /// Count files by directory, and by how safe they are and since when that is proven (operator).
+    /// Count the files in each directory by replication state and verification age (operator).
     Map {
-        /// The directory; left out: the root.
+        /// Directory to map (default: the root).
         path: Option<String>,
     },
     /// Move copies from fuller backends to emptier ones (admin).
     Rebalance {
-        /// Only say what would move.
+        /// Report what would move without moving it.
         #[serde(default)]
         dry_run: bool,
-        /// End it.
+        /// Cancel the rebalance.
         #[serde(default)]
         stop: bool,
     },
     /// Move copies from one backend to another (admin).
     Migrate {
-        /// The backend that they leave.
+        /// ID of the source backend.
         from: String,
-        /// The one that they go to.
+        /// ID of the destination backend.
         to: String,
-        /// Only of files below it.
+        /// Move only files under this path.
         path: Option<String>,
-        /// Only say what would move.
+        /// Report what would move without moving it.
         #[serde(default)]
         dry_run: bool,
-        /// End it.
+        /// Cancel the migration.
         #[serde(default)]
         stop: bool,
     },
 }
 
 impl Operation {
-    /// Who may, how it is called, and what it is to the daemon.
+    /// Returns the required role, the job description and the daemon command.
     fn command(self) -> (Role, &'static str, Command) {
         let bytes = |path: Option<String>| path.map(String::into_bytes);
         match self {
@@ -140,7 +140,8 @@ impl Operation {
     }
 }
 
-/// Heal, scrub, trim, pause, resume, checkpoint, simulate a loss, map, rebalance, migrate.
+/// Run an operation: heal, scrub, trim, pause, resume, checkpoint, simulate a loss, map, rebalance
+/// or migrate.
 #[utoipa::path(post, path = "/api/replication/operation", tag = "replication", request_body = Operation, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn operate(
     State(provider): ProviderState,

@@ -21,21 +21,22 @@ use crate::node::gateway::response::{CACHE_IMMUTABLE, CACHE_IMMUTABLE_PRIVATE};
 use crate::node::routes;
 use crate::node::source::CidPolicy;
 
-/// What is asked before anything else.
+/// The access rules of one server, checked before every handler.
 pub(crate) struct Authenticator {
-    /// `None`: everybody who reaches it may do what `anonymous_role` says.
+    /// Accepted tokens. With `None`, clients get `anonymous_role`.
     pub tokens: RwLock<Option<Tokens>>,
     anonymous_role: Role,
-    /// Without tokens, only the server's own user and root are let in.
+    /// Whether only the server's own user and root have access when there are no tokens.
     owner_only: bool,
-    /// Applies to everybody but the server's own user and root.
+    /// Restricts the CIDs available to everyone except the server's own user and root.
     policy: Option<Arc<dyn CidPolicy>>,
-    /// Said in every answer.
+    /// Store ID, sent in a header of every response.
     store: Option<Uuid>,
 }
 
 impl Authenticator {
-    /// Of a storage node. Its blocks have no permissions, so other users need a token.
+    /// Creates the rules for a storage node. Blocks have no permissions, so other users need a
+    /// token unless `insecure` is set.
     pub fn for_store(store: Uuid, tokens: Option<Tokens>, insecure: bool) -> Arc<Self> {
         let (tokens, store) = (RwLock::new(tokens), Some(store));
         Arc::new(Self {
@@ -47,7 +48,7 @@ impl Authenticator {
         })
     }
 
-    /// Of what is only read.
+    /// Creates the rules for a read-only gateway.
     pub fn for_gateway(tokens: Option<Tokens>, policy: Option<Arc<dyn CidPolicy>>) -> Arc<Self> {
         let tokens = RwLock::new(tokens);
         Arc::new(Self {
@@ -65,13 +66,13 @@ impl Authenticator {
         tokens.role_of(bearer_token(headers)?)
     }
 
-    /// Put before all that is answered.
+    /// Wraps `router` in the auth middleware and adds the 404 fallback.
     pub fn protect(self: &Arc<Self>, router: Router) -> Router {
         router.fallback(routes::not_found).layer(from_fn_with_state(Arc::clone(self), guard))
     }
 }
 
-/// Lets in who has a token, and says in each answer whose it is.
+/// Authenticates a request, attaches its role, and adds the store ID to the response.
 async fn guard(
     State(auth): State<Arc<Authenticator>>,
     mut request: Request,

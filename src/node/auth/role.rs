@@ -4,7 +4,7 @@ use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
 use crate::node::error::HttpError;
 
-/// Refuses who may not.
+/// Returns `Denied` unless `role` is at least `wanted`.
 pub(crate) fn require_role(role: Role, wanted: Role) -> Result<(), HttpError> {
     if role >= wanted {
         return Ok(());

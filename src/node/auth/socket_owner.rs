@@ -1,7 +1,7 @@
-//! Finds out whether a TCP connection comes from the user who runs the server, or from root.
+//! Determines whether a TCP connection belongs to the user who runs the server, or to root.
 //!
-//! TCP has no `SO_PEERCRED`. For a connection within this machine, `sock_diag(7)` reports the
-//! owner of the socket at the other end.
+//! TCP has no `SO_PEERCRED`. For a local connection, `sock_diag(7)` reports the owner of the peer's
+//! socket.
 
 use std::future::{Ready, ready};
 use std::io;
@@ -17,28 +17,28 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use tokio::net::TcpStream;
 use tower::Layer as _;
 
-/// Headers that show that the peer is a proxy, which asks for somebody else.
+/// Headers that identify the peer as a proxy acting for another client.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const TCP_LISTEN: u8 = 10;
-/// `nlmsghdr` and `inet_diag_req_v2`.
+/// Combined size of `nlmsghdr` and `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
-/// Offsets in a response: of `nlmsghdr`, and of the `inet_diag_msg` or error that follows it.
+/// Field offsets in a response, which is an `nlmsghdr` followed by an `inet_diag_msg` or an error.
 const TYPE_AT: usize = 4;
 const ERROR_AT: usize = 16;
 const STATE_AT: usize = 17;
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
-/// The other end of a connection.
+/// The identity of a connection's client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer {
     is_owner: bool,
 }
 
-/// Whether the server's own user, or root, makes this request for themselves.
+/// Returns whether the server's own user or root sent this request directly, without a proxy.
 pub(crate) fn is_from_owner(request: &Request) -> bool {
     request.extensions().get::<Peer>().is_some_and(|peer| peer.is_owner)
         && !PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name))
@@ -71,7 +71,7 @@ fn identify(stream: &TcpStream) -> io::Result<Peer> {
     Ok(Peer { is_owner: uid.is_some_and(|uid| uid == own || uid == 0) })
 }
 
-/// The uid of the open socket on this machine that is connected from `source` to `destination`.
+/// Returns the uid that owns the open local socket connected from `source` to `destination`.
 fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<u32>> {
     let (from, to) = (source.ip().to_canonical(), destination.ip().to_canonical());
     if !from.is_loopback() && from != to {

@@ -1,22 +1,22 @@
-//! Who may do what at a node.
+//! Parses the token file of a storage node or gateway, and maps tokens to roles.
 
 use std::collections::HashMap;
 
 use super::credentials::token_digest;
 use crate::backends::peer::wire::Role;
 
-/// A shorter one could be guessed.
+/// Minimum token length. Shorter tokens could be guessed.
 const MIN_TOKEN_CHARS: usize = 16;
 
-/// Tokens by their hash: a look-up says nothing of how much of a token was right.
+/// Roles by token digest. Hashing keeps lookup time from revealing how much of a token matched.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens(HashMap<String, Role>);
 
 impl Tokens {
-    /// Reads lines `ROLE TOKEN`; `#` begins a comment.
+    /// Parses `ROLE TOKEN` lines. `#` starts a comment.
     ///
     /// # Errors
-    /// With the line and what is wrong, without the token.
+    /// Returns the line number and the problem. The message never includes a token.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut tokens = HashMap::new();
         for (number, line) in (1..).zip(text.lines()) {
@@ -44,7 +44,7 @@ impl Tokens {
         Ok(Self(tokens))
     }
 
-    /// What a token allows.
+    /// Returns the role of `token`, or `None` if it is unknown.
     pub fn role_of(&self, token: &str) -> Option<Role> {
         self.0.get(&token_digest(token)).copied()
     }

@@ -1,4 +1,4 @@
-//! A DAG as a CAR: depth first, each block once or as often as it is met.
+//! Streams a DAG as a CAR in depth-first order, with or without duplicate blocks.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -17,13 +17,15 @@ use crate::node::error::HttpError;
 use crate::node::source::Source;
 use crate::types::{Cid, cid};
 
-/// Sections that wait for a slow reader.
+/// Number of sections buffered for a slow client.
 const BUFFERED_CHUNKS: usize = 4;
-/// Blocks of one CAR that are remembered, so that they come once.
+/// Maximum number of CIDs tracked for deduplication in one CAR.
 const SEEN_MAX: usize = 1 << 20;
 
-/// The blocks below the end of a path, in a CAR whose root is that of the path; of a file
-/// those that such a part of its bytes needs. The last word: each as often as it is met.
+/// Streams a CAR rooted at `root` with the blocks of `chain` and the DAG under its last block.
+///
+/// `wanted` holds the DAG scope, an optional byte range that limits a file to the blocks covering
+/// it, and whether to repeat duplicate blocks.
 pub(super) fn car(
     source: &Arc<dyn Source>,
     root: Cid,
@@ -39,8 +41,8 @@ pub(super) fn car(
     tokio::spawn(async move {
         let _all = source.hold();
         if let Err(error) = write(&*source, header, chain, wanted, &send).await {
-            tracing::debug!(%error, %root, "a CAR is cut off");
-            // Nobody may be left to hear it.
+            tracing::debug!(%error, %root, "cannot stream the CAR; aborting the response");
+            // The client may have disconnected.
             drop(send.send(Err(error)).await);
         }
     });
@@ -73,8 +75,8 @@ async fn write(
             send.send(Ok(section(id, data)?)).await.map_err(|_| gone())?;
         }
     }
-    // The deepest last: depth first, in the order of the links; with where each begins in
-    // the file, if only a part of it is wanted.
+    // Stack for a depth-first walk in link order. An entry carries its file offset if only part of
+    // it is requested.
     let mut next = vec![(end, Some(data), bytes.as_ref().map(|_| 0u64))];
     // Nodes that were sent without all of their children.
     let mut partial = HashSet::new();
@@ -85,7 +87,7 @@ async fn write(
         check_pending(next.len())?;
         let is_inline = inline_block(&id).is_some();
         let was_sent = is_inline || (!dups && seen.contains(&id));
-        // At another place in the file it may be wanted for others of what is below it.
+        // A node that recurs at another file offset may need different children.
         let leads_on = id.codec() == cid::DAG_PB && (is_inline || partial.remove(&id));
         if was_sent && !leads_on {
             continue;
@@ -119,7 +121,7 @@ async fn write(
                 next.extend(wanted.into_iter().rev());
                 continue;
             }
-            // Not what is in it.
+            // Entity scope excludes a directory's children.
             Node::Directory { .. } if scope == Scope::Entity => Vec::new(),
             Node::Shard { shards, .. } if scope == Scope::Entity => {
                 shards.into_iter().map(|shard| shard.cid).collect()

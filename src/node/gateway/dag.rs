@@ -20,7 +20,7 @@ pub(super) fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
     })
 }
 
-/// Bounds the links that a walk has seen and not yet followed.
+/// Fails if a traversal has too many pending links, which bounds its memory use.
 pub(super) fn check_pending(links: usize) -> Result<(), BackendError> {
     const MAX_PENDING_LINKS: usize = 1 << 20;
     if links <= MAX_PENDING_LINKS {
@@ -31,7 +31,7 @@ pub(super) fn check_pending(links: usize) -> Result<(), BackendError> {
     Err(BackendError::new(ErrorKind::Unsupported, message))
 }
 
-/// The blocks from the root of a path to its end, the end last.
+/// Returns the blocks along a path, from `root` to the target.
 pub(super) async fn resolve(
     source: &dyn Source,
     root: Cid,
@@ -51,7 +51,8 @@ fn not_found(name: &str) -> BackendError {
     BackendError::new(ErrorKind::NotFound, format!("there is no `{}`", name.escape_debug()))
 }
 
-/// What a directory's entry leads to. Shards on the way come to `chain`.
+/// Looks up `name` in a directory and returns its CID. If it is found, the HAMT shards traversed
+/// are appended to `chain`.
 pub(super) async fn entry(
     source: &dyn Source,
     (mut id, mut data): (Cid, Bytes),
@@ -63,7 +64,7 @@ pub(super) async fn entry(
         let (entries, shard) = match node(&id, &data)? {
             Node::Directory { entries, .. } => (entries, None),
             Node::Shard { entries, shards, buckets, fanout, .. } => {
-                // There are as many levels as the name's hash has bits for.
+                // The depth is bounded by the number of bits in the name's hash.
                 let bucket = bucket_of(name, fanout, level);
                 let at = buckets.iter().position(|one| Some(*one) == bucket);
                 (entries, at.and_then(|at| shards.get(at)).map(|shard| shard.cid))

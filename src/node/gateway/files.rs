@@ -1,4 +1,4 @@
-//! Files as they are now: `GET /files/PATH`.
+//! Serves the live file tree at `GET /files/PATH`.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -27,27 +27,27 @@ use crate::node::auth::role::require_role;
 use crate::node::error::HttpResult;
 use crate::types::path_in_url;
 
-/// Entries of a page of a directory.
+/// Number of directory entries per page.
 const PAGE_SIZE: usize = 1000;
-/// Bytes of a read.
+/// Size of one read, in bytes.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Pieces that wait for a slow reader.
+/// Number of chunks buffered for a slow client.
 const BUFFERED_CHUNKS: usize = 8;
 
-/// What asks for less than the whole file.
+/// Range and conditional headers, with which a response may not need the whole file.
 const PARTIAL: [HeaderName; 4] = [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE];
 
-/// Turns of [`Tree::quick`], which keeps a worker of the runtime from all else: there are
-/// twice as many workers ([`workers`]).
+/// Permits for [`Tree::quick`], which blocks a runtime worker. At most half of the [`workers`] can
+/// be blocked at a time.
 static INLINE_READ_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers() / 2));
 
-/// Threads of a runtime that serves files.
+/// Returns the number of worker threads for a runtime that serves files.
 pub(crate) fn workers() -> usize {
     2 * std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-/// Finds a path, and reads a small file. To wake another thread costs more than both, so they
-/// are done here where that is short.
+/// Resolves a path and, if `reads` is set, reads a small file. Waking another thread costs more
+/// than both steps, so they run inline when they are fast.
 async fn find(
     tree: &Arc<dyn Tree>,
     path: &[u8],
@@ -69,7 +69,7 @@ async fn find(
     .await
 }
 
-/// Carries out what blocks.
+/// Runs `work` on the blocking thread pool.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
@@ -77,7 +77,7 @@ async fn run_blocking<T: Send + 'static>(
     ended.unwrap_or_else(|cut| Err(BackendError::new(ErrorKind::Other, cut.to_string())))
 }
 
-/// `GET` and `HEAD /files/PATH`: a file, a page of a directory, or its DAG by `?format=`.
+/// Serves `GET` and `HEAD /files/PATH`: a file, a directory listing, or with `?format=` its DAG.
 pub(super) async fn get(
     State(gateway): State<SharedGateway>,
     Extension(role): Extension<Role>,
@@ -104,7 +104,7 @@ pub(super) async fn get(
                 .await;
         drop(hold);
         return response.map(|mut response| {
-            // Another tree may stand there next time.
+            // The content at a path is mutable, unlike a CID.
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
             response
         });
@@ -113,7 +113,7 @@ pub(super) async fn get(
         let is_json =
             wants_json(&headers) || query.get("format").is_some_and(|form| form == "json");
         if !path.is_empty() && path.last() != Some(&b'/') && !is_json {
-            // Links in it are from there.
+            // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/files/{}/", path_in_url(&path))));
         }
         let after = match query.get("after").map(|text| text.parse()) {
@@ -128,7 +128,7 @@ pub(super) async fn get(
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
     let (len, modified) = (found.size, found.modified);
-    // It may have changed between the two.
+    // The file may have changed between the lookup and the read.
     let small = small.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = small {
         ranged_response(&headers, (len, &tag), |_| data.into())
@@ -139,13 +139,13 @@ pub(super) async fn get(
     if response.status().is_success() {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         set_file_headers(&mut response, name, &tag, Some(modified));
-        // It is asked each time whether it is still the same.
+        // Clients must revalidate on every use.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
     Ok(response)
 }
 
-/// The next pieces of a file, at most so many, and what ended them too soon.
+/// Reads up to `many` chunks of `range`. Returns them with the error that stopped the read, if any.
 fn read_some(
     file: &dyn Opened,
     range: Range<u64>,
@@ -154,7 +154,7 @@ fn read_some(
     let (mut at, mut pieces) = (range.start, Vec::with_capacity(many));
     while at < range.end && pieces.len() < many {
         match file.read(at, CHUNK_BYTES.min((range.end - at) as usize)) {
-            // It was cut meanwhile: so is the answer.
+            // The file was truncated concurrently, so abort the response.
             Ok(piece) if piece.is_empty() => {
                 let error = BackendError::new(ErrorKind::Other, "the file became shorter");
                 return (pieces, Some(error));
@@ -169,13 +169,14 @@ fn read_some(
     (pieces, None)
 }
 
-/// A part of a file, read while it is sent.
+/// Streams a range of a file, reading only as fast as the client receives.
 fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Bytes, BackendError>> {
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let (mut at, mut many) = (range.start, 1);
         while at < range.end {
-            // Each turn of a thread costs as much as reading a piece; the first comes at once.
+            // A thread handoff costs as much as reading a chunk, so reads are batched. The first
+            // batch is one chunk to keep latency low.
             let Ok(room) = send.reserve_many(many).await else { break };
             let (file, end) = (Arc::clone(&file), range.end);
             let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;

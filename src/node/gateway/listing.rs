@@ -1,4 +1,4 @@
-//! A directory as a page, and as JSON.
+//! Renders directory listings as HTML or JSON.
 
 use axum::Json;
 use axum::http::HeaderValue;
@@ -8,26 +8,26 @@ use serde_json::json;
 
 use crate::types::{ByteSize, path_in_url};
 
-/// Of a directory.
+/// One entry of a listing.
 pub(super) struct Line {
     pub name: Vec<u8>,
     pub is_directory: bool,
     pub size: Option<u64>,
-    /// As people read it.
+    /// Modification time, formatted for display.
     pub modified: Option<String>,
     pub cid: Option<String>,
 }
 
-/// One page of one.
+/// One page of a listing.
 pub(super) struct Page<'p> {
     pub path: &'p str,
     pub cid: Option<String>,
     pub lines: Vec<Line>,
-    /// The query of the next page.
+    /// Query string of the next page.
     pub next: Option<String>,
 }
 
-/// Text that is nothing else in HTML.
+/// Escapes text for HTML and replaces control characters.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -45,7 +45,7 @@ fn escaped(text: &str) -> String {
 }
 
 fn href(line: &Line) -> String {
-    // `./`: a name with a colon is no scheme.
+    // The `./` prefix keeps a name with a colon from being parsed as a URL scheme.
     format!("./{}{}", path_in_url(&line.name), if line.is_directory { "/" } else { "" })
 }
 

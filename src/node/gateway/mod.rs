@@ -1,10 +1,12 @@
-//! Blocks and DAGs by the trustless gateway specification
-//! (specs.ipfs.tech/http-gateways/trustless-gateway, 2025): `GET /ipfs/CID[/PATH]` as
-//! `application/vnd.ipld.raw` or `application/vnd.ipld.car`; and, where a gateway is for
-//! browsers too, files and directories as they are (the path gateway specification).
+//! The IPFS HTTP gateway.
 //!
-//! Whoever asks for blocks compares what comes with its CID. What is cut off by a failure is
-//! a connection that breaks, so that nobody takes a part for the whole.
+//! It serves blocks and DAGs as the trustless gateway specification describes
+//! (specs.ipfs.tech/http-gateways/trustless-gateway, 2025): `GET /ipfs/CID[/PATH]` returns
+//! `application/vnd.ipld.raw` or `application/vnd.ipld.car`. A gateway with a file tree also serves
+//! deserialized files and directories to browsers (the path gateway specification).
+//!
+//! Clients verify blocks against their CIDs. A failure during a response aborts the connection, so
+//! a truncated response cannot be mistaken for a complete one.
 
 mod car;
 mod dag;

@@ -1,4 +1,4 @@
-//! Parts of what is asked for, and what the asker has already (RFC 9110, 13 and 14).
+//! Conditional and range requests (RFC 9110, sections 13 and 14).
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -10,8 +10,8 @@ fn text(headers: &HeaderMap, name: axum::http::HeaderName) -> Option<&str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// One range of bytes; several, and other units, are passed over, as section 14.2 lets
-/// a server do. `Err`: there is nothing of it.
+/// Parses a single byte range. Multiple ranges and other units are ignored, as section 14.2 allows.
+/// Returns `Err` if the range is unsatisfiable.
 pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64>>, ()> {
     let Some(text) = text(headers, RANGE).and_then(|text| text.strip_prefix("bytes=")) else {
         return Ok(None);
@@ -39,13 +39,14 @@ pub(super) fn range_of(headers: &HeaderMap, len: u64) -> Result<Option<Range<u64
     if range.start < range.end { Ok(Some(range)) } else { Err(()) }
 }
 
-/// Whether a part may be answered: `If-Range` (13.1.5) wants the whole of what has
-/// another tag. Dates are taken for another tag: the whole is never wrong.
+/// Returns whether `If-Range` (13.1.5) permits a partial response. A date never matches, which is
+/// safe because a full response is always valid.
 pub(super) fn if_range_matches(headers: &HeaderMap, tag: &str) -> bool {
     text(headers, IF_RANGE).is_none_or(|wanted| wanted.trim() == tag)
 }
 
-/// Whether the asker has what is there: by its tag (13.1.2), else by its time (13.1.3).
+/// Returns whether the client's cached copy is current, by entity tag (13.1.2) or otherwise by
+/// modification time (13.1.3).
 pub(super) fn is_not_modified(
     headers: &HeaderMap,
     tag: &str,
@@ -57,7 +58,7 @@ pub(super) fn is_not_modified(
     }
     let since =
         text(headers, IF_MODIFIED_SINCE).and_then(|text| httpdate::parse_http_date(text).ok());
-    // Dates have whole seconds.
+    // HTTP dates have a resolution of one second.
     let second =
         |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs());
     match (since.map(second), modified.map(second)) {
@@ -119,7 +120,7 @@ mod tests {
                 httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
             assert_eq!(known(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
         }
-        // The tag counts, not the time.
+        // The entity tag takes precedence over the date.
         let mut both = with(IF_NONE_MATCH, "\"b\"");
         let later = httpdate::fmt_http_date(modified + Duration::from_hours(1));
         both.insert(IF_MODIFIED_SINCE, HeaderValue::from_str(&later).unwrap());

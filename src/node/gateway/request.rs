@@ -11,23 +11,23 @@ use crate::backends::peer::wire::{CAR, RAW};
 use crate::backends::{BackendError, ErrorKind};
 use crate::node::error::HttpError;
 
-/// How a DAG is asked for.
+/// The `dag-scope` of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// The root alone.
+    /// Only the block at the end of the path.
     Block,
-    /// A file, or a directory without what is in it.
+    /// A whole file, or a directory without its children.
     Entity,
-    /// All below.
+    /// The entire DAG.
     All,
 }
 
-/// `entity-bytes=`: which bytes of a file are wanted, as blocks.
+/// The `entity-bytes` parameter: the byte range of a file whose blocks are requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntityBytes {
-    /// The first; below zero it is counted from the end.
+    /// First byte. A negative value counts from the end.
     pub(super) from: i64,
-    /// The last; none is the end.
+    /// Last byte (inclusive), or `None` for the end of the file.
     pub(super) to: Option<i64>,
 }
 
@@ -38,8 +38,8 @@ impl EntityBytes {
         Some(Self { from: from.parse().ok()?, to })
     }
 
-    /// Of a file of `len` bytes; empty where it asks for none. `None`: all that it asks for
-    /// is beyond the file.
+    /// Resolves the range for a file of `len` bytes. The result is empty if no bytes are requested,
+    /// and `None` if the range is entirely outside the file.
     pub(super) fn of(self, len: u64) -> Option<Range<u64>> {
         let end = i128::from(len);
         let at = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
@@ -53,12 +53,12 @@ impl EntityBytes {
     }
 }
 
-/// What is wanted.
+/// The representation that the client requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResponseFormat {
     Raw,
     Car,
-    /// As it is.
+    /// The deserialized file or directory.
     Plain,
 }
 
@@ -66,7 +66,7 @@ pub(super) fn invalid(message: impl Into<String>) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
-/// By `?format=`, else by `Accept`.
+/// Selects the response format from `?format=`, or otherwise from `Accept`.
 pub(super) fn form(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
@@ -87,7 +87,7 @@ pub(super) fn form(
     Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
 }
 
-/// How much of a DAG; `entity-bytes=` implies `dag-scope=entity`.
+/// Parses the DAG scope. `entity-bytes=` implies `dag-scope=entity`.
 pub(super) fn scope(
     query: &HashMap<String, String>,
 ) -> Result<(Scope, Option<EntityBytes>), HttpError> {
@@ -105,7 +105,7 @@ pub(super) fn scope(
     Ok((scope, None))
 }
 
-/// Whether a block comes as often as it is met (`dups=y`); blocks come depth first in any case.
+/// Returns whether duplicate blocks are requested (`dups=y`). The order is always depth-first.
 pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = accept.split(',').find(|kind| kind.trim_start().starts_with(CAR));
@@ -114,7 +114,7 @@ pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -
     query.get("car-dups").map_or(said, |said| said == "y")
 }
 
-/// What stands behind the first folder of a path, as bytes.
+/// Returns the percent-decoded request path after the prefix `folder`.
 pub(super) fn path_after(uri: &Uri, folder: &str) -> Vec<u8> {
     let path = uri.path().strip_prefix(folder).unwrap_or_default();
     percent_decode_str(path).collect()

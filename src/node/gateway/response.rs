@@ -16,24 +16,25 @@ use super::request::invalid;
 use crate::backends::ErrorKind;
 use crate::node::error::HttpError;
 
-/// What never changes is kept for a year or so by whoever asked.
+/// `Cache-Control` for immutable content, which may be cached for about a year.
 pub(crate) const CACHE_IMMUTABLE: HeaderValue =
     HeaderValue::from_static("public, max-age=29030400, immutable");
 
-/// The same for responses that shared caches must not keep.
+/// Like [`CACHE_IMMUTABLE`], for responses that shared caches must not store.
 pub(crate) const CACHE_IMMUTABLE_PRIVATE: HeaderValue =
     HeaderValue::from_static("private, max-age=29030400, immutable");
 
-/// A page that others wrote runs nothing here, and sees nothing of what else is served.
+/// Content Security Policy that stops user-supplied pages from running scripts or reading other
+/// content on this origin.
 const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 
-/// Another address of the same.
+/// Returns a permanent redirect to `path`.
 pub(super) fn redirect(path: &str) -> Response {
     let to = HeaderValue::from_str(path).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::MOVED_PERMANENTLY, [(LOCATION, to)]).into_response()
 }
 
-/// What every answer of blocks has in its head.
+/// Sets the headers of a raw block or CAR response.
 pub(super) fn set_block_headers(
     response: &mut Response,
     file: &str,
@@ -51,7 +52,8 @@ pub(super) fn set_block_headers(
     Ok(())
 }
 
-/// The part that is asked for; `Err`: there is nothing of it.
+/// Returns the requested byte range, if any. `Err` holds the 416 response for an unsatisfiable
+/// range.
 pub(super) fn requested_range(
     headers: &HeaderMap,
     len: u64,
@@ -71,7 +73,8 @@ pub(super) fn requested_range(
     })
 }
 
-/// An answer of so many bytes, or of the part that is asked for.
+/// Builds the response for `len` bytes of content, honouring `Range`. `body` produces the selected
+/// bytes.
 pub(super) fn ranged_response(
     headers: &HeaderMap,
     (len, tag): (u64, &str),
@@ -96,7 +99,7 @@ pub(super) fn ranged_response(
     response
 }
 
-/// What a file is for a browser, by the end of its name.
+/// Guesses the media type from the file name's extension.
 fn content_type(name: &[u8]) -> HeaderValue {
     let name = String::from_utf8_lossy(name);
     let kind = mime_guess::from_path(&*name).first_or_octet_stream();
@@ -105,7 +108,7 @@ fn content_type(name: &[u8]) -> HeaderValue {
     HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static("application/octet-stream"))
 }
 
-/// What an answer of a file has in its head.
+/// Sets the content type, security and validator headers of a file response.
 pub(super) fn set_file_headers(
     response: &mut Response,
     name: &[u8],

@@ -20,7 +20,7 @@ use crate::node::error::HttpResult;
 use crate::node::source::CidPolicy;
 use crate::types::{Cid, path_in_url};
 
-/// What a gateway answers.
+/// Returns the gateway's router. `/files` is served only if the gateway has a file tree.
 pub(crate) fn router(gateway: Gateway) -> Router {
     let router = Router::new().route("/ipfs/{*path}", get(by_cid));
     let router = if gateway.tree.is_some() {
@@ -35,7 +35,7 @@ pub(crate) fn router(gateway: Gateway) -> Router {
     router.with_state(Arc::new(gateway))
 }
 
-/// `GET` and `HEAD /ipfs/CID[/PATH]`.
+/// Serves `GET` and `HEAD /ipfs/CID[/PATH]`.
 async fn by_cid(
     State(gateway): State<SharedGateway>,
     Extension(role): Extension<Role>,
@@ -72,7 +72,8 @@ async fn by_cid(
     Ok(response)
 }
 
-/// Files of a volume by their paths, for who has asked already who comes.
+/// Returns a router that serves a volume's files without authentication. The caller must have
+/// authenticated the request.
 pub fn files(gateway: Gateway) -> Router {
     self::router(gateway).layer(Extension(Role::Read))
 }

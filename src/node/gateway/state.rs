@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::tree::Tree;
 use crate::node::source::Source;
 
-/// What is served, and how.
+/// The data sources of a gateway.
 pub struct Gateway {
-    /// Blocks.
+    /// Source of blocks for `/ipfs`.
     pub source: Arc<dyn Source>,
-    /// Files as they are now; with them, files and directories by CID are for browsers, too.
+    /// Live file tree for `/files`. If set, `/ipfs` also serves deserialized files and directories.
     pub tree: Option<Arc<dyn Tree>>,
 }
 

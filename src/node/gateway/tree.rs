@@ -8,21 +8,21 @@ use axum::body::Bytes;
 use crate::backends::BackendError;
 use crate::types::Cid;
 
-/// What a path leads to.
+/// The file or directory that a path resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Its number.
+    /// Inode number.
     pub inode: u64,
-    /// Else a file.
+    /// True for a directory, false for a file.
     pub is_directory: bool,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// When its content changed.
+    /// Time of the last content modification.
     pub modified: SystemTime,
 }
 
 impl Found {
-    /// Changes with the content (`ETag`).
+    /// Returns the `ETag`, derived from the inode number, modification time and size.
     #[must_use]
     pub fn tag(&self) -> String {
         let since = self.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -30,53 +30,57 @@ impl Found {
     }
 }
 
-/// An entry of a directory.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
+    /// Entry name, which need not be UTF-8.
     pub name: Vec<u8>,
-    /// What it is; `None` for what cannot be followed.
+    /// The entry's target, or `None` if it cannot be resolved.
     pub found: Option<Found>,
-    /// Where the next page begins.
+    /// Cookie that resumes the listing after this entry.
     pub cookie: u64,
 }
 
-/// A tree of files as they are now. Everything blocks.
+/// A live file tree. All methods block.
 pub trait Tree: Send + Sync + 'static {
-    /// Follows a path, and links in it that stay within the tree.
+    /// Resolves a path, following symlinks that stay within the tree.
     ///
     /// # Errors
-    /// `NotFound`, `Denied`.
+    /// Returns `NotFound` if the path does not exist, and `Denied` if it is not accessible.
     fn find(&self, path: &[u8]) -> Result<Found, BackendError>;
 
-    /// Entries of a directory after a cookie (0: from the start). An empty page is the end.
+    /// Lists up to `limit` directory entries after `cookie` (0 for the start). An empty page marks
+    /// the end.
     ///
     /// # Errors
-    /// As [`Tree::find`].
+    /// Fails like [`Tree::find`].
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError>;
 
-    /// Opens a file that was found.
+    /// Opens a file returned by [`Tree::find`].
     ///
     /// # Errors
-    /// As [`Tree::find`].
+    /// Fails like [`Tree::find`].
     fn open(&self, found: &Found) -> Result<Arc<dyn Opened>, BackendError>;
 
-    /// The CID of what was found, as it is now.
+    /// Returns the current CID of a file or directory.
     ///
     /// # Errors
-    /// As [`Tree::find`].
+    /// Fails like [`Tree::find`].
     fn cid(&self, found: &Found) -> Result<Cid, BackendError>;
 
-    /// A path with its bytes, if it is a file of at most so many, by nothing slower than the
-    /// disk of this machine. `None` when that needs more, or is refused: the others say why.
+    /// Fast path that resolves `path` and reads a file of at most `most` bytes, using nothing
+    /// slower than the local disk.
+    ///
+    /// Returns `None` if that is not possible or the request fails. The other methods then report
+    /// the error.
     fn quick(&self, path: &[u8], most: usize) -> Option<(Found, Option<Bytes>)>;
 }
 
-/// A file that is open until it is dropped.
+/// An open file, which is closed on drop.
 pub trait Opened: Send + Sync + 'static {
-    /// At most so many bytes; fewer at the end.
+    /// Reads up to `most` bytes at `offset`. Returns fewer at the end of the file.
     ///
     /// # Errors
-    /// What keeps it from being read.
+    /// Fails if the file's content cannot be read.
     fn read(&self, offset: u64, most: usize) -> Result<Bytes, BackendError>;
 }

@@ -18,7 +18,7 @@ use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::Cid;
 
-/// Blocks of what a path leads to.
+/// Responds with the raw block or the CAR of the path `names` under `root`.
 pub(super) async fn dag(
     source: &Arc<dyn Source>,
     root: Cid,
@@ -40,7 +40,7 @@ pub(super) async fn dag(
         set_block_headers(&mut response, &format!("{id}.bin"), (RAW, &tag))?;
         return Ok(response);
     }
-    // Other blocks in another order are the same DAG.
+    // The entity tag is weak because different CARs can encode the same DAG.
     let of_part = part.map_or_else(String::new, |part| {
         format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
     });
@@ -72,7 +72,7 @@ pub(super) async fn dag(
     Ok(response)
 }
 
-/// Which bytes of a file are wanted; `None` for what is none, and comes whole.
+/// Resolves `entity-bytes` against a file. Returns `None` for other nodes, which are sent whole.
 fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u64>>, HttpError> {
     let len = match parse_node(id, data) {
         Ok(Node::Raw(data)) => data.len() as u64,
@@ -83,7 +83,7 @@ fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u6
     part.of(len).map(Some).ok_or_else(beyond)
 }
 
-/// A block, or a part of one.
+/// Responds with a block, or with the requested range of it.
 async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> HttpResult {
     let wants_part =
         headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, tag);

@@ -1,4 +1,4 @@
-//! Files and directories of a DAG as they are (the path gateway specification).
+//! Serves deserialized files and directories from a DAG (the path gateway specification).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,16 +20,16 @@ use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::{Cid, path_in_url};
 
-/// Pieces that wait for a slow reader.
+/// Number of chunks buffered for a slow client.
 const BUFFERED_CHUNKS: usize = 2;
-/// Entries of a directory that are shown.
+/// Maximum number of entries in a directory listing.
 const MAX_LISTED_ENTRIES: usize = 10_000;
-/// Shards of one that are looked through for them.
+/// Maximum number of HAMT shards read for one listing.
 const SHARDS_MAX: usize = 100_000;
-/// What a directory shows instead of itself.
+/// File that is served in place of its directory's listing.
 const INDEX: &str = "index.html";
 
-/// What a path leads to: the blocks to it, it last.
+/// Responds with the file or directory at the end of `chain`, the blocks along the resolved path.
 pub(super) async fn respond(
     source: &Arc<dyn Source>,
     mut chain: Vec<(Cid, Bytes)>,
@@ -41,7 +41,7 @@ pub(super) async fn respond(
     let mut top = node(&id, &data)?;
     if matches!(top, Node::Directory { .. } | Node::Shard { .. }) {
         if !path.ends_with('/') {
-            // Links in it are from there.
+            // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
         let (entries, more) = entries_of(&**source, top).await?;
@@ -70,8 +70,8 @@ pub(super) async fn respond(
         tokio::spawn(async move {
             let _all = source.hold();
             if let Err(error) = read(&*source, top, range, &send).await {
-                tracing::debug!(%error, %id, "a file is cut off");
-                // Nobody may be left to hear it.
+                tracing::debug!(%error, %id, "cannot stream the file; aborting the response");
+                // The client may have disconnected.
                 drop(send.send(Err(error)).await);
             }
         });
@@ -88,7 +88,7 @@ fn nothing() -> BackendError {
     BackendError::new(ErrorKind::Unsupported, "that is neither a file nor a directory")
 }
 
-/// What comes as it comes.
+/// Converts a channel of chunks to a streaming body.
 pub(super) fn body_of(receive: mpsc::Receiver<Result<Bytes, BackendError>>) -> Body {
     Body::from_stream(futures_util::stream::unfold(receive, |mut receive| async move {
         let piece = receive.recv().await?;
@@ -96,7 +96,7 @@ pub(super) fn body_of(receive: mpsc::Receiver<Result<Bytes, BackendError>>) -> B
     }))
 }
 
-/// Sends a part of a file, block by block.
+/// Streams a range of a file, block by block.
 async fn read(
     source: &dyn Source,
     top: Node,
@@ -105,7 +105,7 @@ async fn read(
 ) -> Result<(), BackendError> {
     let gone = || BackendError::new(ErrorKind::Unavailable, "the reader went away");
     let mut left = range.end - range.start;
-    // Where the next one begins in the file; the next one is the last.
+    // `at` is the file offset of the next node, which is on top of the `next` stack.
     let (mut at, mut next) = (0, Vec::new());
     let mut first = Some(top);
     while left > 0 {
@@ -113,7 +113,8 @@ async fn read(
             top
         } else {
             let Some((id, size)) = next.pop() else { break };
-            // Empty parts are never entered: a few blocks can stand for any number of them.
+            // Never descend into empty parts: a few blocks can expand to an unbounded number of
+            // them.
             if size == 0 || at + size <= range.start {
                 at += size;
                 continue;
@@ -155,7 +156,7 @@ async fn read(
     Err(BackendError::new(ErrorKind::Corrupt, message))
 }
 
-/// What is in a directory, and whether there is more.
+/// Returns a directory's entries and whether the listing was truncated.
 async fn entries_of(
     source: &dyn Source,
     top: Node,
@@ -199,7 +200,7 @@ fn listing(
     let lines = entries.into_iter().map(|entry| Line {
         name: unescape_name(&entry.name),
         is_directory: false,
-        // All blocks below, as the entry has it.
+        // Cumulative size of the entry's DAG, as recorded in the link.
         size: Some(entry.link.tsize),
         modified: None,
         cid: Some(entry.link.cid.to_string()),
@@ -214,7 +215,7 @@ fn listing(
     if wants_json(headers) { listing::json(&page) } else { listing::html(&page) }
 }
 
-/// Programs say so; browsers do not.
+/// Returns whether the client accepts JSON. Browsers do not list it when navigating.
 pub(super) fn wants_json(headers: &HeaderMap) -> bool {
     let accept = headers.get(axum::http::header::ACCEPT).and_then(|value| value.to_str().ok());
     accept.is_some_and(|accept| accept.contains("application/json"))

@@ -1,4 +1,4 @@
-// Rows that are chosen: all at once, a range with Shift, and dragged onto a backend.
+// Row selection: select all, Shift-click for a range, and drag rows onto a backend.
 const form = document.getElementById('bulk');
 if (form) {
   const boxes = [...form.querySelectorAll('input[name=cid]')];

@@ -1,5 +1,5 @@
-// Keeps a page as new as its data: parts with data-live are taken anew from the server, when
-// something happens and every so often, while somebody sees them.
+// Keeps a visible page up to date. Elements with data-live are fetched again from the server
+// after events and at a regular interval.
 const age = document.getElementById('age');
 const control = document.getElementById('refresh');
 const parts = () => [...document.querySelectorAll('[data-live]')];
@@ -22,7 +22,7 @@ async function refresh() {
     const page = new DOMParser().parseFromString(await answer.text(), 'text/html');
     for (const part of parts()) {
       const next = page.getElementById(part.id);
-      // What somebody is about to use stays.
+      // Do not replace an element that the user is interacting with.
       const used = part.contains(document.activeElement) || part.querySelector('input:checked, details[open]');
       if (next && !used && next.innerHTML !== part.innerHTML) {
         part.className = next.className;
@@ -45,13 +45,13 @@ if (control && parts().length > 0) {
   control.hidden = false;
   setInterval(() => {
     tell();
-    // A change that runs is followed closely.
+    // Refresh more often while a job is running.
     const every = document.querySelector('#outcome[data-live]') ? 1 : Number(choice.value);
     if (every > 0 && Date.now() - taken >= every * 1000) refresh();
   }, 1000);
   document.addEventListener('refresh', refresh);
 
-  // Browsers open few connections to a host: one that nobody sees has none.
+  // Browsers limit connections per host, so a hidden page holds none.
   let events;
   let soon;
   const follow = () => {
@@ -69,10 +69,10 @@ if (control && parts().length > 0) {
   follow();
 }
 
-// Where there is little room, the page that is shown may be out of sight among the others.
+// On a narrow screen, the current page's navigation link may be scrolled out of view.
 document.querySelector('header [aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
 
-// What came of a change is said once, not again with each reload.
+// Show a job's result once, not on every reload.
 const address = new URL(location.href);
 if (address.searchParams.has('job') && !document.querySelector('#outcome[data-live]')) {
   address.searchParams.delete('job');

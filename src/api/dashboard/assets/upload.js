@@ -1,10 +1,10 @@
-// Sends files that are chosen or dropped, one after the other, each with how far it is. Large ones go
-// in pieces (tus 1.0, src/docs/api.md), and on where a connection broke.
+// Uploads selected or dropped files one at a time, with progress. Large files are sent in
+// chunks (tus 1.0, src/docs/api.md) and resume after a disconnect.
 const PIECE = 16 * 1024 * 1024;
 const PAUSES_S = [1, 3, 10, 30, 60];
 const form = document.getElementById('upload');
 
-// One request; `sent` is told of the bytes that went. Fails only where there is no answer.
+// Sends one request and reports uploaded bytes to `sent`. Fails only if there is no response.
 const ask = (method, url, headers, body, sent) => new Promise((done, fail) => {
   const request = new XMLHttpRequest();
   request.open(method, url);
@@ -33,7 +33,7 @@ const whole = async (url, file, sent) => {
 
 const inPieces = async (url, file, sent) => {
   const spoken = { 'Tus-Resumable': '1.0.0' };
-  // The bytes of a path, which may be no UTF-8, as the protocol has them.
+  // Encode the path's bytes, which need not be UTF-8, as tus requires.
   const path = url.slice('/api/files/'.length)
     .replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
   const asked = { ...spoken, 'Upload-Length': file.size, 'Upload-Metadata': `path ${btoa(path)}` };
@@ -50,7 +50,7 @@ const inPieces = async (url, file, sent) => {
       const request = await ask('PATCH', at, headers, piece, (loaded, all) => {
         sent(offset + loaded, all && offset + piece.size === file.size);
       });
-      // Another request may still hold what a broken connection has sent.
+      // The request of a broken connection may still hold the upload's lock.
       if (request.status !== 204 && request.status !== 409) throw refusal(request);
       if (request.status === 204) {
         offset = Number(request.getResponseHeader('Upload-Offset'));
