@@ -1,47 +1,47 @@
-//! Keys, in bytes. The first byte is the table; numbers are big-endian, so that
-//! ranges stay together. `src/docs/format.md` has the same table for readers.
+//! Key layout of the metadata engine. The first byte selects the table. Numbers are big-endian,
+//! so that ranges are contiguous. `src/docs/format.md` contains the same table.
 //!
 //! | key | row |
 //! |---|---|
 //! | `I` ino:8 | inode |
 //! | `D` parent:8 name | dentry |
 //! | `E` parent:8 cookie:8 | name, inode and kind, in the directory's order |
-//! | `R` ino:8 parent:8 | names in that parent, of an inode with several links |
-//! | `X` ino:8 name | extended attribute (the bytes themselves) |
-//! | `O` ino:8 | orphan: no name is left, or none yet |
-//! | `U` ino:8 | what is used of a directory's quota |
+//! | `R` ino:8 parent:8 | number of links in that parent, for an inode with several links |
+//! | `X` ino:8 name | extended attribute (the raw value) |
+//! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
+//! | `U` ino:8 | quota usage of a directory |
 //! | `T` ino:8 | staged bytes that are durable and not sealed |
 //! | `T` ino:8 leaf:8 | their valid 4 KiB pages in one leaf (32 bytes, a bitmap), or a run of whole leaves |
-//! | `C` cid | content |
-//! | `Q` cid | queue |
-//! | `K` waits:1 state:1 copies:1 since:8 cid | pin that is not at its target, or waits in the queue |
-//! | `L` state:1 id 0 cid | copy of a pin that is known to be bad |
-//! | `A` id 0 cid | pin with a copy at a backend, good or bad, that was not given up |
-//! | `S` 0 size:8 cid, `S` 1 created:8 cid | pin by its size, the largest first, and by its age |
-//! | `H` id | what is known of a backend |
-//! | `N` number:4 | the rules that a policy's number stands for |
-//! | `W` ino:8 | contents there are to be brought in line with their policies |
-//! | `J` number:4 | a wish that copies move |
-//! | `V` number:8 | event, until a file has it |
-//! | `M` epoch:8 key | mark: the row of `key` changed in that epoch |
-//! | `B` cid, `P` segment:8 | the store's block index (a keyspace of its own) |
-//! | `Flog` | position in the embedded engine's log up to which tables have it |
+//! | `C` cid | content record |
+//! | `Q` cid | replication queue entry |
+//! | `K` waits:1 state:1 copies:1 since:8 cid | pin that is not at its target, or is queued |
+//! | `L` state:1 id 0 cid | corrupt or lost replica of a pin |
+//! | `A` id 0 cid | pin with an unreleased replica, good or bad, on a backend |
+//! | `S` 0 size:8 cid, `S` 1 created:8 cid | pins by size (largest first) and by age |
+//! | `H` id | backend state |
+//! | `N` number:4 | expression of a policy number |
+//! | `W` ino:8 | pending policy walk |
+//! | `J` number:4 | migration job |
+//! | `V` number:8 | event not yet sealed into a file |
+//! | `M` epoch:8 key | dirty mark: the row of `key` changed in that epoch |
+//! | `B` cid, `P` segment:8 | the store's block index (a separate keyspace) |
+//! | `Flog` | write-ahead log position up to which the embedded engine's tables are flushed |
 //! | `Fformat` | format of keys and records |
 //! | `Fnext` | first inode number that was never reserved |
 //! | `Fstats` | counters |
-//! | `Fmarks` | first epoch whose marks are not all taken |
-//! | `Fevents` | first event that is not taken |
-//! | `Fsealed` | first event that is in no file of events |
-//! | `Falarms` | alarms that hold |
-//! | `Fspent` | what was read and asked of backends in the running month |
-//! | `Fpaused` | the user holds the whole queue |
-//! | `Fcache` | contents have no copy in the local store, which is a cache |
-//! | `Fcheckpoint` | newest checkpoint that was begun |
-//! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage` | JSON notes (`namespace::notes`) |
-//! | `Fpolicies` | mark of the policies in the settings that all contents have |
+//! | `Fmarks` | first epoch whose marks are not all checkpointed |
+//! | `Fevents` | first event that is not checkpointed |
+//! | `Fsealed` | first event that is not sealed into a file |
+//! | `Falarms` | active alarms |
+//! | `Fspent` | backend reads and requests in the current month |
+//! | `Fpaused` | the replication queue is paused |
+//! | `Fcache` | the local store is a cache and holds no replicas |
+//! | `Fcheckpoint` | newest checkpoint that was started |
+//! | `Flineage`, `Fchanged`, `Fsession`, `Fbackend:` id, `Fcoverage` | JSON notes (`catalog::notes`) |
+//! | `Fpolicies` | fingerprint of the configured policies last applied to all pins |
 //!
-//! Marks and events have numbers that only rise, and their tables are read from
-//! the first number that is not taken: a scan never walks over what was removed
+//! Mark epochs and event numbers only increase, and scans of their tables start at
+//! the first unconsumed number. A scan therefore never iterates over deleted rows
 //! (an LSM tree keeps tombstones until it compacts).
 
 use crate::types::{Cid, Ino};
@@ -66,9 +66,9 @@ pub(crate) const WALK: u8 = b'W';
 pub(crate) const MOVE: u8 = b'J';
 pub(crate) const EVENT: u8 = b'V';
 pub(crate) const MARK: u8 = b'M';
-/// The block index's blocks.
+/// Block rows of the block index.
 pub(crate) const BLOCK: u8 = b'B';
-/// The block index's pack marks.
+/// Pack marks of the block index.
 pub(crate) const PACK: u8 = b'P';
 
 pub(crate) const FORMAT: &[u8] = b"Fformat";
@@ -84,7 +84,7 @@ pub(crate) const CACHE: &[u8] = b"Fcache";
 pub(crate) const CHECKPOINT: &[u8] = b"Fcheckpoint";
 pub(crate) const POLICIES: &[u8] = b"Fpolicies";
 
-/// A table byte and a number.
+/// Builds a key from a table byte and a number.
 pub(crate) fn number(table: u8, value: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(9);
     key.push(table);
@@ -96,7 +96,7 @@ pub(crate) fn inode(ino: Ino) -> Vec<u8> {
     number(INODE, ino.0)
 }
 
-/// A table byte, an inode, and bytes.
+/// Builds a key from a table byte, an inode number and a suffix.
 pub(crate) fn under(table: u8, ino: Ino, rest: &[u8]) -> Vec<u8> {
     [&[table][..], &ino.0.to_be_bytes(), rest].concat()
 }
@@ -108,7 +108,7 @@ pub(crate) fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {
     key
 }
 
-/// The first key after all that begin with `prefix`.
+/// Returns the smallest key greater than every key that starts with `prefix`.
 pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -120,22 +120,22 @@ pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// The number behind the table byte.
+/// Returns the number that follows the table byte.
 pub(crate) fn number_in(key: &[u8]) -> Option<u64> {
     key.get(1..9)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The number behind the table byte and a first number.
+/// Returns the second number after the table byte.
 pub(crate) fn second_number_in(key: &[u8]) -> Option<u64> {
     key.get(9..17)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// What stands behind the table byte and the number.
+/// Returns the non-empty suffix after the table byte and the first number.
 pub(crate) fn rest_of(key: &[u8]) -> Option<&[u8]> {
     key.get(9..).filter(|rest| !rest.is_empty())
 }
 
-/// Whether checkpoints record the row of `key`.
+/// Returns whether the row at `key` is included in checkpoints.
 pub(crate) fn is_recorded(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(INODE | DENTRY | XATTR | CONTENT)))
 }

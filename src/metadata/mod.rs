@@ -1,18 +1,17 @@
-//! What the volume knows: inodes, names, xattrs, contents with their copies,
-//! the queue, and their history in Parquet.
+//! The volume's metadata: inodes, directory entries, xattrs, content records with their replicas,
+//! the replication queue, and their Parquet checkpoints.
 //!
-//! The engine is an ordered key-value store with snapshots and atomic,
-//! optimistic transactions; `Namespace` writes the POSIX rules once above it.
-//! Commits are not synced one by one: [`Engine::persist`] makes all of them
-//! durable. After a crash the engine holds a prefix of the commits that
-//! contains everything persisted. Every change marks its row in the same
-//! transaction, so that the next Parquet delta contains it.
+//! The engine is an ordered key-value store with snapshots and atomic, optimistic transactions.
+//! `Namespace` implements the POSIX rules on top of any engine. Commits are not synced
+//! individually; [`Engine::persist`] makes all of them durable. After a crash the engine holds a
+//! prefix of the commits that includes everything persisted. Every change marks its row dirty in
+//! the same transaction, so that the next Parquet delta includes it.
 //!
-//! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the
-//! POSIX tree) and `catalog` (contents, pins, backends, policies) hold the operations.
-//! `checkpoint`, `events` and `history` write Parquet files.
+//! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the POSIX
+//! tree) and `catalog` (contents, pins, backends, policies) hold the operations. `checkpoint`,
+//! `events` and `history` write Parquet files.
 //!
-//! Not here: bytes of files, placement of copies, permissions of callers.
+//! File data, replica placement and caller permissions are handled by other layers.
 
 mod catalog;
 pub mod checkpoint;

@@ -1,5 +1,7 @@
-//! The rows. Each is stored as one version byte and its postcard form; the
-//! golden files under `tests/fixtures/golden` pin every version for ever.
+//! The record types stored in the metadata engine.
+//!
+//! Each record is stored as a version byte followed by its postcard encoding. The golden files
+//! under `tests/fixtures/golden` pin every version permanently.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -7,73 +9,74 @@ use serde::{Deserialize, Serialize};
 use super::error::MetadataError;
 use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp};
 
-/// An inode.
+/// The stored attributes of an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeRecord {
-    /// What it is.
+    /// File type.
     pub kind: FileKind,
     /// Permission bits, setuid, setgid, sticky (07777).
     pub mode: u32,
-    /// Owner.
+    /// Owner's user ID.
     pub uid: u32,
-    /// Group.
+    /// Group ID.
     pub gid: u32,
     /// Device number of a device node (Linux encoding as FUSE passes it).
     pub rdev: u32,
-    /// Names that lead here (directories: 2 + subdirectories).
+    /// Hard link count. For a directory, 2 plus the number of subdirectories.
     pub nlink: u32,
-    /// Bytes of content (symlink: of the target; directory: entries' name bytes).
+    /// Size in bytes. For a symlink, the target length; for a directory, the total length of its
+    /// entry names.
     pub size: u64,
-    /// Last access.
+    /// Last access time.
     pub atime: Timestamp,
-    /// Last change of content.
+    /// Last modification time.
     pub mtime: Timestamp,
-    /// Last change of this row that POSIX counts.
+    /// Last status change time, as defined by POSIX.
     pub ctime: Timestamp,
-    /// Creation.
+    /// Creation time.
     pub btime: Timestamp,
-    /// Root of the sealed content; `None` is the empty file (or not a file).
+    /// Root of the sealed content. `None` for an empty file and for other file types.
     pub content: Option<Cid>,
-    /// Profile the content was built with, by name; empty is the volume's own.
-    /// A foreign profile comes from an import and ends at the first change.
+    /// Name of the profile that the content was built with; empty means the volume's profile. A
+    /// different profile results from an import and lasts until the first modification.
     pub profile: String,
-    /// Bytes of a symbolic link.
+    /// Target of a symbolic link.
     pub target: Vec<u8>,
-    /// A directory's parent; of a file one of its parents (the others, when it
-    /// has several links, are found by `Namespace::parents`).
+    /// Parent directory. For a file with several links this is one of its parents;
+    /// `Namespace::parents` returns all of them.
     pub parent: Ino,
-    /// Whether any extended attribute is stored (saves the look-up).
+    /// Whether the inode has any extended attribute. Avoids a lookup.
     pub has_xattrs: bool,
     /// The policy set on this inode, in the text form of `Policy`; empty inherits.
     pub policy: String,
-    /// Directories: entries now.
+    /// Number of entries in a directory.
     pub entries: u64,
-    /// Directories: the cookie that the next entry gets. Never goes back.
+    /// The cookie for a directory's next entry. Never decreases.
     pub next_cookie: u64,
-    /// Rises with each content commit; tells a sealer that it is late.
+    /// Incremented by each content commit, so that a sealer can detect that its result is stale.
     pub version: u64,
-    /// Bytes of the content that are leaves of zeros: they take no space. At
-    /// most too low (rows of version 1 did not have it), never too high.
+    /// Bytes in all-zero leaves, which occupy no space. May be too low (version 1 rows lack the
+    /// field), but never too high.
     pub holes: u64,
-    /// The last content before this one that a backend had, the file's own or, where it took
-    /// another file's name, that one's: what a recovery falls back on when only the lost disk
-    /// had the newest. [`of_nothing`](crate::types::cid::of_nothing) when it was acknowledged as
-    /// an empty file since.
+    /// The most recent earlier content that a backend held: the file's own, or that of the file it
+    /// replaced by rename. Recovery falls back on it if only the lost disk had the newest content.
+    /// Set to [`of_nothing`](crate::types::cid::of_nothing) if the file has since been acknowledged
+    /// as empty.
     pub former: Option<Cid>,
 }
 
-/// A name in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DentryRecord {
-    /// What it names.
+    /// The inode that the entry refers to.
     pub ino: Ino,
-    /// Its kind, so that readdir needs no inode.
+    /// File type, so that readdir does not have to load the inode.
     pub kind: FileKind,
-    /// Position in the directory's order; stable while the entry lives.
+    /// Position in the directory's order. Stable for the lifetime of the entry.
     pub cookie: u64,
 }
 
-/// An entry in its directory's order; what readdir needs, in one row.
+/// A directory entry keyed by cookie, with everything that readdir needs in one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrderRecord {
     pub name: Name,
@@ -81,25 +84,25 @@ pub(crate) struct OrderRecord {
     pub kind: FileKind,
 }
 
-/// How sure we are of one copy.
+/// The state of one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyState {
-    /// The backend said yes.
+    /// The backend reports that it holds the replica, which has not been verified.
     Claimed = 0,
-    /// Its bytes were re-hashed (at the time of the record).
+    /// The data was hashed and matched at the recorded time.
     Verified = 1,
-    /// Its bytes are wrong; a repair is due.
+    /// The data does not match its hash and needs repair.
     Corrupt = 2,
-    /// It was there and is not any more.
+    /// The replica existed and is now missing.
     Lost = 3,
-    /// Given up: it counts for nothing, and its blocks may lie there until that
-    /// place is collected.
+    /// The replica was released and no longer counts. Its blocks may remain until the location is
+    /// garbage-collected.
     Released = 4,
 }
 
 impl CopyState {
-    /// As in JSON and Parquet.
+    /// Returns the name used in JSON and Parquet.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -112,25 +115,25 @@ impl CopyState {
     }
 }
 
-/// How a copy was verified.
+/// The method by which a replica was verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VerifyMethod {
-    /// Not at all.
+    /// Not verified.
     None = 0,
-    /// Hashed by us while it was written there, and made durable.
+    /// Hashed by Cairn while being written, then made durable.
     Written = 1,
-    /// Read back whole and hashed.
+    /// Read back in full and hashed.
     ReadBack = 2,
     /// The backend itself checks the hash of what it stores.
     Service = 3,
-    /// All blocks are there by its word; nodes, and some leaves chosen at random, were
-    /// read back and hashed.
+    /// The backend reports all blocks present. The interior nodes and a random sample of leaves
+    /// were read back and hashed.
     Audit = 4,
 }
 
 impl VerifyMethod {
-    /// As in JSON and Parquet.
+    /// Returns the name used in JSON and Parquet.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -143,36 +146,36 @@ impl VerifyMethod {
     }
 }
 
-/// One content at one backend.
+/// One replica of a file's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyRecord {
-    /// Where.
+    /// The location that holds the replica.
     pub backend: BackendId,
-    /// How sure.
+    /// Last known state.
     pub state: CopyState,
     /// When the state was last established.
     pub at: Timestamp,
-    /// How.
+    /// How the replica was verified.
     pub method: VerifyMethod,
 }
 
-/// Where a pin stands against its policy. Kept in the record so that counters
-/// per state need no scan.
+/// A pin's replica count relative to its policy. Stored in the record, so that per-state counters
+/// need no scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PinState {
-    /// Fewer copies than min.
+    /// Fewer than `min` replicas.
     BelowMin = 0,
-    /// At least min, fewer than target.
+    /// At least `min` replicas, but fewer than `target`.
     BelowTarget = 1,
-    /// At target, not above max.
+    /// Between `target` and `max` replicas.
     AtTarget = 2,
-    /// More than max.
+    /// More than `max` replicas.
     OverMax = 3,
 }
 
 impl PinState {
-    /// As in JSON and Parquet.
+    /// Returns the name used in JSON and Parquet.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -184,140 +187,140 @@ impl PinState {
     }
 }
 
-/// A content: a root CID that files refer to.
+/// The record of a root CID that files refer to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentRecord {
-    /// Bytes a reader gets.
+    /// Logical size in bytes.
     pub size: u64,
     /// Cumulative block bytes (dag-pb Tsize).
     pub tsize: u64,
     /// Blocks in the DAG, duplicates counted.
     pub blocks: u64,
-    /// Inodes that refer to it. At 0 it waits for collection.
+    /// Number of inodes that refer to this root. At 0 it awaits garbage collection.
     pub refs: u64,
-    /// Profile name.
+    /// Name of the profile that the DAG was built with.
     pub profile: String,
-    /// Copies wanted: at least, aim, at most.
+    /// Minimum number of replicas.
     pub min: u8,
-    /// Aim.
+    /// Target number of replicas.
     pub target: u8,
-    /// At most.
+    /// Maximum number of replicas.
     pub max: u8,
-    /// Where it stands.
+    /// Replica count relative to these limits.
     pub pin: PinState,
-    /// Its copies.
+    /// The known replicas, in any state.
     pub copies: Vec<CopyRecord>,
-    /// Bytes that are leaves of zeros, as [`InodeRecord::holes`].
+    /// Bytes in all-zero leaves; see [`InodeRecord::holes`].
     pub holes: u64,
-    /// Numbers of the policies that ask for copies of it, sorted; empty is the
-    /// volume's own. `src/docs/replication.md`, "Policies".
+    /// Sorted numbers of the policies that apply. Empty means the volume's default policy. See
+    /// `src/docs/replication.md`, "Policies".
     pub policies: Vec<u32>,
-    /// When it came, in seconds since 1970 (0: not known).
+    /// Creation time in Unix seconds, or 0 if unknown.
     pub created_s: i64,
-    /// When a reader last asked for it, in seconds since 1970, at most an
-    /// hour behind (0: not known).
+    /// Last read time in Unix seconds, or 0 if unknown. Lags by up to an hour.
     pub accessed_s: i64,
 }
 
-/// What is known of a backend beyond its settings: survives a restart.
+/// Runtime state of a backend that persists across restarts.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
-    /// Out of reach since then.
+    /// The time since which the backend has been unreachable.
     pub away_since: Option<Timestamp>,
-    /// Away for longer than the grace period: copies there do not count.
+    /// The backend has been unreachable for longer than the grace period, so its replicas do not
+    /// count.
     pub given_up: bool,
-    /// Proofs from before do not count any more: it was away for too long, or
-    /// is another disk.
+    /// Verifications before this time are invalid, because the backend was offline for too long or
+    /// its disk was replaced.
     pub trusted_since: Timestamp,
-    /// It leaves: copies there do not count, and others are made.
+    /// The backend is being removed. Its replicas do not count and are recreated elsewhere.
     pub draining: bool,
-    /// The user lets nothing be written there.
+    /// The user has disabled writes to the backend.
     pub read_only: bool,
-    /// The user holds the queue's work there.
+    /// The user has paused replication to the backend.
     pub paused: bool,
-    /// Its failure domain, as it last said; empty: not known.
+    /// The failure domain that the backend last reported, or empty if unknown.
     pub domain: String,
 }
 
-/// Why copies move.
+/// The kind of a migration job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveKind {
-    /// A backend takes the place of another one, which leaves.
+    /// One backend replaces another, which is then removed.
     Replace = 0,
-    /// What one backend holds goes to another.
+    /// Replicas move from one backend to another.
     Migrate = 1,
-    /// From fuller places to emptier ones.
+    /// Replicas move from fuller backends to emptier ones.
     Rebalance = 2,
 }
 
-/// A wish that copies move; the row goes when nothing is left to move.
+/// A migration job. The row is deleted when nothing is left to move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveRecord {
-    /// Why.
+    /// The kind of job.
     pub kind: MoveKind,
-    /// From where (not for `Rebalance`).
+    /// Source backend. Unused for `Rebalance`.
     pub from: Option<BackendId>,
-    /// To where (not for `Rebalance`).
+    /// Destination backend. Unused for `Rebalance`.
     pub to: Option<BackendId>,
-    /// Only contents of files at or below it.
+    /// Restricts the job to files at or below this inode.
     pub below: Option<Ino>,
-    /// When it was wished.
+    /// Time at which the job was requested.
     pub since: Timestamp,
-    /// Contents moved so far.
+    /// Number of pins moved so far.
     pub contents: u64,
-    /// Their bytes.
+    /// Bytes moved so far.
     pub bytes: u64,
 }
 
-/// What a number among a content's policies stands for.
+/// The definition of a policy number used in content records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The rules from the root down, as `src/docs/format.md` has them.
+    /// The rules from the root down, in the syntax of `src/docs/format.md`.
     pub expression: String,
 }
 
-/// A content that waits for copies.
+/// A pin's entry in the replication queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRecord {
-    /// When it was first asked for.
+    /// Time at which the pin was first queued.
     pub since: Timestamp,
-    /// Rounds that ended without the target.
+    /// Number of attempts that did not reach the target.
     pub attempts: u32,
-    /// Not to be tried before this time.
+    /// Earliest time of the next attempt.
     pub not_before: Timestamp,
-    /// Why the last round failed, for people; empty when none has.
+    /// Human-readable error of the last attempt, or empty if none has failed.
     pub last_error: String,
-    /// The user wants no round before `not_before`, whatever comes.
+    /// The user cancelled the work. Nothing triggers an attempt before `not_before`.
     pub cancelled: bool,
-    /// Distinct verified copies that counted when this was last looked at; 255: not
-    /// looked at yet.
+    /// Number of distinct verified replicas that counted at the last evaluation, or 255 if not yet
+    /// evaluated.
     pub verified: u8,
-    /// Places where the last round failed, at most [`QueueRecord::TRIES`].
+    /// Backends on which the last attempt failed, at most [`QueueRecord::TRIES`].
     pub tries: Vec<TryRecord>,
 }
 
-/// A place where the last round for a content failed.
+/// Retry state of one pin on one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TryRecord {
-    /// Which.
+    /// The backend on which the attempt failed.
     pub backend: BackendId,
-    /// Rounds that failed there, one after another.
+    /// Number of consecutive failed attempts.
     pub attempts: u32,
-    /// Not to be tried there before this time.
+    /// Earliest time of the next attempt on this backend.
     pub not_before: Timestamp,
-    /// Why the last one failed, for people.
+    /// Human-readable error of the last attempt.
     pub error: String,
 }
 
-/// A file whose staged bytes are durable but not sealed (`LOCAL_DURABILITY`). Its
-/// bitmaps are rows of their own, so that an fsync writes those that changed.
+/// A file whose staged bytes are durable but not sealed (`LOCAL_DURABILITY`). Its bitmaps are
+/// separate rows, so that an fsync writes only those that changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagedRecord {
-    /// Size of the file with the staged bytes.
+    /// File size including the staged bytes.
     pub size: u64,
-    /// The content below the staged bytes (`None`: nothing below).
+    /// The sealed content that the staged bytes overlay, if any.
     pub base: Option<Cid>,
     /// Size of the base that is still visible (truncation lowers it).
     pub base_size: u64,
@@ -330,8 +333,8 @@ pub struct StagedRecord {
 }
 
 impl CopyRecord {
-    /// Every byte of it was read and hashed when it was last looked at: what may let
-    /// another copy go.
+    /// Returns whether the last verification hashed every byte. Only such a replica can justify
+    /// releasing another.
     #[must_use]
     pub fn is_proven(&self) -> bool {
         self.state == CopyState::Verified && self.method != VerifyMethod::Audit
@@ -339,12 +342,12 @@ impl CopyRecord {
 }
 
 impl QueueRecord {
-    /// Places whose failures a row keeps: the latest ones.
+    /// Maximum number of per-backend failures that a row keeps. The latest ones are kept.
     pub const TRIES: usize = 16;
-    /// Nobody has counted the verified copies yet.
+    /// Value of `verified` before the replicas have been counted.
     pub const NOT_COUNTED: u8 = u8::MAX;
 
-    /// Asked for now, for the first time.
+    /// Returns a row for a pin that was first queued at `since`.
     #[must_use]
     pub fn new(since: Timestamp) -> Self {
         Self {
@@ -358,13 +361,13 @@ impl QueueRecord {
         }
     }
 
-    /// It is due, as if it had never been tried.
+    /// Resets the retry state, so that the pin is due immediately.
     pub fn forget_failures(&mut self) {
         (self.attempts, self.not_before) = (0, Timestamp::default());
         self.tries.clear();
     }
 
-    /// What is known of failures at a place.
+    /// Returns the retry state for backend `id`, if an attempt failed there.
     #[must_use]
     pub fn tried(&self, id: &BackendId) -> Option<&TryRecord> {
         self.tries.iter().find(|one| one.backend == *id)
@@ -372,81 +375,82 @@ impl QueueRecord {
 }
 
 impl ContentRecord {
-    /// Whether a backend's word is all we have for one of the copies.
+    /// Returns whether any replica is claimed but not verified.
     #[must_use]
     pub fn is_unverified(&self) -> bool {
         self.copies.iter().any(|copy| copy.state == CopyState::Claimed)
     }
 
-    /// Whether one of its copies is in this state.
+    /// Returns whether any replica is in `state`.
     #[must_use]
     pub fn has_copy(&self, state: CopyState) -> bool {
         self.copies.iter().any(|copy| copy.state == state)
     }
 
-    /// Bytes that a place needs for it at most: holes are one block everywhere.
+    /// Returns an upper bound on the bytes that a replica occupies. Holes share one block at every
+    /// location.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.tsize.max(self.size).saturating_sub(self.holes)
     }
 
-    /// The copies that count: claimed or verified.
+    /// Returns the replicas that count: those that are claimed or verified.
     pub fn good_copies(&self) -> impl Iterator<Item = &CopyRecord> {
         self.copies
             .iter()
             .filter(|copy| matches!(copy.state, CopyState::Claimed | CopyState::Verified))
     }
 
-    /// Whether the copy at a place was given up and its blocks may still lie there.
+    /// Returns whether the replica at `id` was released. Its blocks may still be stored there.
     #[must_use]
     pub fn is_given_up_at(&self, id: &BackendId) -> bool {
         let given_up = |copy: &CopyRecord| copy.state == CopyState::Released;
         self.copies.iter().any(|copy| copy.backend == *id && given_up(copy))
     }
 
-    /// Whether a backend has it.
+    /// Returns whether a backend holds a good replica.
     #[must_use]
     pub fn is_elsewhere(&self) -> bool {
         self.good_copies().any(|copy| !copy.backend.is_local())
     }
 
-    /// Whether the local store has all of it, as a copy.
+    /// Returns whether the local store holds a complete replica.
     pub fn is_here(&self) -> bool {
         self.good_copies().any(|copy| copy.backend.is_local())
     }
 }
 
-/// What a row can be: how it is stored, and how older forms are read.
+/// A record type with a versioned encoding.
 pub(crate) trait Stored: Serialize + DeserializeOwned {
-    /// The version that is written. A change of a field raises it.
+    /// The version that is written. Must be incremented when a field changes.
     const VERSION: u8 = 1;
-    /// What the rows of each version lack at their end against the next one, in
-    /// postcard's form.
+    /// For each older version, the postcard bytes to append to upgrade a row to the next version.
     const ADDED: &'static [&'static [u8]] = &[];
 }
 
 impl Stored for InodeRecord {
     const VERSION: u8 = 3;
-    /// `holes`: none are known. `former`: none.
+    /// Version 2 adds `holes` (0), and version 3 adds `former` (`None`).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[0]];
 }
 
 impl Stored for ContentRecord {
     const VERSION: u8 = 3;
-    /// `holes`: none are known; then `policies`, `created_s`, `accessed_s`: the
-    /// volume's own, and no time.
+    /// Version 2 adds `holes` (0). Version 3 adds `policies` (the volume's default), `created_s`
+    /// and `accessed_s` (unknown).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[0, 0, 0]];
 }
 
 impl Stored for BackendRecord {
     const VERSION: u8 = 3;
-    /// `paused`: it was not. `domain`: not known.
+    /// Version 2 adds `paused` (false), and version 3 adds `domain` (unknown).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[0]];
 }
 
 impl Stored for QueueRecord {
     const VERSION: u8 = 3;
-    /// `cancelled`: it was not. `verified`: not counted; `tries`: none.
+    /// Version 2 adds `cancelled` (false). Version 3 adds `verified` (not counted) and `tries`
+    /// (empty).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[Self::NOT_COUNTED, 0]];
 }
 
@@ -459,17 +463,17 @@ impl Stored for StagedRecord {}
 impl Stored for u32 {}
 impl Stored for u64 {}
 
-/// The stored form: a version byte, then postcard.
+/// Encodes a record as a version byte followed by postcard.
 pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
-    // Postcard refuses only sequences of unknown length and formatted text, of
-    // which no record has any. Should one come: no value decodes from no bytes.
+    // Postcard fails only on sequences of unknown length and on formatted text, which no record
+    // contains. If it did fail, the empty value would be rejected on decode.
     let mut bytes = Vec::with_capacity(128);
     bytes.push(T::VERSION);
     postcard::to_extend(record, bytes).unwrap_or_default()
 }
 
-/// Reads what [`encode`] wrote, now or in an earlier version; bytes that are
-/// left over are damage, too.
+/// Decodes a value that [`encode`] wrote in this or an earlier version. Trailing bytes count as
+/// corruption.
 pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataError> {
     let Some((&version, rest)) = value.split_first() else {
         return Err(damaged(key, "it is empty"));
@@ -495,7 +499,7 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
     }
 }
 
-/// The row of `key` is not what was written there.
+/// Returns the error for a corrupt row at `key`.
 pub(crate) fn damaged(key: &[u8], reason: impl Into<String>) -> MetadataError {
     MetadataError::Damaged { key: key.escape_ascii().to_string(), reason: reason.into() }
 }

@@ -15,7 +15,7 @@ fn key(id: &BackendId) -> Vec<u8> {
     [&[keys::BACKEND], id.as_str().as_bytes()].concat()
 }
 
-/// Since when each backend is trusted; a row that does not decode counts as none.
+/// Returns the `trusted_since` time of each backend. Rows that do not decode are skipped.
 pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince, MetadataError> {
     let mut since = TrustedSince::new();
     reader.scan(&[keys::BACKEND], &[keys::BACKEND + 1], &mut |key, value| {
@@ -29,8 +29,8 @@ pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince, Metadat
 }
 
 impl Tx<'_> {
-    /// A content's row changes: the counters follow. Rows of backends are read for that,
-    /// so that a change of trust and one of copies do not cross.
+    /// Updates the counters for a changed content record. Reads the backend rows in this
+    /// transaction, so that a concurrent change of trust conflicts with a change of replicas.
     pub(crate) fn count_content(
         &mut self,
         before: Option<&ContentRecord>,
@@ -50,10 +50,10 @@ impl Tx<'_> {
 }
 
 impl Namespace {
-    /// What is known of each backend; of one without a row, nothing.
+    /// Returns the record of every backend that has one.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>, MetadataError> {
         let mut rows = Vec::new();
         let (start, end) = ([keys::BACKEND], [keys::BACKEND + 1]);
@@ -69,18 +69,18 @@ impl Namespace {
         rows.iter().map(row).collect()
     }
 
-    /// Whether the user holds the whole queue.
+    /// Returns whether the user has paused the replication queue.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn is_queue_paused(&self) -> Result<bool, MetadataError> {
         Ok(self.engine.get(keys::PAUSED)?.is_some())
     }
 
-    /// Holds the whole queue, or lets it go on.
+    /// Pauses or resumes the replication queue.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn set_queue_paused(&self, paused: bool) -> Result<(), MetadataError> {
         self.run(|tx| {
             if paused {
@@ -92,19 +92,19 @@ impl Namespace {
         })
     }
 
-    /// Whether the local store was a cache when this was last noted: then no content's
-    /// record has a copy there.
+    /// Returns whether the local store was last recorded as a cache. In that mode no content record
+    /// lists a local replica.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn is_cache_noted(&self) -> Result<bool, MetadataError> {
         Ok(self.engine.get(keys::CACHE)?.is_some())
     }
 
-    /// Notes what the local store is from now on.
+    /// Records whether the local store is a cache.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn note_cache(&self, cache: bool) -> Result<(), MetadataError> {
         self.run(|tx| {
             if cache {
@@ -116,11 +116,12 @@ impl Namespace {
         })
     }
 
-    /// Keeps what is known of a backend; `None` forgets it, after its copies. Where the
-    /// time moves since which it is trusted, its copies were all looked at before.
+    /// Stores a backend's record, or deletes it if `record` is `None`. The backend's replicas must
+    /// be removed before its record. If `trusted_since` changes, it must be later than the last
+    /// check of every replica on the backend.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn set_backend_record(
         &self,
         id: &BackendId,

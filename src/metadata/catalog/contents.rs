@@ -13,35 +13,34 @@ use crate::metadata::records::{
 };
 use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
 
-/// Rows that one transaction of a long change touches at most.
+/// Maximum number of rows per transaction in a bulk update.
 const PAGE: usize = 512;
 
-/// A content that a file now has.
+/// New content to commit for a file.
 #[derive(Debug, Clone)]
 pub struct ContentCommit {
-    /// The file.
+    /// The file's inode number.
     pub ino: Ino,
     /// Its [`InodeRecord::version`] when sealing began.
     pub version: u64,
     /// Root of the new content; `None` for the empty file.
     pub root: Option<Cid>,
-    /// The record to insert when the root is new to the volume (with the local
-    /// copy in `copies`; `refs` is set here).
+    /// The record to insert if the root is new to the volume. `copies` holds the local replica;
+    /// `refs` is set by the commit.
     pub record: ContentRecord,
-    /// The content is another file's. It must still have references then: without
-    /// one it may be collected at any time.
+    /// Whether the content is shared from another file. If so, it must still be referenced at
+    /// commit time, because unreferenced content can be garbage-collected at any time.
     pub shared: bool,
-    /// Whether copies are wanted elsewhere: writes the queue row in the same
+    /// Whether backend replicas are required. If so, the queue row is written in the same
     /// transaction.
     pub enqueue: bool,
     /// New size of the file.
     pub size: u64,
-    /// New modification time (and ctime, when later than the row's).
+    /// New modification time. Also becomes the ctime if it is later than the current one.
     pub mtime: Timestamp,
 }
 
-/// What a change of a content sees: its record, and its queue row to set, keep
-/// or clear.
+/// Callback that edits a content record and sets, keeps or clears its queue row.
 pub type ContentChange<'a> = dyn FnMut(&Cid, &mut ContentRecord, &mut Option<QueueRecord>) + 'a;
 
 impl Tx<'_> {
@@ -68,8 +67,8 @@ impl Tx<'_> {
         }
     }
 
-    /// A file stops referring to a content, about then. At zero the record stays, for
-    /// collection, but is no pin any more. Whether a backend has it.
+    /// Drops one reference to `root` at approximately `at_s`, and returns whether a backend holds a
+    /// replica. At zero references the record stays for garbage collection but is no longer a pin.
     pub(crate) fn release_content(&mut self, root: &Cid, at_s: i64) -> Result<bool, MetadataError> {
         let Some(before) = self.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
             return Ok(false);
@@ -77,7 +76,7 @@ impl Tx<'_> {
         let mut after = before.clone();
         after.refs = after.refs.saturating_sub(1);
         if after.refs == 0 {
-            // For how long it can be brought back counts from here.
+            // The period in which the content can be restored starts here.
             after.accessed_s = after.accessed_s.max(at_s);
         }
         self.put_content(root, Some(&before), &after)?;
@@ -89,8 +88,8 @@ impl Tx<'_> {
         Ok(before.is_elsewhere())
     }
 
-    /// What a recovery may fall back on when a file's newest content is lost: what it has
-    /// now, if a backend has that, else what was noted before.
+    /// Returns the root that recovery can fall back on if the file's newest content is lost: the
+    /// current root if a backend holds it, otherwise the previously recorded fallback.
     pub(crate) fn settled_content(
         &self,
         inode: &InodeRecord,
@@ -101,7 +100,7 @@ impl Tx<'_> {
         Ok(if settled { Some(root) } else { inode.former })
     }
 
-    /// One inode more refers to a content that a file had at a moment.
+    /// Adds a reference to `root`, which a file referenced in the engine snapshot `moment`.
     pub(crate) fn share_content(
         &mut self,
         root: &Cid,
@@ -114,7 +113,8 @@ impl Tx<'_> {
             let after = ContentRecord { refs: record.refs + 1, ..record.clone() };
             return self.put_content(root, before.as_ref(), &after);
         }
-        // Its last file went since: what copies it has is to be looked at anew.
+        // The last reference was dropped after the snapshot. Queue the content so that its replicas
+        // are checked again.
         let record = match &before {
             Some(record) => record.clone(),
             None => match moment.get(&key)? {
@@ -129,9 +129,9 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// A file has this content now (`new`: it had another before). The record
-    /// of a content that the volume knows keeps its copies and takes the new
-    /// ones; its limits only rise.
+    /// Attaches `root` to a file; `new` is true if the file had different content before. An
+    /// existing record keeps its replicas and gains the new ones. While it is referenced, its
+    /// replica limits only increase.
     fn take_content(
         &mut self,
         root: &Cid,
@@ -143,7 +143,7 @@ impl Tx<'_> {
             before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
         after.refs += u64::from(new);
         Namespace::merge_copies(&mut after.copies, &commit.record.copies);
-        // Nobody else wants anything of a content that nobody had.
+        // Unreferenced content carries no policy requirements from other files.
         let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
         let raised = was_unreferenced
             || commit.record.target > after.target
@@ -163,8 +163,8 @@ impl Tx<'_> {
         }
         after.holes = after.holes.max(commit.record.holes);
         if raised {
-            // Judged without the copies elsewhere: too low at worst, and the
-            // queue judges again.
+            // This state ignores backend replicas, so at worst it is too low. The replication queue
+            // re-evaluates it.
             after.pin = commit.record.pin;
         }
         if before.as_ref() != Some(&after) {
@@ -172,13 +172,13 @@ impl Tx<'_> {
         }
         let row: Option<QueueRecord> = match before {
             Some(_) => self.get(&keys::of_cid(keys::QUEUE, root))?,
-            // What is new to the volume waits for nothing yet.
+            // Content that is new to the volume has no queue row.
             None => None,
         };
         let short = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
-        // What was cancelled is asked for anew by a file that is written.
+        // Writing a file requeues a cancelled replication.
         let asks = row.as_ref().is_none_or(|row| row.cancelled);
-        // The time of the commit; a file's own time is its user's to choose.
+        // Prefer the commit time, because users can set a file's mtime to anything.
         let since = match commit.record.created_s {
             0 => commit.mtime,
             seconds => Timestamp { seconds, nanoseconds: 0 },
@@ -190,7 +190,8 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// One of [`Namespace::update_contents`], from its rows as this transaction has read them.
+    /// Performs one update of [`Namespace::update_contents`], given the rows that this transaction
+    /// has read.
     pub(crate) fn update_content(
         &mut self,
         root: &Cid,
@@ -249,13 +250,14 @@ impl Tx<'_> {
 }
 
 impl Namespace {
-    /// Gives files their new contents, in one transaction a few hundred; one
-    /// flag each: false when the inode's version had moved on or it is gone, or
-    /// when a content to share has lost its last reference.
+    /// Commits new content for files, several hundred per transaction.
+    ///
+    /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode
+    /// was deleted, or shared content has lost its last reference.
     ///
     /// # Errors
-    /// `Storage`, `NoSpace`, `Contended`; `QuotaExceeded` for growth that was not
-    /// staged before. Then a prefix of pages is committed.
+    /// Fails with `Storage`, `NoSpace` or `Contended`, or with `QuotaExceeded` for growth that was
+    /// not staged first. Earlier pages remain committed.
     pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>, MetadataError> {
         let mut done = Vec::with_capacity(commits.len());
         for page in commits.chunks(PAGE) {
@@ -266,11 +268,12 @@ impl Namespace {
         Ok(done)
     }
 
-    /// An empty file is about to be acknowledged above the local disk: a recovery must not
-    /// fall back on what it had before that. Nothing changes for a file with a content.
+    /// Prevents recovery from falling back on an empty file's earlier content. Call this before
+    /// acknowledging the file at a durability level above the local disk. Has no effect on a file
+    /// with content.
     ///
     /// # Errors
-    /// `NotFound`, `Storage`, `NoSpace`, `Contended`.
+    /// Fails with `NotFound`, `Storage`, `NoSpace` or `Contended`.
     pub fn settle_empty(&self, ino: Ino) -> Result<(), MetadataError> {
         self.update_inode(ino, &mut |inode| {
             if inode.content.is_none() {
@@ -281,28 +284,28 @@ impl Namespace {
         Ok(())
     }
 
-    /// A content's record.
+    /// Returns the content record of `root`, if any.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError> {
         let key = keys::of_cid(keys::CONTENT, root);
         self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
-    /// A content's row of the queue.
+    /// Returns the replication queue row of `root`, if any.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>, MetadataError> {
         let key = keys::of_cid(keys::QUEUE, root);
         self.engine.get(&key)?.map(|value| decode(&key, &value)).transpose()
     }
 
-    /// Contents in the order of their CIDs' bytes, after `after`.
+    /// Returns up to `limit` content records after `after`, in CID byte order.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn contents_page(
         &self,
         after: Option<&Cid>,
@@ -311,10 +314,10 @@ impl Namespace {
         cid_page(self.engine.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
-    /// Queue rows in the order of their CIDs' bytes, after `after`.
+    /// Returns up to `limit` queue rows after `after`, in CID byte order.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn queue_page(
         &self,
         after: Option<&Cid>,
@@ -323,13 +326,13 @@ impl Namespace {
         cid_page(self.engine.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
 
-    /// Changes contents' copies, pins or limits and their queue rows, many in
-    /// one transaction. Contents that are gone are passed over; `refs` stays as
-    /// it is; a content without references has no queue row. `change` may run
-    /// again for a content after a conflict, from the rows as they are then.
+    /// Updates the replicas, pin state, limits and queue rows of `roots`, many per transaction.
+    ///
+    /// Missing records are skipped, `refs` is never changed, and unreferenced content gets no queue
+    /// row. After a conflict, `change` may run again for the same root with the current rows.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn update_contents(
         &self,
         roots: &[Cid],
@@ -352,10 +355,10 @@ impl Namespace {
         Ok(())
     }
 
-    /// Applies `change` to every content, page by page; returns how many.
+    /// Applies `change` to every content record, page by page, and returns the number of records.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn update_all_contents(
         &self,
         change: &mut ContentChange<'_>,
@@ -371,10 +374,10 @@ impl Namespace {
         }
     }
 
-    /// Visits all contents as they are at one moment, until `visit` breaks.
+    /// Visits every content record in one snapshot, until `visit` breaks.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn each_content(
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
@@ -395,12 +398,14 @@ impl Namespace {
         outcome
     }
 
-    /// The local copies of these contents that have no reference go (now, in the
-    /// transaction that looks): a record without a copy elsewhere, or without
-    /// one since before `oldest_s`, is removed; how many.
+    /// Drops the local replica of each of `roots` that is unreferenced when the transaction reads
+    /// it.
+    ///
+    /// Deletes the record if no backend holds a replica, or if it has had no local replica since
+    /// before `oldest_s`. Returns the number of deleted records.
     ///
     /// # Errors
-    /// `Storage`, `Contended`; then a prefix of pages is done.
+    /// Fails with `Storage` or `Contended`. Earlier pages remain committed.
     pub fn remove_unreferenced(
         &self,
         roots: &[Cid],
@@ -419,7 +424,8 @@ impl Namespace {
                         tx.remove(key);
                         count += 1;
                     } else if here {
-                        // Its bytes here go; those elsewhere can bring it back for a while.
+                        // Drop the local replica. The content can still be restored from a backend
+                        // for a while.
                         let mut after = record.clone();
                         after.copies.retain(|copy| !copy.backend.is_local());
                         after.accessed_s = now_s;
@@ -432,11 +438,11 @@ impl Namespace {
         Ok(removed)
     }
 
-    /// These contents were read then, in seconds; records that are `apart_s` behind
-    /// follow. They are not marked: it is no change that a checkpoint is made for.
+    /// Records read times, in seconds, on records that are at least `apart_s` out of date. The rows
+    /// are not marked dirty, because a read does not justify a checkpoint.
     ///
     /// # Errors
-    /// `Storage`, `NoSpace`, `Contended`.
+    /// Fails with `Storage`, `NoSpace` or `Contended`.
     pub fn set_contents_read(
         &self,
         times: &[(Cid, i64)],
@@ -458,18 +464,18 @@ impl Namespace {
         })
     }
 
-    /// Removes the copies of a backend everywhere (it left).
+    /// Removes a departed backend's replicas from every content record.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn forget_backend(&self, backend: &BackendId) -> Result<u64, MetadataError> {
         self.update_all_contents(&mut |_, record, _| {
             record.copies.retain(|copy| copy.backend != *backend);
         })
     }
 
-    /// Adds copies to a record. One of the same backend is replaced when it is
-    /// bad, or was only claimed and is verified now.
+    /// Merges `new` replicas into `into`. An existing replica on the same backend is replaced if it
+    /// is lost, corrupt or released, or if it was only claimed and is now verified.
     pub fn merge_copies(into: &mut Vec<CopyRecord>, new: &[CopyRecord]) {
         for copy in new {
             match into.iter_mut().find(|held| held.backend == copy.backend) {
@@ -489,7 +495,7 @@ impl Namespace {
     }
 }
 
-/// Rows of a table whose keys are CIDs, after `after`.
+/// Returns up to `limit` rows after `after` from a table keyed by CID.
 fn cid_page<T: Stored>(
     reader: &dyn Reader,
     table: u8,

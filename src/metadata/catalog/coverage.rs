@@ -21,7 +21,7 @@ pub(crate) struct Holder {
     pub trusted: bool,
 }
 
-/// All good copies of a content.
+/// The locations that hold a good replica of one root.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Holders {
     /// Sorted by id.
@@ -44,7 +44,7 @@ impl Holders {
     }
 }
 
-/// Signed, so that it can also describe one transaction's change.
+/// File and hole counts. Signed, so that it can also describe one transaction's change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tally {
     files: i64,
@@ -56,7 +56,7 @@ pub(super) struct Tally {
 pub(crate) struct Coverage(pub(super) BTreeMap<Holders, Tally>);
 
 impl Coverage {
-    /// Adds (`sign` 1) or removes (`sign` -1) a referenced content.
+    /// Adds (`sign` 1) or removes (`sign` -1) a referenced content record.
     pub(crate) fn count(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
         let tally = Tally {
             files: sign * record.refs.cast_signed(),
@@ -96,12 +96,13 @@ impl Coverage {
         }
     }
 
-    /// Number of files whose holders match.
+    /// Returns the number of files whose holders match.
     pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
         let rows = self.0.iter().filter(|(holders, _)| matches(holders));
         rows.map(|(_, tally)| tally.files).sum::<i64>().try_into().unwrap_or(0)
     }
 }
 
-/// Since when each backend is trusted; one that is not there: always.
+/// The time since which each backend is trusted. A backend without an entry has always been
+/// trusted.
 pub(crate) type TrustedSince = HashMap<BackendId, Timestamp>;

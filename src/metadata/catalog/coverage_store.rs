@@ -23,12 +23,12 @@ struct SavedCoverage {
 }
 
 impl Namespace {
-    /// Files by the locations that hold them.
+    /// Returns file counts by the set of locations that hold them.
     pub(crate) fn coverage(&self) -> Coverage {
         self.commit_state.lock().coverage.clone()
     }
 
-    /// Per location: its copies, and the bytes that they occupy. Holes occupy none.
+    /// Returns the replica count and occupied bytes of each location. Holes occupy no space.
     pub(crate) fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
         let commit_state = self.commit_state.lock();
         let mut stored = commit_state.stats.backends.clone();
@@ -42,15 +42,15 @@ impl Namespace {
         stored
     }
 
-    /// The size of all files, less their holes. The holes of a content count once, however many
-    /// files have it.
+    /// Returns the total size of all files minus their holes. Holes in shared content are
+    /// subtracted once, regardless of how many files share it.
     pub(crate) fn bytes_without_holes(&self) -> u64 {
         let commit_state = self.commit_state.lock();
         let holes: i64 = commit_state.coverage.0.values().map(|tally| tally.hole_bytes).sum();
         commit_state.stats.bytes.saturating_add_signed(-holes)
     }
 
-    /// Saves the table, so that the next open needs no scan unless a content changes first.
+    /// Saves the table, so that the next open needs no scan unless a content record changes first.
     pub(crate) fn save_coverage(&self) -> Result<(), MetadataError> {
         let (stats, coverage) = {
             let commit_state = self.commit_state.lock();
@@ -93,7 +93,8 @@ impl Namespace {
         Ok(coverage)
     }
 
-    /// Changes with any copy (the counters hold the time of the latest one) or checkpoint.
+    /// Returns a hash that changes with every checkpoint and every replica update (the counters
+    /// include the time of the latest one).
     fn fingerprint(&self, stats: &Stats) -> Result<u64, MetadataError> {
         let mut bytes = encode(stats);
         bytes.extend(self.engine.get(keys::CHECKPOINT)?.unwrap_or_default());

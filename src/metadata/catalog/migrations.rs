@@ -8,10 +8,10 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, MoveRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino, Name};
 
-/// Entries of a page.
+/// Directory entries read per page.
 const PAGE: usize = 1024;
 
-/// What sees the names of a tree: the directory, the name, and what it stands for.
+/// Callback for a tree walk. Receives the parent directory, the name and its entry.
 pub type NameVisit<'v> =
     dyn FnMut(Ino, &Name, &DentryRecord) -> Result<ControlFlow<()>, MetadataError> + 'v;
 
@@ -20,10 +20,10 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 impl Namespace {
-    /// Wishes that copies move, by number.
+    /// Returns all migration jobs, ordered by number.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
         let mut rows = Vec::new();
         let (start, end) = ([keys::MOVE], [keys::MOVE + 1]);
@@ -39,10 +39,10 @@ impl Namespace {
         rows.iter().map(row).collect()
     }
 
-    /// Keeps a wish; `None` forgets it.
+    /// Stores a migration job, or deletes it if `record` is `None`.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn set_move(&self, number: u32, record: Option<&MoveRecord>) -> Result<(), MetadataError> {
         self.run(|tx| {
             match record {
@@ -53,12 +53,12 @@ impl Namespace {
         })
     }
 
-    /// Visits the files with a content at or below an inode, until `visit` breaks;
-    /// whether it did not. Memory: the directories that are still to be read, and a
-    /// page of one.
+    /// Visits every file with content at or below `top`. Returns false if `visit` stopped the walk.
+    ///
+    /// Holds only the pending directories and one page of entries in memory.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn each_file(
         &self,
         top: Ino,
@@ -84,11 +84,11 @@ impl Namespace {
         })
     }
 
-    /// Visits the names below a directory, each with the directory that it is in, until
-    /// `visit` breaks; whether it did not. Memory as [`Namespace::each_file`].
+    /// Visits every entry below the directory `top`, with its parent. Returns false if `visit`
+    /// stopped the walk. Uses as much memory as [`Namespace::each_file`].
     ///
     /// # Errors
-    /// `Damaged`, `Storage`; of `visit`.
+    /// Fails with `Damaged`, `Storage` or any error from `visit`.
     pub fn each_name(&self, top: Ino, visit: &mut NameVisit<'_>) -> Result<bool, MetadataError> {
         let mut stack = vec![top];
         while let Some(directory) = stack.pop() {

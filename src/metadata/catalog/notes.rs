@@ -19,9 +19,9 @@ pub(crate) enum Note<'a> {
     LastChange,
     /// The last writer session that this folder started.
     LastSession,
-    /// What a backend looked like when it was last checked.
+    /// A backend's state at its last check.
     Backend(&'a BackendId),
-    /// Files by the locations that hold them.
+    /// File counts by the set of locations that hold them.
     Coverage,
 }
 
@@ -37,7 +37,7 @@ impl Note<'_> {
     }
 }
 
-/// What a layer above keeps in one row, in a form that it knows.
+/// A stored note, whose schema belongs to an upper layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NoteRecord {
     /// JSON; see `src/docs/format.md`.
@@ -81,34 +81,34 @@ impl Namespace {
         value.map(|value| decode::<NoteRecord>(key, &value).map(|note| note.json)).transpose()
     }
 
-    /// Keeps the alarms that hold for the next life of the volume.
+    /// Stores the active alarms for the volume's next writer session.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn store_alarms(&self, json: &[u8]) -> Result<(), MetadataError> {
         self.store_note(keys::ALARMS, json)
     }
 
-    /// What [`Namespace::store_alarms`] kept.
+    /// Returns the value saved by [`Namespace::store_alarms`].
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>, MetadataError> {
         self.stored_note(keys::ALARMS)
     }
 
-    /// Keeps what was read and asked of backends in the running month.
+    /// Stores the current month's backend read and request totals.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn store_spending(&self, json: &[u8]) -> Result<(), MetadataError> {
         self.store_note(keys::SPENT, json)
     }
 
-    /// What [`Namespace::store_spending`] kept.
+    /// Returns the value saved by [`Namespace::store_spending`].
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn stored_spending(&self) -> Result<Option<Vec<u8>>, MetadataError> {
         self.stored_note(keys::SPENT)
     }

@@ -11,32 +11,33 @@ use crate::metadata::keys;
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 use crate::types::{BackendId, Cid, cid};
 
-/// Rows that one transaction builds or clears at most.
+/// Maximum number of index rows built or cleared per transaction.
 const PAGE: usize = 512;
 
-/// First byte behind the table's: pins with a row of the queue by risk, and by state,
-/// and those without.
+/// Second key byte of the risk index: queued pins by risk, queued pins by state, and pins that are
+/// not queued.
 const QUEUED: u8 = 0;
 const QUEUED_BY_STATE: u8 = 1;
 const NOT_QUEUED: u8 = 2;
 
-/// First byte behind that of table `S`.
+/// Second key byte of table `S`.
 const BY_SIZE: u8 = 0;
 const BY_AGE: u8 = 1;
 
-/// How soon something is to be done for a content: the least comes first. The one order
-/// of the queue, where it is worked on and where it is listed.
+/// Replication priority of a pin; the smallest value is the most urgent. The queue is both
+/// processed and listed in this order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Risk {
-    /// Distinct verified copies; 128 more where no copy is missing: what is moved, mended
-    /// or given up all the same comes after all that has too few.
+    /// Number of distinct verified replicas, plus 128 if no replica is missing. Migration, repair
+    /// and release of complete pins therefore sort after all under-replicated pins.
     rank: u8,
-    /// Since when the work is wanted, in seconds since 1970.
+    /// Time at which the work was requested, in Unix seconds.
     since_s: i64,
 }
 
 impl Risk {
-    /// With so many verified copies, which are all that are wanted or not.
+    /// Returns the risk of a pin with `verified` replicas. `complete` is true if no replica is
+    /// missing.
     #[must_use]
     pub fn new(verified: u8, complete: bool, since_s: i64) -> Self {
         const COMPLETE: u8 = 1 << 7;
@@ -44,7 +45,7 @@ impl Risk {
         Self { rank, since_s }
     }
 
-    /// Of a content and its row of the queue.
+    /// Returns the risk of a content record and its queue row.
     #[must_use]
     pub fn of(record: &ContentRecord, row: Option<&QueueRecord>) -> Self {
         let counted = row.map(|row| row.verified).filter(|n| *n != QueueRecord::NOT_COUNTED);
@@ -56,7 +57,7 @@ impl Risk {
         Self::new(verified, complete, row.map_or(record.created_s, |row| row.since.seconds))
     }
 
-    /// In bytes of the same order.
+    /// Returns an order-preserving encoding.
     fn bytes(self) -> [u8; 9] {
         let mut bytes = [self.rank; 9];
         bytes[1..].copy_from_slice(&time_rank(self.since_s).to_be_bytes());
@@ -64,63 +65,63 @@ impl Risk {
     }
 }
 
-/// A number of the same order as a time in seconds since 1970, before which others come.
+/// Maps Unix seconds, which may be negative, to an unsigned number with the same order.
 fn time_rank(seconds: i64) -> u64 {
     seconds.cast_unsigned() ^ (1 << 63)
 }
 
-/// Which pins are listed, and in which order.
+/// Selects which pins to list and in what order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PinOrder {
-    /// All of whose CID the bytes are in this range, by these bytes.
+    /// Pins whose CID bytes are in this range, in byte order.
     ByCid(Vec<u8>, Vec<u8>),
-    /// Those that wait in the queue, riskiest first ([`Risk`]).
+    /// Queued pins, riskiest first ([`Risk`]).
     Waiting,
-    /// Those, and then those that are not at their target and wait for nothing.
+    /// Queued pins, followed by pins that are neither queued nor at their target.
     ByRisk,
-    /// The share of one state in that.
+    /// The subset of `ByRisk` that is in this state.
     InState(PinState),
-    /// Those with a copy that is known to be bad, at one backend or at any.
+    /// Pins with a replica in this bad state, on the given backend or on any.
     Damaged(CopyState, Option<BackendId>),
-    /// Those with a copy at a backend that was not given up; not for the local store,
-    /// which has nearly all or none.
+    /// Pins with an unreleased replica on this backend. The local store is not indexed, because it
+    /// holds nearly all pins or none.
     At(BackendId),
-    /// All of so many bytes, the largest first.
+    /// Pins whose size in bytes is in this range, largest first.
     BySize(RangeInclusive<u64>),
-    /// All that came at these times, in seconds since 1970, the oldest first.
+    /// Pins created in this range of Unix seconds, oldest first.
     ByAge(RangeInclusive<i64>),
 }
 
-/// A pin that was found.
+/// One pin in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinRow {
-    /// Its root.
+    /// Root CID.
     pub root: Cid,
-    /// Its record.
+    /// Content record of the root.
     pub record: ContentRecord,
-    /// Where the list goes on after it.
+    /// Cursor that resumes the listing after this pin.
     pub key: Vec<u8>,
 }
 
-/// A part of a list of pins.
+/// One page of a pin listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PinPage {
-    /// Those that were wanted.
+    /// The pins that matched the filter.
     pub pins: Vec<PinRow>,
-    /// Rows that were looked at.
+    /// Number of rows examined.
     pub examined: usize,
-    /// Where the list goes on; `None` at its end.
+    /// Cursor for the next page, or `None` on the last page.
     pub next: Option<Vec<u8>>,
 }
 
 impl PinOrder {
-    /// All pins.
+    /// Returns the order that lists all pins by CID.
     #[must_use]
     pub fn all() -> Self {
         Self::ByCid(Vec::new(), vec![0xff])
     }
 
-    /// The ranges of keys that it reads, in their order.
+    /// Returns the key ranges to scan, in order.
     fn ranges(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let below = |prefix: &[u8]| (prefix.to_vec(), keys::end_of(prefix));
         match self {
@@ -146,14 +147,15 @@ impl PinOrder {
         }
     }
 
-    /// Whether a list of this order can go on after `key`.
+    /// Returns whether `key` is a valid cursor for this order.
     #[must_use]
     pub fn has(&self, key: &[u8]) -> bool {
         let mut ranges = self.ranges().into_iter();
         ranges.any(|(start, end)| start.as_slice() <= key && key < end.as_slice())
     }
 
-    /// Where a pin is in a list by size or by age; `None` for what is none, and for others.
+    /// Returns a pin's key in the size or age index. Returns `None` for other orders and for
+    /// unreferenced content.
     #[must_use]
     pub fn key_of(&self, root: &Cid, record: &ContentRecord) -> Option<Vec<u8>> {
         let entry = match self {
@@ -164,7 +166,7 @@ impl PinOrder {
         (record.refs > 0).then(|| entry.key(&cid::bytes(root)))
     }
 
-    /// The CID at the end of a key.
+    /// Parses the CID at the end of an index key.
     pub(crate) fn root_in(&self, key: &[u8]) -> Option<Cid> {
         let bytes = match self {
             Self::ByCid(..) => key.get(1..)?,
@@ -204,12 +206,12 @@ fn sorted_prefix(by: u8, rank: u64) -> [u8; 10] {
     key
 }
 
-/// Of all from one rank to another one, which may be less: then it is empty.
+/// Returns the key range for ranks `first..=last`, which is empty if `last < first`.
 fn sorted_range(by: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
     (sorted_prefix(by, first).into(), keys::end_of(&sorted_prefix(by, last)))
 }
 
-/// Where a pin is in one index: its key there, but for the CID at the end.
+/// A pin's key in one index, without the trailing CID.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IndexEntry<'r> {
     Damaged(CopyState, &'r BackendId),
@@ -219,7 +221,8 @@ enum IndexEntry<'r> {
 }
 
 impl<'r> IndexEntry<'r> {
-    /// In all indexes; nowhere for what is no pin, and not at risk when it is as it should be.
+    /// Returns a pin's entries in all indexes. Unreferenced content has none, and a pin that is at
+    /// its target and not queued has no risk entry.
     fn all(record: &'r ContentRecord, row: Option<&QueueRecord>) -> Vec<Self> {
         if record.refs == 0 {
             return Vec::new();
@@ -251,7 +254,7 @@ impl<'r> IndexEntry<'r> {
         Self::Sorted(BY_AGE, time_rank(record.created_s))
     }
 
-    /// `root`: the bytes of the pin's CID.
+    /// Returns the full key, given the bytes of the pin's CID.
     fn key(self, root: &[u8]) -> Vec<u8> {
         match self {
             Self::Damaged(state, id) => [&damage_prefix(state, id), root].concat(),
@@ -265,7 +268,7 @@ impl<'r> IndexEntry<'r> {
     }
 }
 
-/// Keys of all indexes of a pin.
+/// Returns a pin's keys in all indexes.
 pub(crate) fn all_keys(
     root: &Cid,
     record: &ContentRecord,
@@ -275,12 +278,12 @@ pub(crate) fn all_keys(
     IndexEntry::all(record, row).into_iter().map(|entry| entry.key(&root)).collect()
 }
 
-/// A content and its row of the queue.
+/// A content record and its queue row.
 pub(crate) type Indexed<'i> = (Option<&'i ContentRecord>, Option<&'i QueueRecord>);
 
 impl Tx<'_> {
-    /// Brings the indexes of a pin in line with its change. A content that goes the
-    /// usual way has a row for as long as it waits in the queue.
+    /// Updates a pin's index entries after a change. Normally a pin has risk entries only while it
+    /// is queued.
     pub(crate) fn index_pin(&mut self, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
         let [old, new] = [before, after].map(|(record, row)| {
             record.map_or_else(Vec::new, |record| IndexEntry::all(record, row))
@@ -295,7 +298,7 @@ impl Tx<'_> {
     }
 }
 
-/// Keys of a range, at most a page.
+/// Returns at most one page of keys from a range.
 fn key_page(reader: &dyn Reader, start: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>>, MetadataError> {
     let mut page = Vec::new();
     reader.scan(start, end, &mut |key, _| {
@@ -306,11 +309,11 @@ fn key_page(reader: &dyn Reader, start: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>
 }
 
 impl Namespace {
-    /// Contents with a row of the queue, riskiest first ([`Risk`]), after one key of this
-    /// list; with their keys. Empty at its end.
+    /// Returns the next page of queued roots after the key `after`, riskiest first ([`Risk`]), each
+    /// with its index key. An empty page marks the end.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn waiting_page(&self, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, Cid)>, MetadataError> {
         let order = PinOrder::Waiting;
         let first = [keys::AT_RISK, QUEUED];
@@ -323,12 +326,13 @@ impl Namespace {
         page.into_iter().map(named).collect()
     }
 
-    /// Pins that `wanted` wants, at most `limit`, after one key, in the order of their
-    /// keys. Looks at `max_examined` rows at most, so that it costs the same however few are
-    /// wanted: a page may be empty and not the last.
+    /// Returns up to `limit` pins that match `wanted`, in key order, after the key `after`.
+    ///
+    /// At most `max_examined` rows are read, so the cost does not depend on how selective the
+    /// filter is. A page may therefore be empty without being the last.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn pins_page(
         &self,
         order: &PinOrder,
@@ -364,7 +368,7 @@ impl Namespace {
             }
             reader.scan(&start, &end, &mut |key, value| {
                 if page.pins.len() >= limit || page.examined >= max_examined {
-                    // There is more: the page goes on after the last row that was looked at.
+                    // More rows remain. Resume after the last examined row.
                     page.next.clone_from(&last);
                     return ControlFlow::Break(());
                 }
@@ -379,14 +383,15 @@ impl Namespace {
         outcome.map(|()| page)
     }
 
-    /// Makes the indexes of pins of a tree that has none, in bounded pages; done again
-    /// from the start when it is cut off. Counts copies by their states.
+    /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
+    /// counts by state. An interrupted build restarts from the beginning.
     pub(crate) fn build_pin_indexes(&self) -> Result<StatsDelta, MetadataError> {
         let since = backends::trusted_since(self.engine.snapshot()?.as_ref())?;
         let pins = self.stats().pins;
-        tracing::info!(pins, "an older volume: the indexes of its pins are made");
+        tracing::info!(pins, "upgrading an older volume: building the pin indexes");
         for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
-            // What an earlier try left; who has not known of it may have changed contents.
+            // Clear the rows of an interrupted build. A version without these indexes may have
+            // changed content records since.
             let mut start = vec![table];
             loop {
                 let page = key_page(self.engine.snapshot()?.as_ref(), &start, &[table + 1])?;
@@ -405,7 +410,7 @@ impl Namespace {
             let records = self.run(|tx| {
                 let mut records = Vec::new();
                 for key in &page {
-                    // What does not decode is told by a check; it stops no start.
+                    // A damaged row must not prevent startup: `fsck` reports it.
                     let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
                     let Ok(root) = Cid::try_from(&key[1..]) else { continue };
                     let row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();

@@ -14,10 +14,10 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 impl Tx<'_> {
-    /// The contents of a file, or of all below a directory, are to be brought in line
-    /// with what is set there.
+    /// Requests a walk that applies the effective policy to a file, or to every file below a
+    /// directory.
     pub(crate) fn request_walk(&mut self, ino: Ino) {
-        // Another one for each request: a walk that began before it does not end it.
+        // Each request gets a fresh token, so that a walk that started earlier cannot complete it.
         let token = fastrand::u64(..);
         self.inner.put(&keys::number(keys::WALK, ino.0), &encode(&token));
     }
@@ -33,10 +33,10 @@ impl Namespace {
         Ok(rows)
     }
 
-    /// All expressions that numbers stand for.
+    /// Returns every policy number with its expression.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
@@ -46,10 +46,10 @@ impl Namespace {
         self.rows_of(keys::POLICY)?.iter().map(row).collect()
     }
 
-    /// A number stands for an expression from now on.
+    /// Assigns `expression` to a policy number.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn keep_policy(&self, number: u32, expression: &str) -> Result<(), MetadataError> {
         let row = PolicyRecord { expression: expression.to_owned() };
         self.run(|tx| {
@@ -58,17 +58,18 @@ impl Namespace {
         })
     }
 
-    /// Says which of too many policies of one content are kept; once.
+    /// Sets the function that prunes a pin's policy set when it grows too large. Only the first
+    /// call has an effect.
     pub fn keep_strictest_by(&self, keep: KeepStrictest) {
-        // A second one would say the same.
+        // Later callers pass an equivalent function.
         self.strictest.get_or_init(|| keep);
     }
 
-    /// Sets the policy of an inode (empty: inherits), and asks for a walk in the same
-    /// transaction.
+    /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits
+    /// from the parent.
     ///
     /// # Errors
-    /// `NotFound`; `Storage`, `Contended`.
+    /// Fails with `NotFound`, `Storage` or `Contended`.
     pub fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord, MetadataError> {
         self.run(|tx| {
             let before = tx.inode(ino)?;
@@ -80,10 +81,10 @@ impl Namespace {
         })
     }
 
-    /// Asks for a walk.
+    /// Requests a policy walk starting at `ino`.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn request_walk(&self, ino: Ino) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.request_walk(ino);
@@ -91,10 +92,10 @@ impl Namespace {
         })
     }
 
-    /// Walks that were asked for and did not end, each with its token.
+    /// Returns the pending policy walks, each with its token.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let ino = keys::number_in(key).ok_or_else(|| damaged(key, "it is no inode"))?;
@@ -103,10 +104,10 @@ impl Namespace {
         self.rows_of(keys::WALK)?.iter().map(row).collect()
     }
 
-    /// A walk ended; one that was asked for meanwhile stays due.
+    /// Marks a walk as finished. A walk that was requested in the meantime stays pending.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn walk_done(&self, ino: Ino, token: u64) -> Result<(), MetadataError> {
         let key = keys::number(keys::WALK, ino.0);
         self.run(|tx| {
@@ -117,20 +118,20 @@ impl Namespace {
         })
     }
 
-    /// What [`Namespace::note_policies`] was told.
+    /// Returns the mark last passed to [`Namespace::note_policies`].
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn noted_policies(&self) -> Result<Option<u64>, MetadataError> {
         let row = self.engine.get(keys::POLICIES)?;
         row.map(|value| decode(keys::POLICIES, &value)).transpose()
     }
 
-    /// All contents have what the settings with this mark say. A checkpoint is due
-    /// then: its manifest has the settings.
+    /// Records that the configured policies identified by `mark` have been applied to all pins.
+    /// This makes a checkpoint due, because the manifest includes the policies.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn note_policies(&self, mark: u64) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.inner.put(keys::POLICIES, &encode(&mark));
@@ -139,10 +140,10 @@ impl Namespace {
         })
     }
 
-    /// Visits the inodes that have a policy of their own. Reads every inode's row.
+    /// Visits the inodes that have their own policy. Scans the whole inode table.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn each_policy(
         &self,
         visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>,

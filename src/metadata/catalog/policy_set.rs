@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-/// Keeps the strictest numbers of policies where there are too many.
+/// Prunes an oversized set of policy numbers to the strictest ones.
 pub type KeepStrictest = Box<dyn Fn(&mut Vec<u32>) + Send + Sync>;
 
-/// Adds numbers of policies to a content's; none is the volume's own, 0 among others.
+/// Merges the policy numbers `other` into `into`. The volume's default policy is the empty set when
+/// alone, and number 0 when combined with others.
 pub fn merge_policies(into: &mut Vec<u32>, other: &[u32]) {
     if into.as_slice() == other {
         return;

@@ -1,4 +1,4 @@
-//! Records of files whose data is staged but not yet committed as a content.
+//! Records of files whose data is staged but not yet sealed and committed.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,7 +17,7 @@ impl Tx<'_> {
     /// Removes the staged record and its bitmaps.
     pub(crate) fn remove_staged(&mut self, ino: Ino) -> Result<(), MetadataError> {
         let header = keys::number(keys::STAGED, ino.0);
-        // Most files have none: a look-up is cheaper than a scan.
+        // Most files have no staged record, and a point lookup is cheaper than a scan.
         if self.inner.get(&header)?.is_some() {
             for (key, _) in self.below(&header)? {
                 self.inner.delete(&key);
@@ -28,17 +28,17 @@ impl Tx<'_> {
 }
 
 impl Namespace {
-    /// Records staged bytes that are durable in the staging file. Replaces what
-    /// was recorded; writes only the bitmaps that changed.
+    /// Records the staged bytes that are durable in the staging file. Replaces the previous record,
+    /// writing only the bitmaps that changed.
     ///
     /// # Errors
-    /// `NotFound` when the inode is gone; `Storage`.
+    /// Fails with `NotFound` if the inode was deleted, or with `Storage`.
     pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
             let mut old: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-            // Most files have none: a look-up is cheaper than a scan.
+            // Most files have no staged record, and a point lookup is cheaper than a scan.
             if tx.inner.get(&header)?.is_some() {
                 old.extend(tx.below(&header)?);
                 old.remove(&header);
@@ -55,11 +55,12 @@ impl Namespace {
         })
     }
 
-    /// As [`Namespace::put_staged`], for the leaves in `staged.pages` only: an empty one
-    /// goes, and the others stay as they are. Costs as much as changed, whatever the file's size.
+    /// Like [`Namespace::put_staged`], but updates only the leaves in `staged.pages`; an empty
+    /// entry deletes its leaf. The cost is proportional to the change, not to the file size.
     ///
     /// # Errors
-    /// `NotFound` when the inode is gone; `Damaged` when its record is; `Storage`.
+    /// Fails with `NotFound` if the inode was deleted, `Damaged` if its staged record is missing,
+    /// or `Storage`.
     pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError> {
         self.run(|tx| {
             tx.inode(ino)?;
@@ -78,19 +79,19 @@ impl Namespace {
         })
     }
 
-    /// Forgets staged bytes (they were sealed, or are gone).
+    /// Deletes a staged record after its bytes were sealed or discarded.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn delete_staged(&self, ino: Ino) -> Result<(), MetadataError> {
         self.run(|tx| tx.remove_staged(ino))
     }
 
-    /// What the inode's staged record keeps under `leaf`: empty when that is
-    /// nothing, `None` when there is no record.
+    /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
+    /// the leaf has no row, and `None` if there is no staged record.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>, MetadataError> {
         let snapshot = self.engine.snapshot()?;
         if snapshot.get(&keys::number(keys::STAGED, ino.0))?.is_none() {
@@ -99,10 +100,10 @@ impl Namespace {
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))
     }
 
-    /// What all staged records keep under `leaf`, each with `leaf`.
+    /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError> {
         let (start, end) = ([keys::STAGED], [keys::STAGED + 1]);
         let mut found = Vec::new();
@@ -115,10 +116,10 @@ impl Namespace {
         Ok(found)
     }
 
-    /// All staged records, with their bitmaps.
+    /// Returns all staged records with their bitmaps.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>, MetadataError> {
         let (start, end) = ([keys::STAGED], [keys::STAGED + 1]);
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
@@ -129,7 +130,7 @@ impl Namespace {
                 (Some(leaf), Some((last, record))) if *last == ino => {
                     record.pages.push((leaf, value.to_vec()));
                 }
-                // A bitmap without a record says nothing.
+                // Ignore a bitmap that has no record.
                 (Some(_), _) => {}
                 (None, _) => match decode(key, value) {
                     Ok(record) => records.push((ino, record)),

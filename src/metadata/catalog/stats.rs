@@ -8,45 +8,45 @@ use crate::types::{BackendId, FileKind, Timestamp};
 
 impl Stored for Stats {
     const VERSION: u8 = 3;
-    /// `corrupt` and `lost`: counted when the tree gets format 5. `trusted` and `newest`:
-    /// when it gets format 7.
+    /// Defaults for `corrupt` and `lost`, which the upgrade to format 5 counts, and for `trusted`
+    /// and `newest`, which the upgrade to format 7 counts.
     const ADDED: &'static [&'static [u8]] = &[&[0, 0], &[0, 0]];
 }
 
 /// Counters of the whole volume; exact after every commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Stats {
-    /// Regular files.
+    /// Number of regular files.
     pub files: u64,
-    /// Directories.
+    /// Number of directories.
     pub directories: u64,
     /// Sum of file sizes.
     pub bytes: u64,
-    /// Contents with refs > 0.
+    /// Number of content records with `refs > 0`.
     pub pins: u64,
     /// Pins by state: `below_min`, `below_target`, `at_target`, `over_max`.
     pub pins_by_state: [u64; 4],
-    /// Pins with a copy that only its backend vouches for.
+    /// Pins with a replica that a backend claims but that is not verified.
     pub unverified: u64,
-    /// Rows in the queue.
+    /// Number of rows in the replication queue.
     pub queued: u64,
-    /// Rows in the queue whose last round failed.
+    /// Queue rows whose last attempt failed.
     pub failed: u64,
-    /// Per backend: copies and bytes (content size) of pins.
+    /// Replica count and bytes (content size) of the pins on each backend.
     pub backends: BTreeMap<BackendId, (u64, u64)>,
-    /// Pins with a copy whose bytes are wrong.
+    /// Pins with a corrupt replica.
     pub corrupt: u64,
-    /// Pins with a copy that is gone.
+    /// Pins with a lost replica.
     pub lost: u64,
-    /// Per backend: verified and claimed copies of pins that were looked at since the
-    /// backend is trusted. Its other copies in `backends` are stale.
+    /// Verified and claimed replica counts per backend, for replicas checked since the backend's
+    /// `trusted_since`. Its other replicas in `backends` are suspect.
     pub trusted: BTreeMap<BackendId, (u64, u64)>,
-    /// Per backend: the latest time at which a copy there was looked at, of all that ever
-    /// were. Whoever trusts a backend anew does so from later on, whatever the clock says.
+    /// Latest replica check time per backend, including replicas that no longer exist. A new
+    /// `trusted_since` must be later than this, regardless of the clock.
     pub newest: BTreeMap<BackendId, Timestamp>,
 }
 
-/// What one transaction adds to the counters.
+/// One transaction's change to the counters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatsDelta {
     files: i64,
@@ -61,20 +61,20 @@ pub(crate) struct StatsDelta {
     pub corrupt: i64,
     pub lost: i64,
     trusted: BTreeMap<BackendId, (i64, i64)>,
-    /// Backends whose copies were all looked at before they are trusted: from now on none
-    /// counts.
+    /// Backends whose `trusted_since` moved past all their replica checks, which resets their
+    /// trusted counts.
     pub distrusted: Vec<BackendId>,
-    /// Backends that are gone from the volume, after their copies.
+    /// Backends removed from the volume. Their replicas were removed first.
     pub forgotten: Vec<BackendId>,
     newest: BTreeMap<BackendId, Timestamp>,
     pub coverage: Coverage,
     pub touched: bool,
-    /// Bytes of contents that lost their last reference.
+    /// Bytes of content that lost its last reference.
     pub released: u64,
 }
 
 impl StatsDelta {
-    /// Takes over what an older tree did not count.
+    /// Copies the counters that older formats lacked from a recount.
     pub fn adopt_recount(&mut self, counted: &Self) {
         self.trusted.clone_from(&counted.trusted);
         self.newest.clone_from(&counted.newest);
@@ -84,7 +84,7 @@ impl StatsDelta {
         !self.touched && self.files == 0 && self.directories == 0 && self.bytes == 0
     }
 
-    /// An inode's row changes from one state to another.
+    /// Counts a change to an inode record.
     pub fn inode(&mut self, before: Option<&InodeRecord>, after: Option<&InodeRecord>) {
         for (record, sign) in [(before, -1), (after, 1)] {
             let Some(record) = record else { continue };
@@ -99,7 +99,7 @@ impl StatsDelta {
         }
     }
 
-    /// A content's row changes from one state to another.
+    /// Counts a change to a content record.
     pub fn content(
         &mut self,
         before: Option<&ContentRecord>,
@@ -136,7 +136,7 @@ impl StatsDelta {
         }
     }
 
-    /// A queue row changes from one state to another.
+    /// Counts a change to a queue row.
     pub fn queue(&mut self, before: Option<&QueueRecord>, after: Option<&QueueRecord>) {
         for (record, sign) in [(before, -1), (after, 1)] {
             let Some(record) = record else { continue };
@@ -148,21 +148,22 @@ impl StatsDelta {
 }
 
 impl Stats {
-    /// Blocks that all pins have, for the size of a mark: snapshots keep contents that no
-    /// file of `bytes` has any more, so the fullest place counts, too.
+    /// Estimates the number of blocks in all pins, to size a garbage collection mark set. Snapshots
+    /// retain content that `bytes` does not include, so the fullest location is considered too.
     #[must_use]
     pub fn blocks_estimate(&self) -> u64 {
         let held = self.backends.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         self.pins.saturating_mul(2).saturating_add(self.bytes.max(held) >> 18)
     }
 
-    /// Whether both count the same; what is gone may be among the newest of one.
+    /// Returns whether the counters are equal. Ignores `newest`, which may reflect deleted
+    /// replicas.
     pub(crate) fn agrees(mut self, mut other: Self) -> bool {
         (self.newest, other.newest) = Default::default();
         self == other
     }
 
-    /// Counted anew: what is known of copies that are gone stays known.
+    /// Carries `newest` over from `before` into a recount, which cannot see deleted replicas.
     pub(crate) fn after(mut self, before: &Self) -> Self {
         self.merge_newest(&before.newest);
         self

@@ -4,17 +4,17 @@ use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord};
 use crate::types::{Cid, Ino, Name};
 
-/// One row of a checkpoint; `None` means that it is gone.
+/// One row of a checkpoint. A `None` value is a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Of table `inodes`.
+    /// A row of `inodes`.
     Inode(Ino, Option<InodeRecord>),
-    /// Of table `dentries`: the directory and the name.
+    /// A row of `dentries`, keyed by parent directory and name.
     Dentry(Ino, Name, Option<DentryRecord>),
-    /// Of table `xattrs`: inode, name, value.
+    /// A row of `xattrs`: inode, name and value.
     Xattr(Ino, Vec<u8>, Option<Vec<u8>>),
-    /// Of tables `contents` and `copies`.
+    /// A row of `contents` with its rows of `copies`.
     Content(Cid, Option<ContentRecord>),
-    /// Of table `events`.
+    /// A row of `events`.
     Event(u64, EventRecord),
 }

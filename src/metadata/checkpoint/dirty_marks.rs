@@ -1,4 +1,8 @@
 //! Tracks the rows that changed since the last checkpoint, and reads the rows for the next one.
+//!
+//! A transaction writes a dirty mark for each row it changes, keyed by the current epoch. Taking a
+//! checkpoint snapshot starts a new epoch. Once the checkpoint is durable, the marks of earlier
+//! epochs are cleared; later changes keep theirs.
 
 use std::ops::ControlFlow;
 
@@ -12,22 +16,21 @@ use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
 use crate::types::{Cid, Ino, Name};
 
-/// Marks that are held, or removed in one transaction, at most.
+/// Maximum number of marks held in memory or deleted per transaction.
 const PAGE: usize = 1024;
 
-/// The moment of a checkpoint's snapshot; clears the marks it has taken.
+/// Identifies a checkpoint's snapshot, so that the marks it covers can be cleared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MarkToken {
-    /// Marks of lower epochs were taken.
+    /// The snapshot covers the marks of all lower epochs.
     epoch: u64,
-    /// Events below this were taken.
+    /// The snapshot covers all events below this number.
     pub(crate) events: u64,
-    /// Rows that were visited.
+    /// Number of rows visited.
     pub rows: u64,
 }
 
-/// The change that a row's key and value stand for; `None` for a table that
-/// checkpoints do not record.
+/// Decodes a row into a [`Change`]. Returns `None` for tables that are not checkpointed.
 fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>, MetadataError> {
     fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>, MetadataError> {
         value.map(|value| decode(key, value)).transpose()
@@ -50,7 +53,7 @@ fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>, Metadat
     }))
 }
 
-/// The first epoch from `from` on that has marks.
+/// Returns the first epoch at or after `from` that has marks.
 fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>, MetadataError> {
     let mut found = None;
     reader.scan(&keys::number(keys::MARK, from), &[keys::MARK + 1], &mut |key, _| {
@@ -60,7 +63,7 @@ fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>, MetadataErr
     Ok(found)
 }
 
-/// Epochs with marks; few: one, and one more for each checkpoint that failed.
+/// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
 fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
     let (mut epochs, mut at) = (Vec::new(), from);
     while let Some(epoch) = next_epoch(reader, at)? {
@@ -70,12 +73,12 @@ fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>, MetadataError> {
     Ok(epochs)
 }
 
-/// The highest epoch that was ever used, as far as marks tell.
+/// Returns the highest epoch that has marks, or `taken` if there is none.
 pub(crate) fn last_epoch(engine: &dyn Engine, taken: u64) -> Result<u64, MetadataError> {
     Ok(epochs(engine.snapshot()?.as_ref(), taken)?.last().copied().unwrap_or(taken))
 }
 
-/// Visits, once each, the rows that are marked in `epochs`.
+/// Visits each row that is marked in `epochs` exactly once.
 fn visit_marked(
     reader: &dyn Reader,
     epochs: &[u64],
@@ -118,11 +121,11 @@ fn visit_marked(
 }
 
 impl Namespace {
-    /// Visits the rows of `tables` from one snapshot, until `visit` breaks. A
-    /// content comes once, with its copies; events do not come.
+    /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
+    /// visited once, with its replicas. Events are not visited.
     ///
     /// # Errors
-    /// `Damaged`; `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn each_row(
         &self,
         tables: &[Table],
@@ -164,15 +167,18 @@ impl Namespace {
         Ok(())
     }
 
-    /// Visits the rows that changed since the marks were last cleared, as they are at one
-    /// moment, and the events that no checkpoint has taken: a delta. Or (`only_marked`
-    /// false) every row as it is at some moment until this returns, and the events that no
-    /// file has: a base, which [`Namespace::rows_since`] completes. What was visited is
-    /// durable in the engine when this returns: a checkpoint must not know of changes that
-    /// the tree could still lose, for no later delta would take them back.
+    /// Visits the rows for a delta (`only_marked`) or a base.
+    ///
+    /// A delta consists of the rows changed since the marks were last cleared, read from one
+    /// snapshot, and the events not yet checkpointed. A base consists of every row, each read at
+    /// some point during this call, and the events not yet sealed into a file.
+    /// [`Namespace::rows_since`] makes a base consistent.
+    ///
+    /// All visited rows are durable in the engine on return. A checkpoint must not contain changes
+    /// that the engine could still lose, because no later delta would undo them.
     ///
     /// # Errors
-    /// Of `visit`, which is then not called again; `Damaged`; `Storage`.
+    /// Fails with `Damaged`, `Storage` or the first error from `visit`, which ends the scan.
     pub fn snapshot_rows(
         &self,
         only_marked: bool,
@@ -180,7 +186,7 @@ impl Namespace {
     ) -> Result<MarkToken, MetadataError> {
         let since = {
             let commit_state = self.commit_state.lock();
-            // A base folds the deltas before it: their events, too.
+            // A base replaces the preceding deltas, so it must include their events.
             let taken = if only_marked { commit_state.events_taken } else { 0 };
             let events = commit_state.events_sealed.max(taken);
             MarkToken { epoch: commit_state.marks_taken, events, rows: 0 }
@@ -188,12 +194,11 @@ impl Namespace {
         self.take_rows(&since, only_marked, visit)
     }
 
-    /// Visits, from one snapshot, the rows that changed since `since` began, and the events
-    /// since. With the rows of a base, whose moments differ, they are the tree as it is in
-    /// this snapshot.
+    /// Visits the rows changed and the events added since `since`, from one snapshot. Applied to a
+    /// base, whose rows were read at different times, they yield the tree as of this snapshot.
     ///
     /// # Errors
-    /// As [`Namespace::snapshot_rows`].
+    /// Same as [`Namespace::snapshot_rows`].
     pub fn rows_since(
         &self,
         since: &MarkToken,
@@ -210,7 +215,7 @@ impl Namespace {
     ) -> Result<MarkToken, MetadataError> {
         let (mut snapshot, mut token) = {
             let mut commit_state = self.commit_state.lock();
-            // Changes after this snapshot are marks of the next epoch.
+            // Changes after this snapshot are marked in the next epoch.
             commit_state.epoch += 1;
             let token =
                 MarkToken { epoch: commit_state.epoch, events: commit_state.event, rows: 0 };
@@ -245,12 +250,12 @@ impl Namespace {
         Ok(token)
     }
 
-    /// Notes that a checkpoint is about to be written. [`Namespace::snapshot_rows`]
-    /// makes the note durable, so no checkpoint exists whose number the tree
-    /// does not know, unless the tree lost what it had acknowledged.
+    /// Records that checkpoint `sequence` is about to be written. [`Namespace::snapshot_rows`]
+    /// makes the record durable, so the database knows the number of every existing checkpoint
+    /// unless it has lost acknowledged writes.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn note_checkpoint(&self, sequence: u64) -> Result<(), MetadataError> {
         self.run(|tx| {
             let known = tx.get::<u64>(keys::CHECKPOINT)?.unwrap_or(0);
@@ -259,21 +264,20 @@ impl Namespace {
         })
     }
 
-    /// The newest checkpoint that was begun; 0 when none was.
+    /// Returns the sequence number of the newest checkpoint that was started, or 0 if none was.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn noted_checkpoint(&self) -> Result<u64, MetadataError> {
         let value = self.engine.get(keys::CHECKPOINT)?;
         value.map_or(Ok(0), |value| decode(keys::CHECKPOINT, &value))
     }
 
-    /// Removes the marks that `token`'s checkpoint has taken;
-    /// those that a later change renewed are of a later epoch and stay. To be
-    /// called when the checkpoint is durable.
+    /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
+    /// changed again are marked in a later epoch and stay dirty.
     ///
     /// # Errors
-    /// `Storage`; then some are left, and the next checkpoint takes them again.
+    /// Fails with `Storage`. The remaining marks are then included in the next checkpoint.
     pub fn clear_marks(&self, token: &MarkToken) -> Result<(), MetadataError> {
         let taken = self.commit_state.lock().marks_taken;
         let end = keys::number(keys::MARK, token.epoch);
@@ -298,7 +302,7 @@ impl Namespace {
                 page.push(mark.to_vec());
                 if page.len() == PAGE { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            // Nobody writes marks of a past epoch: these removals never conflict.
+            // Marks of past epochs are never written again, so these deletions cannot conflict.
             self.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
                 Ok(())
@@ -310,10 +314,10 @@ impl Namespace {
         }
     }
 
-    /// Whether anything changed since the marks were cleared. O(1).
+    /// Returns whether anything changed since the marks were cleared. O(1).
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn has_marks(&self) -> Result<bool, MetadataError> {
         let taken = {
             let commit_state = self.commit_state.lock();
@@ -326,17 +330,17 @@ impl Namespace {
         self.has_changed_since(&taken)
     }
 
-    /// Whether [`Namespace::rows_since`] has anything to visit. O(1).
+    /// Returns whether [`Namespace::rows_since`] has anything to visit. O(1).
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError> {
         let events = self.commit_state.lock().event > token.events;
         Ok(events || next_epoch(self.engine.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
-    /// Whether inodes, names or extended attributes changed since the marks were cleared, and
-    /// before the snapshot of `until` if one is given. Events and replica states do not count.
+    /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
+    /// and before the snapshot of `until` if one is given. Events and replica states do not count.
     pub(crate) fn has_file_changes(
         &self,
         until: Option<&MarkToken>,
@@ -363,10 +367,10 @@ impl Namespace {
         Ok(false)
     }
 
-    /// Rows that the next delta would hold, counted by a scan.
+    /// Counts the marks pending for the next delta, by scanning them.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn mark_count(&self) -> Result<u64, MetadataError> {
         let taken = self.commit_state.lock().marks_taken;
         let mut count = 0;

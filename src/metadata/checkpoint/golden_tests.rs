@@ -1,4 +1,4 @@
-//! The stored form of a checkpoint, pinned by files that are never edited.
+//! Pins the checkpoint format against golden files, which are never edited.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,8 +20,8 @@ fn golden(version: u64) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder)
 }
 
-/// `holes` came in version 2, the times of contents in version 3; `severity`, `backend`
-/// and `count` of events in 4; `former` in 5.
+/// Resets the columns that `version` lacks. Version 2 added `holes`, 3 the content times, 4 the
+/// events' `severity`, `backend` and `count`, and 5 `former`.
 fn of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
     for row in &mut rows {
         match row {
@@ -132,7 +132,7 @@ fn event(number: u64) -> Change {
     Change::Event(number, event)
 }
 
-/// In the order of the keys, as the tree gives them; events last.
+/// Returns the rows of the base in key order, as the database yields them, with events last.
 fn base_rows() -> Vec<Change> {
     use FileKind::{BlockDevice, CharDevice, Directory, Fifo, File, Socket, Symlink};
     let kinds = [File, Symlink, Fifo, File, Socket, CharDevice, BlockDevice];
@@ -186,7 +186,7 @@ fn delta_rows() -> [Vec<Change>; 2] {
             Change::Content(cid::of_raw(&30u64.to_le_bytes()), None),
             event(3),
         ],
-        // What was removed comes back, what came is removed.
+        // Restore deleted rows and delete added ones.
         vec![
             Change::Inode(Ino(17), None),
             dentry(b"c", Some((10, FileKind::File))),
@@ -274,7 +274,7 @@ fn a_checkpoint_with_severities_of_events_reads_as_it_was_written() {
 #[test]
 fn a_checkpoint_with_former_contents_reads_as_it_was_written() {
     let dir = golden(5);
-    // Made once, when the format is new; never replaced.
+    // Golden files are generated once for a new format and never overwritten.
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !dir.exists() {
         fs::create_dir_all(&dir).unwrap();
         write(&dir);
@@ -370,9 +370,10 @@ fn a_manifest_with_policies_reads_as_it_was_written() {
     let stored = fs::read(&path).unwrap();
     assert_eq!(Manifest::decode(&stored).unwrap(), manifest);
     assert_eq!(manifest.encode().unwrap(), stored);
-    // Without names, older programs read it.
+    // Without named policies, older versions can read the manifest.
     assert_eq!(Manifest::format_for(&BTreeMap::new(), false), 1);
-    // With snapshots, none of them does: it would give their numbers out again.
+    // With snapshots, older versions must reject it, because they would reuse the snapshots' inode
+    // numbers.
     assert_eq!(Manifest::format_for(&BTreeMap::new(), true), 3);
 }
 

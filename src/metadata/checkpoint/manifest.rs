@@ -7,23 +7,24 @@ use serde::{Deserialize, Serialize};
 use crate::metadata::error::MetadataError;
 use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 
-/// The newest format of a manifest. 2: `policies`; 3: the tree has snapshots, whose inodes
-/// have numbers that an older reader would go on from. The lowest that will do is written.
+/// The newest manifest format. Format 2 adds `policies`. Format 3 marks a tree with snapshots, from
+/// whose inode numbers an older reader would continue allocating. The lowest sufficient format is
+/// written.
 const FORMAT: u32 = 3;
 
 /// A file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileEntry {
-    /// The table, or `delta`.
+    /// The table name, or `delta`.
     pub table: String,
-    /// Of the file's `UnixFS` content (profile unixfs-v1-2025), as text.
+    /// CID of the file's `UnixFS` DAG (profile unixfs-v1-2025), as text.
     pub cid: String,
     /// Length in bytes.
     pub bytes: u64,
-    /// Rows.
+    /// Number of rows.
     pub rows: u64,
-    /// The manifest that the file first appeared in.
+    /// Sequence number of the manifest that introduced the file.
     pub sequence: u64,
 }
 
@@ -31,52 +32,52 @@ pub struct FileEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BaseEntry {
-    /// The manifest that it first appeared in.
+    /// Sequence number of the manifest that introduced the base.
     pub sequence: u64,
-    /// One file a table.
+    /// One file per table.
     pub files: Vec<FileEntry>,
 }
 
-/// Names everything that a volume's metadata of one moment consists of. JSON,
-/// stored as a raw block.
+/// Lists the files that make up a volume's metadata at one point in time. Stored as JSON in a raw
+/// block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// 1, 2 with `policies`, or 3 with snapshots.
+    /// Format version: 1, 2 with `policies`, or 3 with snapshots.
     pub format: u32,
-    /// Whose.
+    /// The volume that this checkpoint belongs to.
     pub volume: VolumeId,
-    /// Rises by one with each manifest of a volume.
+    /// Increases by one with each manifest of the volume.
     pub sequence: u64,
-    /// The manifest before, as CID text.
+    /// CID of the previous manifest, as text.
     pub previous: Option<String>,
-    /// All rows.
+    /// The full copy of all tables.
     pub base: BaseEntry,
-    /// Changes since, oldest first.
+    /// Changes since the base, oldest first.
     pub deltas: Vec<FileEntry>,
     /// The volume's policy, in text form.
     pub policy: String,
     /// Policies by name, in text form.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<String, String>,
-    /// Profile of the contents.
+    /// Name of the volume's import profile.
     pub profile: String,
     /// The volume's backends (id and URL, no secrets).
     pub backends: BTreeMap<String, String>,
-    /// Who wrote it.
+    /// The writer that created this manifest.
     pub writer: WriterId,
-    /// The newest sequence of each writer that this one knows of.
+    /// The newest known sequence number of each writer.
     pub versions: BTreeMap<String, u64>,
-    /// When.
+    /// Creation time.
     pub created: Timestamp,
-    /// Regular files and their bytes, for a listing of checkpoints.
+    /// Number of regular files, for checkpoint listings.
     pub files: u64,
     /// Sum of file sizes.
     pub bytes: u64,
 }
 
 impl Manifest {
-    /// The lowest format that can say all.
+    /// Returns the lowest format that can represent these features.
     #[must_use]
     pub fn format_for(policies: &BTreeMap<String, String>, snapshots: bool) -> u32 {
         match (snapshots, policies.is_empty()) {
@@ -86,19 +87,20 @@ impl Manifest {
         }
     }
 
-    /// The JSON form.
+    /// Serializes the manifest as JSON.
     ///
     /// # Errors
-    /// `Checkpoint`.
+    /// Fails with `Checkpoint`.
     pub fn encode(&self) -> Result<Vec<u8>, MetadataError> {
         serde_json::to_vec_pretty(self)
             .map_err(|e| MetadataError::Checkpoint(format!("manifest: {e}")))
     }
 
-    /// Reads what [`Manifest::encode`] wrote; refuses newer formats first.
+    /// Parses the output of [`Manifest::encode`]. The format version is checked before any other
+    /// field.
     ///
     /// # Errors
-    /// `TooNew`, `Checkpoint`.
+    /// Fails with `TooNew` or `Checkpoint`.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         #[derive(Deserialize)]
         struct Head {
@@ -114,22 +116,22 @@ impl Manifest {
         serde_json::from_slice(bytes).map_err(bad)
     }
 
-    /// Whether another writer than its own wrote its base.
+    /// Returns whether the base was written by a different writer than the manifest.
     #[must_use]
     pub fn has_inherited_base(&self) -> bool {
         let own = self.writer.to_string();
         self.versions.iter().any(|(writer, last)| *writer != own && *last >= self.base.sequence)
     }
 
-    /// All files: the base's and the deltas.
+    /// Returns the base files followed by the deltas.
     pub fn files(&self) -> impl Iterator<Item = &FileEntry> {
         self.base.files.iter().chain(&self.deltas)
     }
 
-    /// CIDs of all files.
+    /// Returns the CIDs of all files.
     ///
     /// # Errors
-    /// `Checkpoint` when one is no CID.
+    /// Fails with `Checkpoint` if a CID does not parse.
     pub fn roots(&self) -> Result<Vec<Cid>, MetadataError> {
         let parse = |file: &FileEntry| {
             file.cid.parse().map_err(|e| {
@@ -139,7 +141,7 @@ impl Manifest {
         self.files().map(parse).collect()
     }
 
-    /// The local file name of a base file or delta.
+    /// Returns the local file name of a base file or delta.
     #[must_use]
     pub fn local_name(file: &FileEntry) -> String {
         if file.table == "delta" {

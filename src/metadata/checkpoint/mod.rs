@@ -1,10 +1,11 @@
-//! Parquet: tables, base, deltas and manifest, and reading them back.
+//! Metadata checkpoints in Parquet format.
 //!
-//! A *base* has every row, one Parquet file a table. A *delta* has the rows that
-//! changed since, in one file for all tables. The *manifest* names them with
-//! their CIDs. `src/docs/format.md`, "Parquet checkpoints", has the columns.
-//! This module tracks changed rows, writes and reads the files, and restores rows from them.
-//! The checkpointer decides when to write and where the copies go.
+//! A *base* contains every row, in one Parquet file per table. A *delta* contains the rows changed
+//! since the previous checkpoint, in one file for all tables. The *manifest* lists these files with
+//! their CIDs. The columns are described in `src/docs/format.md`, "Parquet checkpoints".
+//!
+//! This module tracks changed rows, writes and reads the files, and restores rows from them. The
+//! checkpointer decides when to write a checkpoint and where to replicate it.
 
 pub(super) mod change;
 pub(super) mod dirty_marks;

@@ -17,10 +17,10 @@ use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
 use crate::types::{Cid, Ino, Name};
 
-/// Rows as they are read.
+/// A stream of checkpoint rows.
 pub type Rows = Box<dyn Iterator<Item = Result<Change, MetadataError>>>;
 
-/// Rows that are decoded at a time.
+/// Rows decoded per batch.
 const BATCH_ROWS: usize = 1024;
 
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
@@ -30,7 +30,7 @@ fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     ))
 }
 
-/// With the columns that are `wanted`, by their names.
+/// Opens a Parquet file, projecting the columns whose names match `wanted`.
 fn open(
     path: &Path,
     wanted: &dyn Fn(&str) -> bool,
@@ -58,7 +58,7 @@ fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
     })
 }
 
-/// A table's columns in a batch, by their names, so that added ones do no harm.
+/// Looks up a table's columns in a batch by name, so that unknown columns are ignored.
 fn columns_of<'b>(
     table: Table,
     column: impl Fn(&str) -> Option<&'b ArrayRef>,
@@ -77,7 +77,7 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<
     Some(cells)
 }
 
-/// Rows of one table's file.
+/// Streams the decoded rows of one table file.
 fn table_rows<T, F: Fn(Row<'_>) -> Result<T, MetadataError>>(
     path: &Path,
     table: Table,
@@ -110,22 +110,22 @@ pub(crate) fn read_table_in_batches(
     Ok(Box::new(table_rows(path, table, batch_rows, move |row| change_of(table, true, row))?))
 }
 
-/// Reads one table of a base (not `copies`, which comes with `contents`).
+/// Reads one table of a base. `copies` cannot be read alone; it is joined into `contents`.
 ///
 /// # Errors
-/// `Io`, `Checkpoint`.
+/// Fails with `Io` or `Checkpoint`.
 pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
     let path = dir.join(format!("{}.parquet", table.name()));
     let mut rows = table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, true, row))?;
     if table != Table::Contents {
         return Ok(Box::new(rows));
     }
-    // Both files are in the order of the CIDs: a merge join holds one content.
+    // Both files are sorted by CID, so a merge join holds only one record in memory.
     let path = dir.join("copies.parquet");
     let mut copies = table_rows(&path, Table::Copies, BATCH_ROWS, copy_of)?.peekable();
     Ok(Box::new(std::iter::from_fn(move || {
         let Some(row) = rows.next() else {
-            // A copy that no content took: the files do not belong together.
+            // A leftover replica row means that the two files do not match.
             let left = copies.next()?;
             return Some(left.and_then(|_| Err(damaged(&path, "a copy without its content"))));
         };
@@ -141,10 +141,10 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
     })))
 }
 
-/// Reads a delta, in its order.
+/// Reads all rows of a delta, in file order.
 ///
 /// # Errors
-/// `Io`, `Checkpoint`.
+/// Fails with `Io` or `Checkpoint`.
 pub fn read_delta(path: &Path) -> Result<Vec<Change>, MetadataError> {
     read_delta_of(path, &Table::ALL)
 }
@@ -190,10 +190,10 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataE
     Ok(changes)
 }
 
-/// The events of a base and its deltas, in their order.
+/// Streams the events of a base and its deltas, in order.
 ///
 /// # Errors
-/// `Io`, `Checkpoint`.
+/// Fails with `Io` or `Checkpoint`.
 pub fn load_events(
     base: &Path,
     deltas: Vec<PathBuf>,
@@ -211,7 +211,7 @@ pub fn load_events(
     Ok(read_table(base, Table::Events)?.chain(later).filter_map(of))
 }
 
-/// The key of a row, by which a later file replaces an earlier one's.
+/// Row key. A row in a later file replaces an earlier row with the same key.
 #[derive(PartialEq, Eq, Hash)]
 enum Key {
     Inode(Ino),
@@ -230,19 +230,19 @@ fn key_of(change: &Change) -> Option<Key> {
     })
 }
 
-/// A base with its deltas, as one stream of rows, each key once. Memory: the
-/// deltas (the checkpointer bounds them); the base is streamed.
+/// Merges a base and its deltas into one stream that yields each key once. The base is streamed;
+/// the deltas are held in memory, and the checkpointer bounds their size.
 ///
 /// # Errors
-/// `Io`, `Checkpoint`.
+/// Fails with `Io` or `Checkpoint`.
 pub fn load_checkpoint(base: &Path, deltas: &[PathBuf]) -> Result<Rows, MetadataError> {
     load_tables(base, deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents])
 }
 
-/// As [`load_checkpoint`], of some tables; `copies` comes with `contents`.
+/// Like [`load_checkpoint`], but only for `tables`. `copies` is joined into `contents`.
 ///
 /// # Errors
-/// `Io`, `Checkpoint`.
+/// Fails with `Io` or `Checkpoint`.
 pub fn load_tables(
     base: &Path,
     deltas: &[PathBuf],
@@ -255,8 +255,8 @@ pub fn load_tables(
     }
     let tables = tables.iter().map(|table| read_table(base, *table));
     let tables = tables.collect::<Result<Vec<_>, _>>()?;
-    // Rows of the base that a delta replaced are given in their place; what is
-    // left comes at the end, inodes first (names refer to them).
+    // Delta rows replace base rows in place. The remaining delta rows follow at the end, inodes
+    // first, because directory entries refer to them.
     let mut stream = tables.into_iter().flatten();
     let mut rest: Option<std::vec::IntoIter<Change>> = None;
     Ok(Box::new(std::iter::from_fn(move || {

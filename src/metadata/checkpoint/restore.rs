@@ -13,19 +13,21 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{Cid, FileKind, Ino};
 
-/// Names whose links one transaction counts.
+/// Directory entries processed per transaction when counting links.
 const PAGE: usize = 1024;
-/// Numbers passed over after a recovery: what was made and removed again, or made
-/// since the checkpoint, left no row, and no number comes twice.
+/// Inode numbers skipped after a recovery, so that none is reused. Inodes that were deleted, or
+/// created after the checkpoint, leave no row.
 const RECOVERY_INO_GAP: u64 = 1 << 32;
 
 impl Namespace {
-    /// Loads rows of a recovered checkpoint into an empty tree; derived rows
-    /// (order, parents, orphans, counters, numbers) are made again. Each row
-    /// comes once, as it last was. None is marked: their checkpoint has them.
+    /// Loads a recovered checkpoint into an empty tree and rebuilds the derived rows (directory
+    /// order, parents, orphans, counters, next inode number).
+    ///
+    /// `rows` must yield each row once, in its latest state. Rows are not marked dirty, because the
+    /// checkpoint already contains them.
     ///
     /// # Errors
-    /// Of the iterator; `Storage`. Then the tree is not to be used.
+    /// Fails with `Storage` or any error from the iterator. The tree must not be used afterwards.
     pub fn load_rows(
         &self,
         rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
@@ -52,11 +54,11 @@ impl Namespace {
         Ok(count)
     }
 
-    /// The part of [`Namespace::load_rows`] that is all there is to do for contents: they may be
-    /// loaded by another thread than the other rows.
+    /// Performs the bulk-insert step of [`Namespace::load_rows`]. Content records need no other
+    /// step, so a separate thread can load them.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Namespace::load_rows`].
     pub fn load_in_bulk(
         &self,
         rows: &mut dyn Iterator<Item = Result<Change, MetadataError>>,
@@ -70,7 +72,8 @@ impl Namespace {
             }
             Ok(())
         })?;
-        // The counters follow: their lock would keep the other thread waiting.
+        // Update the counters separately: holding their lock during the bulk commit would block the
+        // other thread.
         require_committed(begun.inner.commit()?)?;
         self.run(|tx| {
             tx.delta.clone_from(&changes.delta);
@@ -78,12 +81,12 @@ impl Namespace {
         })
     }
 
-    /// As [`Namespace::update_all_contents`], in a tree that was loaded and that nobody uses yet:
-    /// all in one commit, which all others wait for, and none is marked. For what each recovery
-    /// works out anew.
+    /// Like [`Namespace::update_all_contents`], for a freshly loaded tree that is not in use yet.
+    /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
+    /// that every recovery recomputes.
     ///
     /// # Errors
-    /// `Storage`, `Contended`.
+    /// Fails with `Storage` or `Contended`.
     pub fn update_loaded_contents(
         &self,
         change: &mut ContentChange<'_>,
@@ -124,8 +127,7 @@ impl Namespace {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;
                     let Some(parent) = keys::number_in(key) else { continue };
-                    // A name without an inode is a finding of `check`, not a
-                    // reason to recover nothing.
+                    // A dangling entry must not abort the recovery; `check` reports it.
                     let inode: Option<InodeRecord> = match dentry.kind {
                         FileKind::Directory => None,
                         _ => tx.get(&keys::inode(dentry.ino))?,
@@ -145,7 +147,7 @@ impl Namespace {
     }
 }
 
-/// Of a commit that nobody was to come between.
+/// Turns a conflict into an error, for commits that should have no concurrent writers.
 fn require_committed(commit: Commit) -> Result<(), MetadataError> {
     match commit {
         Commit::Done => Ok(()),
@@ -156,7 +158,7 @@ fn require_committed(commit: Commit) -> Result<(), MetadataError> {
 fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {
     match change {
         Change::Inode(ino, Some(inode)) => {
-            // The root of an empty tree is replaced.
+            // Replace the root of the empty tree.
             let before = (*ino == Ino::ROOT).then(|| tx.inode(*ino)).transpose()?;
             if !ino.is_frozen() {
                 StatsDelta::inode(&mut tx.delta, before.as_ref(), Some(inode));
@@ -180,7 +182,7 @@ fn load(tx: &mut Tx<'_>, change: &Change) -> Result<(), MetadataError> {
             tx.index_pin(root, (None, None), (Some(record), None));
             tx.put(keys::of_cid(keys::CONTENT, root), record);
         }
-        // Deletions are resolved by the reader; events have `load_events`.
+        // The reader resolves deletions, and `load_events` handles events.
         _ => {}
     }
     Ok(())

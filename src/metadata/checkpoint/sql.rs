@@ -1,13 +1,14 @@
-//! SQL over the tables of a checkpoint, as their rows are now.
+//! Read-only SQL queries over the current rows of the checkpoint tables.
 //!
-//! A question is compiled twice. Against empty tables it tells which columns it
-//! reads; these are filled from one snapshot, and it runs. The database is a
-//! temporary one of its own: a question can change nothing, and what it finds ends
-//! with it. Reading whole tables costs a second or so for each million rows;
-//! `SQLite`'s virtual tables would not: but they have no indexes, and a join reads
-//! one table again for each row of the other.
+//! A query is compiled twice. The first pass, against empty tables, determines which columns it
+//! reads. Those columns are then filled from one snapshot and the query runs. Each query gets its
+//! own temporary database, so it cannot modify the volume and leaves nothing behind.
 //!
-//! Limits are those of <https://www.sqlite.org/security.html>.
+//! Copying whole tables takes about one second per million rows. `SQLite` virtual tables would
+//! avoid the copy, but they have no indexes, so a join would rescan one table for each row of the
+//! other.
+//!
+//! The limits follow <https://www.sqlite.org/security.html>.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,24 +25,24 @@ use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 
-/// Bytes of a question, at most.
+/// Maximum length of a query, in bytes.
 pub const QUESTION_BYTES: i32 = 64 << 10;
-/// Bytes of the texts in an answer, about; rows that follow are left out.
+/// Approximate limit on the text in a result, in bytes. Further rows are omitted.
 const MAX_RESULT_BYTES: usize = 8 << 20;
-/// Bytes of one value or row.
+/// Maximum size of one value or row, in bytes.
 const MAX_VALUE_BYTES: i32 = 4 << 20;
-/// Kibibytes that a database has in memory; the rest lies in a file.
+/// Page cache size in KiB. The rest of the database spills to a file.
 const CACHE_KIB: i32 = 64 << 10;
-/// Pages (4 KiB) that a database may have: 4 GiB.
+/// Maximum database size in 4 KiB pages (4 GiB).
 const MAX_PAGES: u32 = 1 << 20;
-/// Steps of the machine, or rows that are read, between two looks at the clock.
+/// Virtual machine steps, or rows copied, between cancellation checks.
 const STEPS_PER_CANCEL_CHECK: i32 = 10_000;
 
-/// Events are not here: most lie in files of their own.
+/// The queryable tables. Events are excluded, because most are stored in separate files.
 const TABLES: [Table; 5] =
     [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Copies];
 
-/// What people ask for, put together. An inode without a path is in no directory.
+/// Convenience views for common queries. An inode without a path is not linked in any directory.
 const VIEWS: &str = "
 CREATE VIEW paths(path, ino, kind) AS
 WITH RECURSIVE walk(path, ino, kind) AS (
@@ -56,27 +57,28 @@ SELECT path, size, datetime(mtime_s, 'unixepoch'), content, mode, uid, gid, inod
 FROM paths JOIN inodes ON inodes.ino = paths.ino WHERE paths.kind = 'file';
 ";
 
-/// Whether nobody waits for an answer any more; asked often.
+/// Cancellation check. Called frequently; returns true once the result is no longer needed.
 pub type IsOver = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// What a question found.
+/// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answer {
-    /// Names of the columns.
+    /// Column names.
     pub columns: Vec<String>,
-    /// Numbers, texts and nulls. Bytes are text, escaped where they are not UTF-8.
+    /// Rows of numbers, strings and nulls. Blobs are returned as strings, escaped if they are not
+    /// UTF-8.
     pub rows: Vec<Vec<Value>>,
-    /// There are more rows.
+    /// Whether the result was truncated.
     pub more: bool,
 }
 
-/// Why there is no answer.
+/// An error from running a query.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// The question is wrong, or does more than read.
+    /// The query is invalid or not read-only.
     #[error("{0}")]
     Question(String),
-    /// It was not answered in time.
+    /// The query timed out.
     #[error(
         "this takes too long here: ask for fewer tables, or ask the Parquet files of a checkpoint"
     )]
@@ -99,7 +101,7 @@ impl From<rusqlite::Error> for SqlError {
                 | ErrorCode::CannotOpen
                 | ErrorCode::OutOfMemory,
             ) => Self::Database(error),
-            // The message without the whole question after it.
+            // Use the bare message, without the query text appended.
             _ => Self::Question(match &error {
                 rusqlite::Error::MultipleStatement => "ask one question at a time".into(),
                 rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
@@ -110,10 +112,10 @@ impl From<rusqlite::Error> for SqlError {
     }
 }
 
-/// Columns by table.
+/// Column indexes by table name.
 type Columns = BTreeMap<&'static str, BTreeSet<usize>>;
 
-/// Allows nothing but to read.
+/// Authorizes read operations only.
 fn authorize_read_only(context: &AuthContext<'_>) -> Authorization {
     match context.action {
         AuthAction::Select | AuthAction::Read { .. } | AuthAction::Recursive => {
@@ -129,7 +131,7 @@ fn authorize_read_only(context: &AuthContext<'_>) -> Authorization {
 impl ToSql for Cell<'_> {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(ToSqlOutput::Borrowed(match self {
-            // 64 bits with a sign: what is larger is shown as it is stored.
+            // SQL integers are signed 64-bit, so larger values wrap to negative.
             Self::U64(n) => ValueRef::Integer(n.cast_signed()),
             Self::U32(n) => ValueRef::Integer(i64::from(*n)),
             Self::I64(n) => ValueRef::Integer(*n),
@@ -142,7 +144,7 @@ impl ToSql for Cell<'_> {
 }
 
 fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
-    // A file that is gone with the connection, or with the process.
+    // An empty path opens a temporary file that is deleted when the connection or process ends.
     let mut database = Connection::open("").map_err(SqlError::Database)?;
     let limits = [
         (Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES),
@@ -160,7 +162,7 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     for (limit, maximum) in limits {
         database.set_limit(limit, maximum)?;
     }
-    // Nothing of it outlives a crash.
+    // The database does not need to survive a crash.
     let pragmas = format!(
         "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = FILE; \
          PRAGMA cache_size = -{CACHE_KIB}; PRAGMA max_page_count = {MAX_PAGES};"
@@ -186,7 +188,7 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     Ok(database)
 }
 
-/// The columns that `query` reads.
+/// Returns the columns that `query` reads.
 fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
     let found: Arc<Mutex<Columns>> = Arc::default();
     let read = Arc::clone(&found);
@@ -195,7 +197,7 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
             && let Some(table) = Table::from_name(table_name)
         {
             let names = table.columns();
-            // To count rows, any column will do.
+            // Any column is sufficient for counting rows.
             let column = names.iter().position(|(name, _)| *name == column_name).unwrap_or(0);
             read.lock().entry(table.name()).or_default().insert(column);
         }
@@ -214,7 +216,7 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
     drop(statement);
     database.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut columns = std::mem::take(&mut *found.lock());
-    // What a join without ON compares is not told.
+    // The authorizer does not report the columns that USING and NATURAL joins compare.
     let is_hidden = query
         .split(|c: char| !c.is_ascii_alphabetic())
         .any(|word| ["using", "natural"].iter().any(|hides| word.eq_ignore_ascii_case(hides)));
@@ -264,7 +266,7 @@ fn fill(
     })?;
     outcome?;
     database.execute_batch("COMMIT")?;
-    // Each step of a walk looks for one directory's names.
+    // Each step of a recursive walk looks up one directory's entries.
     let parent = wanted.get("dentries").is_some_and(|columns| columns.contains(&0));
     if parent {
         database.execute_batch("CREATE INDEX names ON dentries(parent)")?;
@@ -284,10 +286,10 @@ fn value(cell: ValueRef<'_>) -> Value {
     }
 }
 
-/// Answers one `SELECT` with at most `limit` rows, unless `is_over` says so before.
+/// Runs one `SELECT` and returns at most `limit` rows. Aborts when `is_over` returns true.
 ///
 /// # Errors
-/// [`SqlError`].
+/// Fails with [`SqlError`].
 pub fn answer(
     namespace: &Namespace,
     query: &str,

@@ -1,7 +1,7 @@
-//! Tables as lists of typed columns, and rows to and from records.
+//! Column schemas of the checkpoint tables, and conversion between rows and records.
 //!
-//! Times are two columns, `_s` (seconds since 1970, may be negative) and `_ns`
-//! (0 to 999,999,999): Parquet's nanosecond timestamp ends in the year 2262.
+//! A timestamp is stored in two columns, `_s` (Unix seconds, may be negative) and `_ns` (0 to
+//! 999,999,999), because Parquet's nanosecond timestamp overflows in the year 2262.
 
 use std::borrow::Cow;
 
@@ -19,17 +19,17 @@ use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 /// A table of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Table {
-    /// Files, directories and the rest.
+    /// Inodes of all kinds.
     Inodes,
-    /// Names.
+    /// Directory entries.
     Dentries,
     /// Extended attributes.
     Xattrs,
-    /// Contents.
+    /// Content records, one per root CID.
     Contents,
-    /// Where contents lie.
+    /// Replicas, one per root CID and location.
     Copies,
-    /// What happened.
+    /// The event log.
     Events,
 }
 
@@ -56,7 +56,7 @@ pub(super) enum Cell<'r> {
     Null,
 }
 
-/// A row that was read.
+/// A decoded row.
 pub(super) type Row<'r> = Vec<Cell<'r>>;
 
 use Kind::{Bool, Bytes, I64, Text, U32, U64};
@@ -140,7 +140,7 @@ impl Table {
     pub const ALL: [Self; 6] =
         [Self::Inodes, Self::Dentries, Self::Xattrs, Self::Contents, Self::Copies, Self::Events];
 
-    /// The table's name; its file in a base is `<name>.parquet`.
+    /// Returns the table name. Its file in a base is `<name>.parquet`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -153,13 +153,13 @@ impl Table {
         }
     }
 
-    /// The reverse of [`Table::name`].
+    /// Parses a name returned by [`Table::name`].
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|table| table.name() == name)
     }
 
-    /// Columns that not every version wrote; empty where they are missing.
+    /// Returns whether `column` is absent from older files, where it reads as null.
     pub(super) fn was_added(self, column: &str) -> bool {
         matches!(
             (self, column),
@@ -197,8 +197,9 @@ fn escaped(bytes: &[u8]) -> Cell<'_> {
     })
 }
 
-/// Calls `each` with the rows of a change, its own and then a content's copies: the table,
-/// whether it is put or deleted, and the cells; of a deletion only those of its key.
+/// Calls `each` for the row of `change`, then for each replica of a content record. The arguments
+/// are the table, true for a put or false for a delete, and the cells. A delete has only its key
+/// cells.
 pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{Null, U32, U64};
     match change {
@@ -308,7 +309,7 @@ fn content_row(root: &str, record: &ContentRecord, each: &mut dyn FnMut(Table, b
     each(Table::Contents, true, &row);
 }
 
-/// Takes the cells of a row one after the other.
+/// Cursor over the cells of a row.
 struct Cells<'r> {
     table: Table,
     row: std::vec::IntoIter<Cell<'r>>,
@@ -327,7 +328,7 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
-    /// A column that was added later: empty in what is older.
+    /// Reads a column that older files lack, defaulting to 0.
     fn u64_or_0(&mut self) -> Result<u64, MetadataError> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
@@ -394,7 +395,7 @@ impl<'r> Cells<'r> {
     }
 }
 
-/// A row of table `copies`: the content and one copy.
+/// Decodes a row of `copies` into its root CID and replica.
 pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord), MetadataError> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
@@ -405,7 +406,7 @@ pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord), MetadataError> 
     Ok((root, CopyRecord { backend, state, at, method }))
 }
 
-/// A row of any other table. A content comes without its copies.
+/// Decodes a row of any table except `copies`. Content records are returned without replicas.
 pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change, MetadataError> {
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
@@ -445,7 +446,8 @@ pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change,
                 kind: cells.text()?,
                 subject: cells.text()?,
                 detail: cells.text()?,
-                // Columns that were added later; a word of a newer version is worth a look.
+                // Older files lack these columns. An unknown severity from a newer version maps to
+                // `Notice`, so that it stays visible.
                 severity: match cells.row.next() {
                     Some(Cell::Text(name)) => {
                         Severity::from_name(&name).unwrap_or(Severity::Notice)
@@ -510,7 +512,7 @@ fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord, MetadataError> {
         pin: cells.word::<PinState>()?,
         copies: Vec::new(),
         holes: cells.u64_or_0()?,
-        // Numbers have a meaning in one engine only: found again from the tree.
+        // Policy numbers are local to one database, so they are recomputed from the tree.
         policies: Vec::new(),
         created_s: cells.i64_or_0()?,
         accessed_s: cells.i64_or_0()?,

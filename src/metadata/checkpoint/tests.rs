@@ -1,3 +1,5 @@
+//! Round-trip and corruption tests for checkpoint files.
+
 use proptest::prelude::*;
 
 use super::super::{

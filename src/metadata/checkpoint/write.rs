@@ -22,27 +22,28 @@ use super::tables::{Cell, Kind, Table, each_row};
 use crate::metadata::error::MetadataError;
 use crate::runtime::{Worker, failpoint};
 
-/// Rows that are held before they are encoded.
+/// Rows buffered per encoded batch.
 const BATCH_ROWS: usize = 1024;
-/// Batches that wait to be encoded.
+/// Maximum number of batches queued for the encoder thread.
 const MAX_QUEUED_BATCHES: usize = 4;
-/// Rows of a Parquet row group: what a reader skips or reads at a time.
+/// Maximum rows per Parquet row group, the unit that a reader skips or reads.
 const GROUP_ROWS: usize = 65_536;
-/// Bytes of a row group that is being made: a base has six.
+/// Memory limit of an open row group, in bytes. A base has six open at once.
 const GROUP_BYTES: usize = 2 << 20;
-/// Bytes of a page, and of a dictionary: each of a delta's 60 columns holds both.
+/// Size limit of a data page and of a dictionary, in bytes. Each of a delta's 60 columns buffers
+/// both.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// A file that was written and made durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WrittenFile {
-    /// Where.
+    /// Final path of the file.
     pub path: PathBuf,
     /// The table (`delta` for a delta).
     pub table: String,
-    /// Rows in it.
+    /// Number of rows.
     pub rows: u64,
-    /// Its length.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
@@ -86,8 +87,8 @@ impl ColumnBuilder {
         }
     }
 
-    /// A cell of another type than the column's is a null: the row's encoder
-    /// and the columns are next to each other in `tables`, and tested together.
+    /// Appends a cell, or a null if its type does not match the column. Row encoders and schemas
+    /// are defined together in `tables` and tested together.
     fn push(&mut self, cell: Option<&Cell<'_>>) {
         match (self, cell) {
             (Self::U64(b), Some(Cell::U64(value))) => b.append_value(*value),
@@ -123,7 +124,7 @@ impl ColumnBuilder {
     }
 }
 
-/// Rows of one table on their way into a file.
+/// Buffered rows of one table.
 struct ColumnBuffer {
     table: Table,
     columns: Vec<ColumnBuilder>,
@@ -143,7 +144,7 @@ impl ColumnBuffer {
         self.rows += 1;
     }
 
-    /// Empty rows, until there are so many.
+    /// Appends null rows until the buffer holds `rows` rows.
     fn pad_to(&mut self, rows: usize) {
         let missing = rows.saturating_sub(self.rows);
         if missing > 0 {
@@ -158,8 +159,9 @@ impl ColumnBuffer {
     }
 }
 
-/// How a column is packed; `None`: by a dictionary, which costs a hash for each value and is for
-/// words that come again. Numbers and names mostly differ little from those of the row before.
+/// Returns a column's encoding, or `None` for dictionary encoding. A dictionary costs one hash per
+/// value and suits repeated strings. Numbers and names usually differ little from the previous row,
+/// so they are delta-encoded.
 fn encoding(name: &str, kind: Kind) -> Option<Encoding> {
     match (name, kind) {
         (_, Kind::U64 | Kind::U32 | Kind::I64) => Some(Encoding::DELTA_BINARY_PACKED),
@@ -170,7 +172,7 @@ fn encoding(name: &str, kind: Kind) -> Option<Encoding> {
     }
 }
 
-/// `prefix`: of the columns' names.
+/// Applies the per-column encodings of `table`. `prefix` is the enclosing struct column, or empty.
 fn tuned(
     properties: WriterPropertiesBuilder,
     table: Table,
@@ -186,7 +188,7 @@ fn tuned(
     })
 }
 
-/// `table`: the only one of the file; `None` in a delta.
+/// Returns the writer properties for a base file of `table`, or for a delta if it is `None`.
 fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
     let pair =
         |key: &str, value: String| parquet::file::metadata::KeyValue::new(key.to_owned(), value);
@@ -210,7 +212,7 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
     properties.build()
 }
 
-/// A file under a temporary name until it is whole and durable.
+/// A Parquet file that keeps a temporary name until it is complete and durable.
 struct OutputFile {
     temporary: PathBuf,
     path: PathBuf,
@@ -254,10 +256,10 @@ impl OutputFile {
     }
 }
 
-/// Encodes and compresses what comes, in a thread of its own: that takes as long as reading
-/// the rows. Of a base, and of a delta with many.
+/// Encodes and compresses batches on a separate thread, because that takes as long as reading the
+/// rows. Used for bases and large deltas.
 struct Encoder {
-    /// The place of the file, and its rows.
+    /// Carries each batch with the index of its output file.
     batches: Option<SyncSender<(usize, RecordBatch)>>,
     thread: Option<JoinHandle<Result<Vec<OutputFile>, MetadataError>>>,
 }
@@ -280,7 +282,7 @@ impl Encoder {
         if matches!(sent, Some(Ok(()))) {
             return Ok(());
         }
-        // It takes no more when it has failed, and says why.
+        // The channel closes when the thread fails. Join it to get the error.
         self.end()?;
         Err(failed("its encoder has ended"))
     }
@@ -294,27 +296,27 @@ impl Encoder {
 
 impl Drop for Encoder {
     fn drop(&mut self) {
-        // Nobody writes to the files once who began them has given up.
+        // Join the thread, so that nothing writes to the files after the writer is dropped.
         if self.thread.is_some()
             && let Err(error) = self.end()
         {
-            tracing::debug!(%error, "a base that was given up");
+            tracing::debug!(%error, "the encoder of an abandoned checkpoint failed");
         }
     }
 }
 
-/// Writes a base: every table into `<dir>/<table>.parquet`. Memory: a few batches
-/// and one row group a table.
+/// Writes a base, with each table in `<dir>/<table>.parquet`. Buffers a few batches and one row
+/// group per table.
 pub struct BaseWriter {
     tables: Vec<(ColumnBuffer, u64)>,
     encoder: Encoder,
 }
 
 impl BaseWriter {
-    /// Begins the files in `dir`, which exists.
+    /// Creates the table files in the existing directory `dir`.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn create(dir: &Path, sequence: u64) -> Result<Self, MetadataError> {
         let open = |table: Table| {
             let path = dir.join(format!("{}.parquet", table.name()));
@@ -325,10 +327,10 @@ impl BaseWriter {
         Ok(Self { tables, encoder: Encoder::start(targets)? })
     }
 
-    /// Adds a row; deletions have no place in a base.
+    /// Adds a row. Deletions are ignored.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<(), MetadataError> {
         let mut outcome = Ok(());
         each_row(change, &mut |table, put, row| {
@@ -344,10 +346,10 @@ impl BaseWriter {
         outcome
     }
 
-    /// Makes the files durable.
+    /// Finishes the files and makes them durable.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn finish(mut self) -> Result<Vec<WrittenFile>, MetadataError> {
         for (buffered, _) in &mut self.tables {
             flush(buffered, &mut self.encoder)?;
@@ -366,10 +368,10 @@ fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<(), Metad
     encoder.send(buffered.table as usize, batch)
 }
 
-/// Writes a delta: columns `table`, `op` (`put` or `delete`), and one struct
-/// column a table, of which each row fills one.
+/// Writes a delta. The columns are `table`, `op` (`put` or `delete`) and one struct column per
+/// table; each row fills one of the struct columns.
 pub struct DeltaWriter {
-    /// Until an encoder has it.
+    /// The output file, until an encoder thread takes it over.
     target: Option<OutputFile>,
     encoder: Option<Encoder>,
     names: StringBuilder,
@@ -389,10 +391,10 @@ fn delta_schema() -> Schema {
 }
 
 impl DeltaWriter {
-    /// Begins the file.
+    /// Creates the delta file.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn create(path: PathBuf, sequence: u64) -> Result<Self, MetadataError> {
         let target = OutputFile::create(path, delta_schema(), None, sequence)?;
         let (names, ops) = (StringBuilder::new(), StringBuilder::new());
@@ -401,11 +403,11 @@ impl DeltaWriter {
         Ok(Self { target: Some(target), encoder: None, names, ops, tables, buffered: 0, rows: 0 })
     }
 
-    /// Adds a row. A content is followed by all of its copies, which replace
-    /// those of earlier files.
+    /// Adds a row. A content record is followed by all its replicas, which replace those in earlier
+    /// files.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<(), MetadataError> {
         each_row(change, &mut |table, put, row| {
             self.names.append_value(table.name());
@@ -421,7 +423,7 @@ impl DeltaWriter {
         if self.buffered < BATCH_ROWS {
             return Ok(());
         }
-        // Most deltas have few rows, which are not worth a thread.
+        // Most deltas are too small to justify a thread, so start it only now.
         if let Some(target) = self.target.take() {
             self.encoder = Some(Encoder::start(vec![target])?);
         }
@@ -447,10 +449,10 @@ impl DeltaWriter {
         }
     }
 
-    /// Makes the file durable.
+    /// Finishes the file and makes it durable.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`.
+    /// Fails with `Io` or `Checkpoint`.
     pub fn finish(mut self) -> Result<WrittenFile, MetadataError> {
         self.flush()?;
         let target = match &mut self.encoder {
