@@ -27,57 +27,58 @@ use crate::types::{FileKind, Ino};
 /// Inode numbers are reserved in batches, so that a create writes no counter.
 const INO_BATCH: u64 = 4096;
 
-/// Inodes of which it is remembered that they are marked.
+/// Size of the cache of inodes that are already marked dirty.
 pub(super) const MARK_CACHE_SLOTS: usize = 4096;
 
-/// Tries of a transaction before it shuts the others out.
+/// Optimistic attempts before a transaction runs exclusively.
 const OPTIMISTIC_ATTEMPTS: usize = 8;
 
-/// Numbers that only the commit lock's holder moves.
+/// State that is protected by the commit lock.
 pub(crate) struct CommitState {
     pub(super) coverage: Coverage,
     pub(super) stats: Stats,
-    /// Part of every mark's key; rises with each checkpoint's snapshot.
+    /// The epoch in the key of each new dirty mark. Incremented by each checkpoint snapshot.
     pub(super) epoch: u64,
-    /// Inodes that were marked lately, each with the epoch, at its number modulo the length: a
-    /// file is changed several times in a row, and its directory with each file.
+    /// Recently marked `(inode, epoch)` pairs, indexed by inode number modulo the length. This
+    /// avoids rewriting marks: a file typically changes several times in a row, and its directory
+    /// changes with each file.
     pub(super) marked: Vec<(u64, u64)>,
-    /// The first epoch whose marks are not all taken.
+    /// The first epoch whose marks are not all checkpointed.
     pub(super) marks_taken: u64,
-    /// Of the next event.
+    /// Number of the next event.
     pub(super) event: u64,
-    /// The first event that is not taken.
+    /// The first event that is not checkpointed.
     pub(super) events_taken: u64,
-    /// The first event that is a row and in no file.
+    /// The first event that is not sealed into a file.
     pub(super) events_sealed: u64,
-    /// How many events are rows.
+    /// Number of unsealed events.
     pub(super) event_rows: u64,
-    /// Bytes of contents that lost their last reference since the start.
+    /// Bytes of content that lost its last reference since the volume was opened.
     pub(super) released: u64,
 }
 
-/// The POSIX tree over an engine.
+/// A volume's POSIX tree and catalog, stored in an [`Engine`].
 pub struct Namespace {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) commit_state: Mutex<CommitState>,
-    /// Rises with each commit, once [`Namespace::stats`] has it.
+    /// Incremented after each commit is reflected in [`Namespace::stats`].
     pub(super) commits: AtomicU64,
     pub(super) numbers: Mutex<std::ops::Range<u64>>,
     pub(super) quotas: Quotas,
-    /// Held while a snapshot is made or removed.
+    /// Held while a snapshot is created or removed.
     pub(super) snapshots: Mutex<()>,
-    /// Set by who knows what policies are.
+    /// Set by the layer that interprets policies.
     pub(super) strictest: OnceLock<KeepStrictest>,
 }
 
-/// A transaction with what it will change in counters and marks.
+/// A transaction, with its pending changes to counters, quotas and dirty marks.
 pub(crate) struct Tx<'t> {
     pub(super) tree: &'t Namespace,
     pub(super) inner: &'t mut dyn Transaction,
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
     pub(super) marked: Vec<Vec<u8>>,
-    /// Of backends with copies of contents that it changes.
+    /// Cached `trusted_since` of the backends that hold replicas of the changed content records.
     pub(super) trusted_since: TrustedSince,
 }
 
@@ -86,13 +87,13 @@ impl Tx<'_> {
         self.inner.get(key)?.map(|value| decode(key, &value)).transpose()
     }
 
-    /// Sets a row that checkpoints record.
+    /// Writes a checkpointed row and marks it dirty.
     pub(super) fn put<T: Stored>(&mut self, key: Vec<u8>, row: &T) {
         self.inner.put(&key, &encode(row));
         self.marked.push(key);
     }
 
-    /// Removes a row that checkpoints record.
+    /// Deletes a checkpointed row and marks it dirty.
     pub(super) fn remove(&mut self, key: Vec<u8>) {
         self.inner.delete(&key);
         self.marked.push(key);
@@ -114,7 +115,7 @@ impl Tx<'_> {
         self.put(keys::inode(ino), inode);
     }
 
-    /// The first key below `prefix`.
+    /// Returns the first key that starts with `prefix`.
     pub(super) fn first_key_with_prefix(
         &self,
         prefix: &[u8],
@@ -127,7 +128,7 @@ impl Tx<'_> {
         Ok(first)
     }
 
-    /// All keys and values below `prefix`.
+    /// Returns all rows whose keys start with `prefix`.
     pub(super) fn below(&self, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>, MetadataError> {
         let mut rows = Vec::new();
         self.inner.scan(prefix, &keys::end_of(prefix), &mut |key, value| {
@@ -139,30 +140,31 @@ impl Tx<'_> {
 }
 
 impl Namespace {
-    /// The engine below, for persisting and for the block index.
+    /// Returns the underlying engine, for persisting and for the block index.
     pub fn engine(&self) -> &Arc<dyn Engine> {
         &self.engine
     }
 
-    /// Counters of the whole volume.
+    /// Returns the volume-wide counters.
     pub fn stats(&self) -> Stats {
         self.commit_state.lock().stats.clone()
     }
 
-    /// Commits since the start. While it is the same, so are the files and their pins.
+    /// Returns the number of commits since the volume was opened. While it is unchanged, so are the
+    /// files and their pins.
     pub fn commits(&self) -> u64 {
         self.commits.load(Ordering::Acquire)
     }
 
-    /// Bytes of contents that lost their last reference since the start: what a
-    /// collection may give back.
+    /// Returns the bytes of content that lost its last reference since the volume was opened.
+    /// Garbage collection may reclaim them.
     pub fn released_bytes(&self) -> u64 {
         self.commit_state.lock().released
     }
 
-    /// Runs `body` in a transaction until it commits. One that keeps losing
-    /// takes the commit lock before it begins: then nobody else can commit. Waits
-    /// for the engine before, never under the lock.
+    /// Runs `body` in a transaction, retrying until it commits. After repeated conflicts the last
+    /// attempt holds the commit lock throughout, which excludes all other commits. Engine
+    /// backpressure is applied before taking the lock, never under it.
     pub(super) fn run<T>(
         &self,
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T, MetadataError>,
@@ -179,13 +181,13 @@ impl Namespace {
         let mut commit_state = self.commit_state.lock();
         let mut begun = self.begin()?;
         let (value, changes) = self.attempt(&mut begun, &mut body)?;
-        // Nobody else commits now: what is gone was gone before.
+        // No commit can race with this attempt, so the directory was already missing.
         if let Some(directory) = changes.charges.stale {
             return Err(detached_directory_error(directory));
         }
         match self.commit(&mut commit_state, begun, &changes)? {
             Commit::Done => Ok(value),
-            // Somebody changes rows of the tree beside the tree.
+            // Another writer changed these rows directly in the engine.
             Commit::Conflict => Err(MetadataError::Contended),
         }
     }
@@ -238,7 +240,8 @@ impl Namespace {
             inner.put(&mark, &[]);
         }
         let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
-        // Never read in the transaction, so that two changes of it do not conflict.
+        // The counters row is written but never read in the transaction, so that updates to it do
+        // not conflict.
         let stats = (!delta.is_empty()).then(|| commit_state.stats.plus(delta));
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
@@ -261,12 +264,12 @@ impl Namespace {
         Ok(commit)
     }
 
-    /// No inode that is made from now on has a lower number.
+    /// Returns a lower bound on the numbers of all future inodes.
     pub fn numbers_from(&self) -> Ino {
         Ino(self.numbers.lock().start)
     }
 
-    /// A number that no inode of this volume has had.
+    /// Allocates an inode number that this volume has never used.
     pub(crate) fn next_ino(&self) -> Result<Ino, MetadataError> {
         let mut numbers = self.numbers.lock();
         if numbers.is_empty() {
@@ -287,13 +290,13 @@ impl Namespace {
     }
 }
 
-/// A transaction and the quotas' generation that it began in.
+/// An engine transaction and the quota generation in which it began.
 pub(crate) struct OpenTransaction<'e> {
     pub(super) inner: Box<dyn Transaction + 'e>,
     pub(super) generation: u64,
 }
 
-/// What a body changes beside its rows.
+/// The changes that a transaction makes in addition to its rows.
 pub(crate) struct SideEffects {
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,

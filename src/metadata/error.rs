@@ -2,26 +2,26 @@
 
 use crate::types::Ino;
 
-/// What a metadata operation can answer instead of a result. Each POSIX
-/// meaning is its own variant; `vfs::error` turns them into errno.
+/// An error from a metadata operation. Each POSIX condition has its own variant, which `vfs::error`
+/// maps to an errno.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
     /// No such name or inode (ENOENT).
     #[error("no such file or directory")]
     NotFound,
-    /// The name is taken (EEXIST).
+    /// The name already exists (EEXIST).
     #[error("the name exists already")]
     Exists,
-    /// A directory is needed and this is none (ENOTDIR).
+    /// The operation requires a directory (ENOTDIR).
     #[error("inode {0} is not a directory")]
     NotADirectory(Ino),
-    /// A directory is in the way (EISDIR).
+    /// The operation is not valid on a directory (EISDIR).
     #[error("inode {0} is a directory")]
     IsADirectory(Ino),
     /// The directory still has entries (ENOTEMPTY).
     #[error("directory {0} is not empty")]
     NotEmpty(Ino),
-    /// A directory would become its own ancestor, or flags exclude each other (EINVAL).
+    /// A directory would become its own ancestor, or flags are mutually exclusive (EINVAL).
     #[error("invalid operation: {0}")]
     Invalid(&'static str),
     /// Too many links to one inode (EMLINK).
@@ -33,32 +33,32 @@ pub enum MetadataError {
     /// The operation is not allowed on this kind of inode (EPERM).
     #[error("operation not permitted: {0}")]
     NotPermitted(&'static str),
-    /// The quota of this directory does not allow it (EDQUOT; of the root ENOSPC).
+    /// The directory's quota would be exceeded (EDQUOT, or ENOSPC for the root).
     #[error("the quota of directory {0} is used up")]
     QuotaExceeded(Ino),
-    /// A directory, or one of several names, would come under other quotas (EXDEV).
+    /// A directory or a hard-linked file would cross a quota boundary (EXDEV).
     #[error("inode {0} cannot move between quotas; copy it")]
     CrossesQuota(Ino),
-    /// More quotas than a volume may have (ENOSPC).
+    /// The volume has the maximum number of quotas (ENOSPC).
     #[error("a volume has at most {0} quotas")]
     TooManyQuotas(usize),
-    /// Other transactions kept winning (EAGAIN after many tries).
+    /// The transaction conflicted on every attempt (EAGAIN).
     #[error("the metadata is too contended; try again")]
     Contended,
-    /// A stored record does not decode: the volume is damaged here (EIO).
+    /// A stored record is corrupt (EIO).
     #[error("record {key} is damaged: {reason}; run `cairn fsck`")]
     Damaged {
         /// The key, escaped.
         key: String,
-        /// What does not decode.
+        /// The reason that decoding failed.
         reason: String,
     },
-    /// Made by a newer Cairn (refused at open).
+    /// The metadata was written by a newer version of Cairn (refused at open).
     #[error("this volume's metadata has format {found}, newer than {supported}: use a newer cairn")]
     TooNew {
         /// The format found.
         found: u32,
-        /// The newest this binary reads.
+        /// The newest format that this version reads.
         supported: u32,
     },
     /// The engine's files are damaged (refused at open).

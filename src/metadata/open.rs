@@ -19,22 +19,29 @@ use super::namespace::quota::ledger::Quotas;
 use super::records::{decode, encode};
 use crate::types::{FileKind, Ino, Timestamp};
 
-/// The format of the keys and records of a volume. 2: `holes` in inodes and
-/// contents, runs of whole leaves in staged bitmaps. 3: policies and times of
-/// contents, rows of backends. 4: severity, backend and count of events, which stay
-/// until a file has them. 5: indexes of pins. 6: what waits is ordered by verified
-/// copies. 7: copies are counted by state. 8: snapshots, and an index of pins by
-/// backend. 9: `former` in inodes. 10: indexes of pins by size and by age. 11: small files
-/// that were synced lie in their staged records. 12: so do small appends. Indexes and
-/// counters are made when a tree of an earlier format is opened; rows of earlier formats
-/// are read as they are.
+/// The format version of a volume's keys and records.
+///
+/// - 2: `holes` in inodes and content records; runs of whole leaves in staged bitmaps.
+/// - 3: policies and times in content records; backend rows.
+/// - 4: event severity, backend and count; event rows stay until they are sealed.
+/// - 5: pin indexes.
+/// - 6: the queue is ordered by verified replicas.
+/// - 7: replicas are counted by state.
+/// - 8: snapshots; an index of pins by backend.
+/// - 9: `former` in inodes.
+/// - 10: indexes of pins by size and by age.
+/// - 11: small synced files are stored inline in their staged records.
+/// - 12: small appends are stored inline too.
+///
+/// Opening an older format builds the missing indexes and counters. Older rows are read without
+/// being rewritten.
 pub(super) const FORMAT: u32 = 12;
 
 impl Namespace {
-    /// Opens the tree; makes the root directory in an empty engine.
+    /// Opens the metadata in `engine`, creating the root directory if it is empty.
     ///
     /// # Errors
-    /// `TooNew` for a newer format; `Damaged`; `Storage`.
+    /// Fails with `TooNew` for a newer format, or with `Damaged` or `Storage`.
     pub fn open(engine: Arc<dyn Engine>, now: Timestamp) -> Result<Self, MetadataError> {
         let format = match engine.get(keys::FORMAT)? {
             Some(value) => decode::<u32>(keys::FORMAT, &value)?,
@@ -53,7 +60,7 @@ impl Namespace {
         };
         let number = |key: &[u8]| engine.get(key)?.map_or(Ok(0), |value| decode(key, &value));
         let (marks_taken, events_taken) = (number(keys::MARKS_TAKEN)?, number(keys::EVENTS_TAKEN)?);
-        // Before format 4 an event's row went when a checkpoint had it.
+        // Before format 4, an event's row was deleted once it was checkpointed.
         let legacy_sealed = if format < 4 { events_taken } else { 0 };
         let events_sealed = number(keys::EVENTS_SEALED)?.max(legacy_sealed).max(1);
         let last_epoch = dirty_marks::last_epoch(engine.as_ref(), marks_taken)?;
@@ -83,10 +90,10 @@ impl Namespace {
         if format == 0 {
             tree.initialise(now)?;
         } else if format < FORMAT {
-            // With a million pins that takes a while.
+            // This can be slow with a million pins.
             let counted =
                 if format < 10 { tree.build_pin_indexes()? } else { StatsDelta::default() };
-            // A program that knows less must not meet rows that it cannot read.
+            // Raise the format, so that older versions never encounter rows that they cannot read.
             tree.run(|tx| {
                 if format < 5 {
                     (tx.delta.corrupt, tx.delta.lost) = (counted.corrupt, counted.lost);
@@ -111,7 +118,7 @@ impl Namespace {
             let root = new_inode(&NewNode {
                 kind: FileKind::Directory,
                 mode: 0o755,
-                // Who makes the volume owns its root.
+                // The user who creates the volume owns its root.
                 uid: rustix::process::geteuid().as_raw(),
                 gid: rustix::process::getegid().as_raw(),
                 umask: None,

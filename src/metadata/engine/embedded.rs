@@ -35,58 +35,60 @@ pub use self::wal::fuzz::fuzz_log;
 use super::traits::{Commit, Engine, Reader, Transaction};
 use crate::metadata::error::MetadataError;
 
-/// Bytes of a memtable before it is written out, unless said.
+/// Default memtable size at which it is flushed, in bytes.
 const MEMTABLE_BYTES: u64 = 16 << 20;
-/// And at least: smaller ones make more tables than compaction likes.
+/// Smaller memtables would produce more tables than compaction handles well.
 const MIN_MEMTABLE_BYTES: u64 = 1 << 20;
-/// And at most: after a crash up to four are replayed.
+/// Bounds recovery time: up to four memtables are replayed after a crash.
 const MAX_MEMTABLE_BYTES: u64 = 32 << 20;
-/// Tables of the newest level that are merged at once, with all of the next: it then has
-/// 64 MiB at most, mostly of rows whose older versions still take room below.
-/// Fjall's own (4, and 64 MiB) are made for larger memtables, and write
-/// the next level's 256 MiB for each 32 MiB that are new. Kept since a keyspace's creation, too.
+/// Number of L0 tables that triggers a compaction with all of L1. With `TABLE_BYTES`, this limits
+/// L1 to 64 MiB, mostly of rows whose older versions still occupy space in lower levels. Fjall's
+/// defaults (4 tables, 64 MiB) assume larger memtables and would rewrite 256 MiB of L1 for every 32
+/// MiB of new data. A keyspace keeps the values that it was created with.
 const L0_COMPACTION_THRESHOLD: u8 = 8;
 const TABLE_BYTES: u64 = 8 << 20;
-/// What is compressed, read and cached together.
+/// Size of a table block, the unit of compression, reading and caching.
 const BLOCK_BYTES: u32 = 8 << 10;
-/// Table files that are kept open, where the limit of descriptors allows so many.
+/// Table files kept open, if the file descriptor limit allows.
 const CACHED_FILES: usize = 128;
-/// A log of so many bytes is written as tables at the end; less is replayed in a few milliseconds.
+/// A log of at least this size is flushed to tables on close. A smaller one replays in a few
+/// milliseconds.
 const FLUSH_ON_CLOSE_BYTES: u64 = 1 << 20;
 
-/// The default engine: a log and memtables over fjall's tables, in the volume's `meta` folder.
+/// The default engine: a write-ahead log and memtables over fjall's tables, stored in the volume's
+/// `meta` folder.
 ///
-/// Commits reach the operating system at once (they survive the death of the
-/// process); [`Engine::persist`] makes them survive the machine's.
+/// Commits reach the operating system immediately and survive a process crash. [`Engine::persist`]
+/// makes them survive a power failure.
 pub struct EmbeddedEngine {
     dir: PathBuf,
     tree: Arc<LsmTree>,
-    /// Writes memtables as tables.
+    /// The thread that flushes memtables to tables.
     flusher: Option<JoinHandle<()>>,
     conflicts: ConflictDetector,
     expired: ExpiredRange,
-    /// Rows came in bulk.
+    /// Whether a bulk transaction has written tables.
     loaded: AtomicBool,
-    /// Where the log ended at the opening.
+    /// End position of the log when the engine was opened.
     opened_at: u64,
     space: FreeSpace,
 }
 
 impl EmbeddedEngine {
-    /// Opens or makes the engine in `dir`; `cache_bytes` bounds its block cache.
+    /// Opens or creates the engine in `dir`. `cache_bytes` bounds its block cache.
     ///
     /// # Errors
-    /// `Unopenable` when the files are damaged; `Storage` when they are in use or
-    /// of a newer format.
+    /// Fails with `Unopenable` if the files are damaged, or with `Storage` if they are in use or
+    /// have a newer format.
     pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, MetadataError> {
         Self::open_sized(dir, cache_bytes, MEMTABLE_BYTES)
     }
 
-    /// The same with a bound for the memtable that is filled, within limits of its
-    /// own; up to three wait to be written.
+    /// Like [`EmbeddedEngine::open`], with a size for the active memtable, clamped to 1 to 32 MiB.
+    /// Up to three more memtables can be waiting for a flush.
     ///
     /// # Errors
-    /// As [`EmbeddedEngine::open`].
+    /// Same as [`EmbeddedEngine::open`].
     pub fn open_sized(
         dir: &Path,
         cache_bytes: u64,
@@ -141,7 +143,8 @@ impl EmbeddedEngine {
         })
     }
 
-    /// Leaves little to replay. Ended anywhere, log and tables together have all.
+    /// Minimizes the replay on the next open. If this is interrupted at any point, the log and the
+    /// tables together still hold every commit.
     fn close(&self) -> Result<(), MetadataError> {
         let logged = self.tree.log.newest();
         if logged.end - logged.start >= FLUSH_ON_CLOSE_BYTES && self.space.admit(false).is_ok() {
@@ -161,14 +164,14 @@ impl EmbeddedEngine {
 impl Drop for EmbeddedEngine {
     fn drop(&mut self) {
         if let Err(error) = self.close() {
-            tracing::warn!(%error, "the next opening reads the log of the metadata");
+            tracing::warn!(%error, "cannot close the metadata engine cleanly; the next open will replay its log");
         }
         self.tree.stop();
         if self.flusher.take().is_some_and(|flusher| flusher.join().is_err()) {
-            tracing::error!("the thread that writes tables had ended by a bug");
+            tracing::error!("the metadata flush thread panicked");
         }
-        // All that was loaded may be in one compaction. The next opening begins it anew, and
-        // nobody waits for it there.
+        // A single compaction may cover all bulk-loaded data. Abort it: the next open restarts it
+        // in the background.
         if *self.loaded.get_mut() {
             self.expired.abort_compactions();
         }
@@ -199,7 +202,7 @@ impl Engine for EmbeddedEngine {
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
         let (running, view) = self.conflicts.begin(|| self.tree.view());
-        // Room for what a create or a rename writes and reads.
+        // Sized for the writes and reads of a create or a rename.
         let (writes, keys) =
             (VersionedRows::with_capacity(1000, 14), VersionedRows::with_capacity(256, 7));
         let reads = Mutex::new(ReadSet { keys, ranges: Vec::new() });
@@ -215,7 +218,7 @@ impl Engine for EmbeddedEngine {
     }
 }
 
-/// Sees the moment of its beginning and its own writes.
+/// A transaction that reads from its starting snapshot and sees its own writes.
 struct EmbeddedTransaction<'e> {
     engine: &'e EmbeddedEngine,
     running: ActiveTransaction<'e>,
@@ -254,7 +257,7 @@ impl Transaction for EmbeddedTransaction<'_> {
 
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
         let Self { engine, running, view, writes, reads } = *self;
-        // It would hold back what may be forgotten.
+        // Release the snapshot early, because it keeps old memtables and tables alive.
         drop(view);
         if writes.len() == 0 {
             return Ok(Commit::Done);

@@ -12,30 +12,30 @@ use crate::metadata::error::MetadataError;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// An engine in memory, for tests.
+/// An in-memory engine for tests.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     rows: RwLock<Arc<Map>>,
     commits: AtomicU64,
 }
 
-/// All rows of a [`MemoryEngine`] at one moment.
+/// A snapshot of all rows of a [`MemoryEngine`].
 #[derive(Debug, Clone)]
 pub struct MemoryState(Arc<Map>);
 
 impl MemoryEngine {
-    /// The rows as they are now.
+    /// Returns a snapshot of the current rows.
     pub fn state(&self) -> MemoryState {
         MemoryState(Arc::clone(&self.rows.read()))
     }
 
-    /// An engine with these rows: what a crash left.
+    /// Creates an engine from a snapshot, to simulate the state after a crash.
     #[must_use]
     pub fn with_state(state: &MemoryState) -> Self {
         Self { rows: RwLock::new(Arc::clone(&state.0)), commits: AtomicU64::default() }
     }
 
-    /// Commits that wrote something: while it is the same, so are the rows.
+    /// Returns the number of commits that wrote something. While it is unchanged, so are the rows.
     pub fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }
@@ -95,7 +95,7 @@ fn range<'m, V>(
     map.range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)))
 }
 
-/// What a transaction saw, to be seen again at its commit.
+/// A transaction's read set, which is validated at commit.
 #[derive(Default)]
 struct Reads {
     keys: Vec<Vec<u8>>,

@@ -1,4 +1,4 @@
-//! Many rows in one buffer, without an allocation for each.
+//! A packed buffer of rows that avoids one allocation per row, and a batched scan that uses it.
 
 use std::ops::ControlFlow;
 use std::sync::mpsc::sync_channel;
@@ -6,16 +6,16 @@ use std::sync::mpsc::sync_channel;
 use super::traits::Engine;
 use crate::metadata::error::MetadataError;
 
-/// Bytes of rows that one snapshot gives to [`scan_in_batches`].
+/// Bytes that [`scan_in_batches`] reads from each snapshot.
 const SCAN_BATCH_BYTES: usize = if cfg!(test) { 400 } else { 1 << 20 };
-/// In place of a value's length.
+/// The value length that marks a deletion.
 const TOMBSTONE: u32 = u32::MAX;
 
-/// A key, and its value or `None` for a removal.
+/// A key and its value, or `None` for a deletion.
 pub(crate) type Row<'r> = (&'r [u8], Option<&'r [u8]>);
 
-/// Row after row: the lengths of key and value (u32, little-endian), then both. Records of the
-/// log have them so.
+/// Concatenated rows, each encoded as key length and value length (little-endian u32), key and
+/// value. Log records use the same encoding.
 #[derive(Default)]
 pub(crate) struct RowBuffer(pub Vec<u8>);
 
@@ -27,7 +27,7 @@ impl RowBuffer {
         self.0.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// The row that begins at this byte, and where the next one does.
+    /// Returns the row at offset `at` and the offset of the next row.
     pub fn row_at(&self, at: usize) -> Option<(Row<'_>, usize)> {
         let (row, rest) = first_row(self.0.get(at..)?)?;
         Some((row, self.0.len() - rest.len()))
@@ -44,13 +44,13 @@ fn first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
     }
 }
 
-/// The rows in the bytes of a [`RowBuffer`].
+/// Iterates over the rows in the bytes of a [`RowBuffer`].
 pub(super) fn rows_in(bytes: &[u8]) -> impl Iterator<Item = Row<'_>> {
     std::iter::successors(first_row(bytes), |(_, rest)| first_row(rest)).map(|(row, _)| row)
 }
 
-/// Visits all rows of these tables, which another thread reads meanwhile. Each part has a
-/// snapshot of its own: one that is open keeps memtables, and tables that were replaced.
+/// Visits all rows of `tables` while another thread reads ahead. Each batch uses a new snapshot,
+/// because an open snapshot keeps memtables and replaced tables alive.
 pub(crate) fn scan_in_batches(
     engine: &dyn Engine,
     tables: &[u8],

@@ -6,76 +6,79 @@ use crate::metadata::error::MetadataError;
 
 /// An ordered key-value store. Keys are compared as bytes.
 pub trait Engine: Send + Sync + 'static {
-    /// The newest committed value.
+    /// Returns the latest committed value of `key`.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
 
-    /// A consistent view of one moment.
+    /// Returns a consistent point-in-time view.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError>;
 
-    /// An optimistic transaction: reads see one moment and its own writes; the
-    /// commit fails when a key or range that it read was changed meanwhile.
+    /// Begins an optimistic transaction. Reads see a snapshot plus the transaction's own writes.
+    /// The commit conflicts if a key or range that it read has changed since.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError>;
 
-    /// A transaction of any size, outside the block index. It need not see its own writes, nor
-    /// find conflicts: the caller sees to it that nobody else changes its rows.
+    /// Begins a transaction of unlimited size, which must not write to the block index. It may
+    /// neither see its own writes nor detect conflicts, so the caller must ensure that nothing else
+    /// changes its rows.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn begin_bulk(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
         self.begin()
     }
 
-    /// Returns when everything committed before the call is on stable storage.
-    /// Calls at the same time share one flush. A failure poisons the engine:
-    /// no later persist succeeds (a failed fsync tells once; `PostgreSQL`'s
-    /// fsync findings of 2018).
+    /// Blocks until everything committed before the call is on stable storage. Concurrent calls
+    /// share one flush.
+    ///
+    /// A failure poisons the engine, so that no later call succeeds. The kernel reports a failed
+    /// fsync only once (see `PostgreSQL`'s fsync findings of 2018).
     ///
     /// # Errors
-    /// `Storage` or `NoSpace`.
+    /// Fails with `Storage` or `NoSpace`.
     fn persist(&self) -> Result<(), MetadataError>;
 
-    /// Waits while it is behind with writing out what was committed. To be called
-    /// before each transaction that writes, with no lock held: commits do not wait.
+    /// Blocks while the engine is behind on flushing (backpressure). Call this before each write
+    /// transaction with no lock held, so that commits do not have to wait.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn admit(&self) -> Result<(), MetadataError> {
         Ok(())
     }
 
-    /// Nobody needs `start..end` any more, nor writes there: its rows may go at any time. Takes
-    /// the place of the range before. False: the engine cannot, the caller deletes them.
+    /// Allows the engine to drop the rows in `start..end` at any time. The range must no longer be
+    /// needed or written, and it replaces any earlier range. Returns false if the engine does not
+    /// support expiry; the caller must then delete the rows.
     fn expire(&self, _start: &[u8], _end: &[u8]) -> bool {
         false
     }
 
-    /// Bytes of changes that it holds in memory to write them out together.
+    /// Returns the bytes of changes buffered in memory for a later flush.
     fn write_buffer_bytes(&self) -> u64 {
         0
     }
 }
 
-/// Reads of one moment.
+/// Read access to a snapshot.
 pub trait Reader {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
 
-    /// Visits `start..end` in order until `visit` breaks.
+    /// Visits `start..end` in key order until `visit` breaks.
     ///
     /// # Errors
-    /// `Storage` when the engine fails.
+    /// Returns `Storage` if the engine fails.
     fn scan(
         &self,
         start: &[u8],
@@ -84,16 +87,16 @@ pub trait Reader {
     ) -> Result<(), MetadataError>;
 }
 
-/// How a transaction ended.
+/// The outcome of a commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Commit {
-    /// All its writes are visible.
+    /// All writes are visible.
     Done,
-    /// None is: something that it read has changed. Do it again.
+    /// No write was applied, because something that the transaction read has changed. Retry it.
     Conflict,
 }
 
-/// Reads and writes that happen together or not at all.
+/// An atomic set of reads and writes.
 pub trait Transaction: Reader {
     /// Sets `key` at commit.
     fn put(&mut self, key: &[u8], value: &[u8]);
@@ -101,18 +104,18 @@ pub trait Transaction: Reader {
     /// Removes `key` at commit.
     fn delete(&mut self, key: &[u8]);
 
-    /// Ends the transaction.
+    /// Validates the reads and applies the writes.
     ///
     /// # Errors
-    /// `Storage` or `NoSpace`; then none of its writes is visible.
+    /// Fails with `Storage` or `NoSpace`. No write is visible in that case.
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError>;
 }
 
-/// Runs `body` in a transaction, again after each conflict, at most 64 times.
-/// An error of `body` ends it without a commit.
+/// Runs `body` in a transaction, retrying on conflict for up to 64 attempts. An error from `body`
+/// aborts the transaction.
 ///
 /// # Errors
-/// Of `body`; `Contended`; `Storage`.
+/// Fails with `Contended`, `Storage` or any error from `body`.
 pub fn transact<T>(
     engine: &dyn Engine,
     mut body: impl FnMut(&mut dyn Transaction) -> Result<T, MetadataError>,

@@ -1,5 +1,5 @@
-//! One sealed file: `events-<first>-<last>.parquet`, numbers of 20 digits. It never
-//! changes. `src/docs/format.md`, "Event files", has its columns.
+//! Sealed event files. Each is an immutable Parquet file named `events-<first>-<last>.parquet`,
+//! with 20-digit numbers. The columns are described in `src/docs/format.md`, "Event files".
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -27,21 +27,21 @@ use crate::types::Timestamp;
 
 /// The newest format of an event file.
 const FORMAT: u32 = 1;
-/// Rows that are decoded at a time.
+/// Rows decoded per batch.
 const BATCH_ROWS: usize = 8192;
 
-/// A sealed file, by its name.
+/// A sealed event file, as identified by its name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventFile {
     /// Number of its first event.
     pub first: u64,
     /// Number of its last event.
     pub last: u64,
-    /// Its length.
+    /// File size in bytes.
     pub bytes: u64,
 }
 
-/// What a file has, so that it need not be read for what it has not.
+/// A summary of a file's events, which lets queries skip the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub kinds: BTreeSet<String>,
@@ -52,13 +52,13 @@ pub(super) struct Summary {
 }
 
 impl EventFile {
-    /// Its name in `events/`; on a backend without the ending.
+    /// Returns the file name in `events/`. Backends store it without the extension.
     #[must_use]
     pub fn name(&self) -> String {
         format!("events-{:020}-{:020}.parquet", self.first, self.last)
     }
 
-    /// The file that a name stands for; `None` for any other name.
+    /// Parses a file name, or returns `None` if it is not the name of an event file.
     #[must_use]
     pub fn from_name(name: &str, bytes: u64) -> Option<Self> {
         let numbers = name.strip_prefix("events-")?.strip_suffix(".parquet")?;
@@ -108,7 +108,7 @@ fn time_of(micros: i64) -> Timestamp {
 
 fn summary_of(events: &[NumberedEvent]) -> Summary {
     let records = || events.iter().map(|numbered| &numbered.event);
-    // To the microsecond, as a reader of the rows sees them.
+    // Truncate to microseconds, the precision of the stored rows.
     let times = || records().map(|event| time_of(micros(event.at)));
     Summary {
         kinds: records().map(|event| event.kind.clone()).collect(),
@@ -148,8 +148,8 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch, MetadataError> {
     RecordBatch::try_new(schema(), columns).map_err(failed)
 }
 
-/// Writes events, which are in the order of their numbers, into a file of `dir`;
-/// `None` when there are none. Durable when it returns.
+/// Durably writes `events`, which must be sorted by number, to a new file in `dir`. Returns `None`
+/// if there are no events.
 pub(super) fn write(
     dir: &Path,
     events: &[NumberedEvent],
@@ -184,7 +184,7 @@ pub(super) fn write(
     Ok(Some(file))
 }
 
-/// Reads what the footer says of a file.
+/// Reads the summary from a file's footer.
 pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
     let metadata = ArrowReaderMetadata::load(&File::open(path)?, ArrowReaderOptions::default())
         .map_err(|e| damaged(path, e))?;
@@ -204,7 +204,8 @@ pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
     Ok(Summary {
         kinds: set(value("cairn.kinds")?),
         backends: set(value("cairn.backends")?),
-        // Of a newer version: nothing is passed over.
+        // Treat an unknown severity from a newer version as the highest, so that the file is not
+        // skipped.
         max_severity: Severity::from_name(&value("cairn.most_severe")?).unwrap_or(Severity::Alarm),
         earliest: time("cairn.earliest_us")?,
         latest: time("cairn.latest_us")?,
@@ -212,7 +213,7 @@ pub(super) fn summary(path: &Path) -> Result<Summary, MetadataError> {
 }
 
 impl Summary {
-    /// False: no event of the file is asked for.
+    /// Returns false if no event in the file can match `query`.
     pub fn may_match(&self, query: &EventQuery) -> bool {
         self.kinds.iter().any(|kind| query.matches_kind(kind))
             && query.severity.is_none_or(|minimum| self.max_severity >= minimum)
@@ -261,7 +262,7 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>, Metada
             kind: kinds.value(row).to_owned(),
             subject: subjects.value(row).to_owned(),
             detail: details.value(row).to_owned(),
-            // A word of a newer version is at least worth a look.
+            // An unknown severity from a newer version maps to `Notice`, so that it stays visible.
             severity: Severity::from_name(severities.value(row)).unwrap_or(Severity::Notice),
             backend: if backends.is_null(row) { "" } else { backends.value(row) }.to_owned(),
             count: counts.value(row),
@@ -270,10 +271,10 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>, Metada
     Ok((0..batch.num_rows()).map(event).collect())
 }
 
-/// The events of a file that are asked for.
+/// Returns the events in a file that match `query`.
 pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>, MetadataError> {
     if query.subject.is_some() {
-        // One column tells whether the others are worth it.
+        // Check the subject column first, to avoid decoding the others if nothing matches.
         let mut found = false;
         for batch in batches(path, Some("subject"))? {
             let batch = batch?;
@@ -295,10 +296,10 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
     Ok(events)
 }
 
-/// Reads a file from end to end: it is whole, and has what its name says.
+/// Reads an entire event file and verifies that it is intact and matches its name.
 ///
 /// # Errors
-/// `Io`, `Checkpoint` for damage.
+/// Fails with `Io`, or with `Checkpoint` if the file is corrupt.
 pub fn check_event_file(path: &Path) -> Result<EventFile, MetadataError> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let bytes = std::fs::metadata(path)?.len();
@@ -308,10 +309,10 @@ pub fn check_event_file(path: &Path) -> Result<EventFile, MetadataError> {
     Ok(file)
 }
 
-/// The same of a file with another name: it has what `file` says.
+/// Like [`check_event_file`], but verifies against `file` instead of the file name.
 ///
 /// # Errors
-/// As there.
+/// Same as [`check_event_file`].
 pub fn check_events_of(path: &Path, file: &EventFile) -> Result<(), MetadataError> {
     summary(path)?;
     let events = read(path, &EventQuery::default())?;
@@ -323,8 +324,7 @@ pub fn check_events_of(path: &Path, file: &EventFile) -> Result<(), MetadataErro
     Ok(())
 }
 
-/// The files of `dir`, the oldest first. What is not finished, or not ours, is left
-/// out.
+/// Lists the event files in `dir`, oldest first. Temporary and unrelated files are ignored.
 pub(super) fn list(dir: &Path) -> Result<Vec<(EventFile, PathBuf)>, MetadataError> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {

@@ -2,28 +2,28 @@
 
 use serde::{Deserialize, Serialize};
 
-/// How much an event matters.
+/// The severity of an event.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// The ordinary life of the volume.
+    /// Routine operation.
     #[default]
     Info = 0,
-    /// Somebody decided something, or something was made good.
+    /// An administrative action or a completed repair.
     Notice = 1,
-    /// It heals itself, if nothing else happens.
+    /// A problem that heals itself unless something else fails.
     Warning = 2,
-    /// Data is at risk, or will be: somebody has to act.
+    /// Data is or will be at risk, and an operator must act.
     Alarm = 3,
 }
 
 impl Severity {
-    /// All, the least first.
+    /// All severities, in ascending order.
     pub const ALL: [Self; 4] = [Self::Info, Self::Notice, Self::Warning, Self::Alarm];
 
-    /// As in JSON and Parquet.
+    /// Returns the name used in JSON and Parquet.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -34,7 +34,7 @@ impl Severity {
         }
     }
 
-    /// The reverse of [`Severity::as_str`].
+    /// Parses a name returned by [`Severity::as_str`].
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|severity| severity.as_str() == name)
@@ -44,30 +44,30 @@ impl Severity {
 /// Declares each kind once: variant, stable name, severity, meaning.
 macro_rules! kinds {
     ($($variant:ident, $name:literal, $severity:ident, $help:literal;)*) => {
-        /// What an event tells. Names are stored: none is ever changed. Files may
-        /// have kinds of newer versions; they are shown as they are.
+        /// The kind of an event. Names are persisted and must never change. Files may contain kinds
+        /// from newer versions, which are displayed verbatim.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum EventKind {
             $(#[doc = $help] $variant,)*
         }
 
         impl EventKind {
-            /// All that this version knows.
+            /// All kinds known to this version.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// As in JSON and Parquet.
+            /// Returns the name used in JSON and Parquet.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// How much it matters.
+            /// Returns the severity of events of this kind.
             #[must_use]
             pub fn severity(self) -> Severity {
                 match self { $(Self::$variant => Severity::$severity,)* }
             }
 
-            /// What it means, for people.
+            /// Returns a human-readable description.
             #[must_use]
             pub fn help(self) -> &'static str {
                 match self { $(Self::$variant => $help,)* }
@@ -129,7 +129,8 @@ kinds! {
 }
 
 impl EventKind {
-    /// The reverse of [`EventKind::as_str`]; `None` for a kind of a newer version.
+    /// Parses a name returned by [`EventKind::as_str`]. Returns `None` for a kind from a newer
+    /// version.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|kind| kind.as_str() == name)

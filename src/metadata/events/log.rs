@@ -16,25 +16,27 @@ use crate::metadata::database::Namespace;
 use crate::metadata::error::MetadataError;
 use crate::types::Timestamp;
 
-/// Rows that make a sealing due: a base has all rows again, and a file costs each
-/// backend an object and a name.
+/// Number of unsealed events that triggers sealing. A trade-off: every base repeats all unsealed
+/// rows, while each file costs an object and a name on every backend.
 const SEAL_ROWS: u64 = 8192;
-/// Rows of one file at most.
+/// Maximum number of events per file.
 const FILE_ROWS: usize = 65_536;
-/// Rows older than this are sealed, however few.
+/// Age at which events are sealed regardless of their number.
 const SEAL_AGE: Duration = Duration::from_hours(24);
 
-/// How long events are kept.
+/// Retention limits for sealed events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Days after the event.
+    /// Maximum age in days.
     pub days: u64,
-    /// Bytes of sealed files; the oldest go first.
+    /// Maximum total size of the sealed files. The oldest are deleted first.
     pub bytes: u64,
 }
 
-/// The events of a volume: rows of the tree, and sealed files. Locks: `files` alone,
-/// never held over a file; `sealing` over all of a sealing.
+/// A volume's event log, consisting of unsealed rows in the engine and sealed files.
+///
+/// No other lock is taken and no file I/O is done while `files` is held. `sealing` is held for a
+/// whole seal operation.
 pub struct EventLog {
     dir: PathBuf,
     namespace: Arc<Namespace>,
@@ -44,18 +46,18 @@ pub struct EventLog {
 
 #[derive(Default)]
 struct Files {
-    /// The oldest first.
+    /// Oldest first.
     all: Vec<EventFile>,
-    /// Of those that were asked about.
+    /// Cached summaries, keyed by first event number.
     summaries: HashMap<u64, Arc<Summary>>,
 }
 
 impl EventLog {
-    /// Over a folder, which is made when it is missing. What a crash between a file
-    /// and its rows left is put in order.
+    /// Opens the log in `dir`, creating the directory if needed. Cleans up after a seal that a
+    /// crash interrupted.
     ///
     /// # Errors
-    /// `Io`, `Storage`.
+    /// Fails with `Io` or `Storage`.
     pub fn open(dir: &Path, namespace: Arc<Namespace>) -> Result<Self, MetadataError> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
@@ -72,22 +74,23 @@ impl EventLog {
         Ok(Self { dir: dir.to_owned(), namespace, files, sealing: Mutex::new(()) })
     }
 
-    /// The folder.
+    /// Returns the directory of the sealed files.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The sealed files, the oldest first.
+    /// Returns the sealed files, oldest first.
     #[must_use]
     pub fn files(&self) -> Vec<EventFile> {
         self.files.lock().all.clone()
     }
 
-    /// Seals when there is reason to.
+    /// Seals the unsealed events if they are numerous or old enough. Returns whether a file was
+    /// written.
     ///
     /// # Errors
-    /// As [`EventLog::seal`].
+    /// Same as [`EventLog::seal`].
     pub fn seal_if_due(&self, now: Timestamp) -> Result<bool, MetadataError> {
         let rows = self.namespace.event_numbers();
         let mut due = self.namespace.event_rows() >= SEAL_ROWS;
@@ -102,11 +105,11 @@ impl EventLog {
         if due { self.seal() } else { Ok(false) }
     }
 
-    /// Moves rows into a file; false when there are none. Those that come meanwhile
-    /// stay for the next one.
+    /// Moves unsealed events into a new file, or returns false if there are none. Events appended
+    /// in the meantime are left for the next file.
     ///
     /// # Errors
-    /// `Io`, `Checkpoint`, `Storage`; then the rows are still there.
+    /// Fails with `Io`, `Checkpoint` or `Storage`. No event is lost in that case.
     pub fn seal(&self) -> Result<bool, MetadataError> {
         let _one = self.sealing.lock();
         let mut events = Vec::new();
@@ -128,11 +131,11 @@ impl EventLog {
         Ok(true)
     }
 
-    /// Removes the files whose time is over, and the oldest of too many bytes; how
-    /// many. The newest file stays.
+    /// Deletes the oldest files until the retention limits are met, and returns the number deleted.
+    /// The newest file is always kept.
     ///
     /// # Errors
-    /// `Io`.
+    /// Fails with `Io`.
     pub fn retain(&self, keep: Retention, now: Timestamp) -> Result<usize, MetadataError> {
         let age =
             Duration::from_hours(24).saturating_mul(u32::try_from(keep.days).unwrap_or(u32::MAX));
@@ -140,7 +143,7 @@ impl EventLog {
         let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
         let mut removed = 0;
         for file in files.iter().take(files.len().saturating_sub(1)) {
-            // One that cannot be read goes by the size of what is there.
+            // An unreadable file has no known age, so only the size limit removes it.
             let old = self.summary(file).is_ok_and(|found| is_older(found.latest, now, age));
             if !old && bytes <= keep.bytes {
                 break;
@@ -169,14 +172,14 @@ impl EventLog {
         Ok(summary)
     }
 
-    /// A page of events. Reads the rows that are not sealed and as many files as the
-    /// page takes; of a filtered question those that may have what is asked for. A
-    /// file that is damaged is passed over, with a warning in the log.
+    /// Returns one page of events. Reads the unsealed rows and as many files as needed, skipping
+    /// files whose summary rules out a match. Corrupt files are skipped with a logged warning.
     ///
     /// # Errors
-    /// `Storage`, `Io`.
+    /// Fails with `Storage` or `Io`.
     pub fn query(&self, query: &EventQuery) -> Result<EventPage, MetadataError> {
-        // The rows first: one that is sealed meanwhile is then in a file, too.
+        // Read the rows before listing the files, so that a concurrently sealed event is not
+        // missed.
         let (rows, next) = self.rows(query)?;
         let files = self.files();
         let sealed = files.last().map(|file| file.last);
@@ -226,19 +229,19 @@ impl EventLog {
         });
         match found {
             Ok(events) => Ok(events),
-            // Its time was over just now.
+            // Retention deleted the file concurrently.
             Err(MetadataError::Io(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                 Ok(Vec::new())
             }
             Err(error @ (MetadataError::Checkpoint(_) | MetadataError::TooNew { .. })) => {
-                tracing::warn!(%error, "an event file is passed over");
+                tracing::warn!(%error, "cannot read an event file; skipping it");
                 Ok(Vec::new())
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Rows that are asked for, at most one more than the page takes, and the number
+    /// Returns the matching unsealed events, at most one more than the page limit, and the number
     /// after the last row.
     fn rows(&self, query: &EventQuery) -> Result<(Vec<NumberedEvent>, u64), MetadataError> {
         let numbers = self.namespace.event_numbers();

@@ -1,11 +1,12 @@
-//! What happened to the volume: kinds, sealed files, and questions about them.
+//! The volume's event log: event kinds, sealed files and queries.
 //!
-//! New events are rows of the engine (`Namespace::append_events`), in the deltas
-//! and the base like other rows. When there are many, or after a day, they are
-//! sealed into a Parquet file of `events/` and their rows go; files go by age and
-//! size. Numbers only rise. A crash repeats a sealing and loses no row: a file is
-//! durable before its rows go, and rows that a file has are passed over. It is an
-//! audit, not the truth: no state is read from it.
+//! New events are rows in the engine (`Namespace::append_events`) and are checkpointed like other
+//! rows. Once they are numerous or a day old, they are sealed into a Parquet file in `events/` and
+//! the rows are deleted. Files expire by age and total size. Event numbers only increase.
+//!
+//! A crash may repeat a seal but loses no event: a file is durable before its rows are deleted, and
+//! rows that are already in a file are ignored. The log is only an audit trail; no state is derived
+//! from it.
 
 mod file;
 pub(super) mod kind;

@@ -8,53 +8,54 @@ use super::kind::Severity;
 use super::record::EventRecord;
 use crate::types::Timestamp;
 
-/// Which events are asked for. Parts that are empty exclude nothing.
+/// An event filter. Empty fields match every event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EventQuery {
-    /// The first ones after this number; without it, the last ones there are.
+    /// Return the first events after this number. If unset, return the most recent events.
     pub after: Option<u64>,
-    /// Not before.
+    /// Earliest event time, inclusive.
     pub since: Option<Timestamp>,
-    /// Not after.
+    /// Latest event time, inclusive.
     pub until: Option<Timestamp>,
-    /// One of these kinds.
+    /// Event kinds to include.
     pub kinds: Vec<String>,
-    /// At least this severe.
+    /// Minimum severity.
     pub severity: Option<Severity>,
-    /// About this backend.
+    /// Only events for this backend.
     pub backend: Option<String>,
-    /// What the subject begins with.
+    /// Prefix of the subject.
     pub subject: Option<String>,
-    /// At most so many.
+    /// Maximum number of events to return.
     pub limit: usize,
 }
 
 /// An event with its number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NumberedEvent {
-    /// Rises, with gaps.
+    /// Sequence number. Strictly increasing, but may have gaps.
     pub number: u64,
-    /// What happened.
+    /// The stored event.
     pub event: EventRecord,
 }
 
-/// Events in their order, the newest last.
+/// One page of events, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventPage {
-    /// At most as many as were asked for.
+    /// The matching events, up to the query's limit.
     pub events: Vec<NumberedEvent>,
-    /// `after` of the next page. Without events, all up to here were looked at.
+    /// The `after` value for the next page. If this page is empty, all events up to this number
+    /// were examined.
     pub next: u64,
-    /// Whether there may be more in the direction of the question.
+    /// Whether more events may exist in the direction of the query.
     pub more: bool,
 }
 
 impl EventQuery {
-    /// Events of one page at most.
+    /// Maximum number of events per page.
     pub const LIMIT_MAX: usize = 10_000;
 
-    /// Whether an event is asked for, its number aside.
+    /// Returns whether `event` matches the filter, ignoring `after`.
     #[must_use]
     pub fn wants(&self, event: &EventRecord) -> bool {
         self.since.is_none_or(|since| event.at >= since)
@@ -78,7 +79,7 @@ impl EventQuery {
     }
 }
 
-/// The first or the last events of a run, bounded.
+/// Collects the first or last matching events, up to the page limit.
 pub(super) struct PageBuilder {
     from_start: bool,
     limit: usize,
@@ -96,8 +97,8 @@ impl PageBuilder {
         self.events.len() >= self.limit
     }
 
-    /// Adds a run in the order of its numbers, behind what there is when the page
-    /// is filled from the start, else before it.
+    /// Adds events that are sorted by number. They are appended when paging forward, and prepended
+    /// otherwise.
     pub fn add(&mut self, run: Vec<NumberedEvent>) {
         if self.from_start {
             for event in run {

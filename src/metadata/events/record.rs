@@ -8,31 +8,31 @@ use crate::types::Timestamp;
 
 impl Stored for EventRecord {
     const VERSION: u8 = 2;
-    /// `severity`: info; `backend`: none; `count`: one.
+    /// Version 2 adds `severity` (info), `backend` (none) and `count` (1).
     const ADDED: &'static [&'static [u8]] = &[&[0, 0, 1]];
 }
 
-/// Something that happened to the volume.
+/// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
-    /// When.
+    /// Time of the event.
     pub at: Timestamp,
-    /// What: a name of [`EventKind`], or of a newer version's.
+    /// The name of an [`EventKind`], or of a kind from a newer version.
     pub kind: String,
-    /// To what: a CID, a path, a backend's id, an alarm.
+    /// The affected object: a CID, path, backend id or alarm.
     pub subject: String,
-    /// For people.
+    /// Human-readable details.
     pub detail: String,
-    /// How much it matters.
+    /// Severity of the event.
     pub severity: Severity,
-    /// At which backend; empty: at none.
+    /// The backend involved, or empty if none.
     pub backend: String,
-    /// How many of the kind it stands for; mostly 1.
+    /// Number of occurrences that this record represents, usually 1.
     pub count: u64,
 }
 
 impl EventRecord {
-    /// An event of a kind, with its severity.
+    /// Creates an event with the severity of its kind.
     #[must_use]
     pub fn new(at: Timestamp, kind: EventKind, subject: impl Into<String>) -> Self {
         Self {
@@ -46,13 +46,13 @@ impl EventRecord {
         }
     }
 
-    /// With words for people.
+    /// Sets the human-readable details.
     #[must_use]
     pub fn detail(self, detail: impl Into<String>) -> Self {
         Self { detail: detail.into(), ..self }
     }
 
-    /// At a backend.
+    /// Sets the backend involved.
     #[must_use]
     pub fn backend(self, backend: impl Into<String>) -> Self {
         Self { backend: backend.into(), ..self }

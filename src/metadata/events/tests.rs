@@ -1,3 +1,5 @@
+//! Tests of event sealing, retention, queries and the file format.
+
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +24,7 @@ fn log_in(dir: &Path) -> (Arc<Namespace>, EventLog) {
     (namespace, log)
 }
 
-/// Of many kinds, backends and subjects, all by the number.
+/// Returns an event whose kind, backend and subject are derived from `n`.
 fn event(n: u64) -> EventRecord {
     let kind = EventKind::ALL[n as usize % EventKind::ALL.len()];
     let event = EventRecord::new(at(n.cast_signed()), kind, format!("bafy{:03}", n % 7));
@@ -75,7 +77,8 @@ fn a_crash_between_a_file_and_its_rows_repeats_nothing_and_no_number_comes_twice
     let engine = Arc::default();
     append(&tree(&engine), 0..50);
     {
-        // The file is made over another tree with the same rows: theirs stay.
+        // Seal the file from a second tree with the same rows, so that the first tree keeps its
+        // rows.
         let other = tree(&Arc::default());
         append(&other, 0..50);
         let log = EventLog::open(dir.path(), other).unwrap();
@@ -89,7 +92,7 @@ fn a_crash_between_a_file_and_its_rows_repeats_nothing_and_no_number_comes_twice
     let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
     assert_eq!(numbers(&all), (1..=51).collect::<Vec<u64>>());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the unfinished file is gone");
-    // A tree that lost its rows altogether goes on behind the files.
+    // A tree that lost all its rows continues numbering after the sealed files.
     let namespace = tree(&Arc::default());
     EventLog::open(dir.path(), Arc::clone(&namespace)).unwrap();
     assert_eq!(namespace.event_numbers(), 51..51);
@@ -169,7 +172,7 @@ fn a_kind_and_a_severity_of_a_newer_version_are_shown() {
     assert_eq!((log.query(&query).unwrap(), before.events.len()), (before, 1));
 }
 
-/// What a page is by definition: all events filtered, then cut.
+/// Reference implementation of a query: filters all events, then applies the limit.
 fn by_hand(all: &[NumberedEvent], query: &EventQuery) -> Vec<u64> {
     let wanted: Vec<u64> = all
         .iter()
@@ -231,7 +234,7 @@ proptest! {
         for query in &queries {
             let page = log.query(query).unwrap();
             prop_assert_eq!(numbers(&page), by_hand(&all, query), "{:?}", query);
-            // Page after page, a cursor passes over nothing.
+            // Following the cursor from page to page skips no event.
             let mut query = EventQuery { after: Some(query.after.unwrap_or(0)), ..query.clone() };
             let wanted = by_hand(&all, &EventQuery { limit: usize::MAX, ..query.clone() });
             let mut seen = Vec::new();
@@ -259,7 +262,7 @@ fn the_first_page_of_a_million_events_reads_one_file() {
     }
     let files = log.files();
     assert_eq!((files.len(), files[127].last), (128, 1 << 20));
-    // All but the last are unreadable: a page that needs them would be short.
+    // Corrupt all files but the last, so that a page that needed them would be short.
     for file in &files[..127] {
         fs::write(dir.path().join(file.name()), b"").unwrap();
     }
@@ -291,7 +294,7 @@ fn an_event_file_reads_as_it_was_written() {
         record(2, "policy_set", Severity::Notice, ""),
         record(3, "of_a_newer_version", Severity::Alarm, "b-2.eu"),
     ];
-    // Made once, when the format is new; never replaced.
+    // Golden files are generated once for a new format and never overwritten.
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !dir.exists() {
         fs::create_dir_all(&dir).unwrap();
         file::write(&dir, &events).unwrap();

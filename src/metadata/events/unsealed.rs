@@ -10,17 +10,17 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{decode, encode};
 
-/// Events that wait to be sealed at most; while none can be, the oldest make room
-/// (they are an audit, not the truth).
+/// Maximum number of unsealed events. If sealing keeps failing, the oldest are dropped, which is
+/// acceptable for an audit trail.
 const MAX_UNSEALED: u64 = 65_536;
-/// Events that one transaction removes.
+/// Events deleted or loaded per transaction.
 const PAGE: u64 = 4096;
-/// Numbers passed over after a recovery: what was numbered since the checkpoint is
-/// not known, and who remembers a number must not miss what has it again.
+/// Event numbers skipped after a recovery. The numbers assigned since the checkpoint are unknown,
+/// and a client with a saved cursor would miss events that reused them.
 const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
 
-/// The number after the last event, never one that a checkpoint or a file has taken;
-/// and how many are rows.
+/// Returns the next event number and the number of unsealed rows. The next number is never one that
+/// a checkpoint or a file has used.
 pub(crate) fn scan_unsealed(
     engine: &dyn Engine,
     sealed: u64,
@@ -36,7 +36,7 @@ pub(crate) fn scan_unsealed(
     Ok((next, count))
 }
 
-/// The keys of the oldest rows.
+/// Returns the keys of the `count` oldest rows, starting at event `from`.
 fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>, MetadataError> {
     let mut found = Vec::new();
     if count == 0 {
@@ -53,7 +53,7 @@ fn oldest(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>, Me
     Ok(found)
 }
 
-/// Events of a snapshot; at most [`MAX_UNSEALED`].
+/// Visits the events numbered `from..to` in a snapshot. There are at most [`MAX_UNSEALED`].
 pub(crate) fn between(
     reader: &dyn Reader,
     from: u64,
@@ -79,14 +79,15 @@ impl Namespace {
         self.append_events(std::slice::from_ref(event)).map(drop)
     }
 
-    /// Records events in one transaction; how many older ones had to make room.
+    /// Records events in one transaction, and returns the number of older events dropped to stay
+    /// within the limit.
     ///
     /// # Errors
-    /// `Storage`; then none is recorded.
+    /// Fails with `Storage`. No event is recorded in that case.
     pub fn append_events(&self, events: &[EventRecord]) -> Result<u64, MetadataError> {
         self.engine.admit()?;
-        // Numbered and committed under one lock: a checkpoint's snapshot has
-        // every event below the number it notes.
+        // Number and commit under one lock, so that a checkpoint's snapshot contains every event
+        // below the number that it records.
         let mut commit_state = self.commit_state.lock();
         let mut inner = self.engine.begin()?;
         let mut next = commit_state.event;
@@ -116,22 +117,21 @@ impl Namespace {
         }
     }
 
-    /// Numbers of the events that are rows: the first one that is not sealed, and
-    /// the one after the last.
+    /// Returns the range of numbers of the unsealed events.
     pub fn event_numbers(&self) -> Range<u64> {
         let commit_state = self.commit_state.lock();
         commit_state.events_sealed..commit_state.event
     }
 
-    /// How many events are rows.
+    /// Returns the number of unsealed events.
     pub fn event_rows(&self) -> u64 {
         self.commit_state.lock().event_rows
     }
 
-    /// Visits the rows of events from a number on, as of one moment.
+    /// Visits the unsealed events from number `from` on, in one snapshot.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn visit_events(
         &self,
         from: u64,
@@ -153,14 +153,14 @@ impl Namespace {
         outcome
     }
 
-    /// The events below `end` are in durable files: their rows go.
+    /// Deletes the rows of the events below `end`, which must be in durable files.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn events_sealed(&self, end: u64) -> Result<(), MetadataError> {
         let start = {
             let mut commit_state = self.commit_state.lock();
-            // A tree that went back in time: no number comes twice.
+            // If the tree was rolled back, skip ahead so that no number is reused.
             commit_state.event = commit_state.event.max(end);
             let start = commit_state.events_sealed;
             commit_state.events_sealed = start.max(end);
@@ -192,11 +192,11 @@ impl Namespace {
         Ok(())
     }
 
-    /// Takes up the events of a recovered checkpoint that no file has; `sealed` is
-    /// the number after those of files. Later numbers are new.
+    /// Loads the unsealed events of a recovered checkpoint. `sealed` is the first number after the
+    /// sealed files. Subsequent events get unused numbers.
     ///
     /// # Errors
-    /// Of the iterator; `Storage`.
+    /// Fails with `Storage` or any error from the iterator.
     pub fn load_events(
         &self,
         sealed: u64,
@@ -221,7 +221,7 @@ impl Namespace {
             count += of_rows().count() as u64;
         }
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);
-        // Kept by the first event, which has it: see `scan_unsealed`.
+        // The next number is persisted by the first event that uses it; see `scan_unsealed`.
         self.run(|tx| {
             tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
             Ok(())

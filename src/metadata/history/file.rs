@@ -1,4 +1,5 @@
-//! `history.parquet`: `src/docs/format.md`, "Volume folder", has its columns.
+//! Reads and writes `history.parquet`. The columns are described in `src/docs/format.md`, "Volume
+//! folder".
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,7 +25,7 @@ use crate::metadata::error::MetadataError;
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;
-/// The key of the footer that has it.
+/// The footer key that holds the format version.
 const FORMAT_KEY: &str = "cairn.format";
 
 fn failed(error: impl std::fmt::Display) -> MetadataError {
@@ -71,7 +72,7 @@ fn batch(
     RecordBatch::try_new(schema(), columns).map_err(failed)
 }
 
-/// Replaces the file as a whole.
+/// Atomically replaces the file.
 pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<(), MetadataError> {
     let format = KeyValue::new(FORMAT_KEY.to_owned(), FORMAT.to_string());
     let properties = WriterProperties::builder()
@@ -93,8 +94,8 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
     Ok(())
 }
 
-/// All that it has; nothing where there is none yet. Steps and metrics that this version does not
-/// know are left out.
+/// Reads all series, or none if the file does not exist. Unknown resolutions and metrics are
+/// skipped.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>, MetadataError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),

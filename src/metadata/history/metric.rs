@@ -1,22 +1,22 @@
 //! The metrics that the history records, and their units.
 
-/// What a number counts.
+/// The unit of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// Things.
+    /// A number of items.
     Count,
-    /// Bytes.
+    /// A size in bytes.
     Bytes,
-    /// Milliseconds.
+    /// A duration in milliseconds.
     Milliseconds,
-    /// Calls in a minute.
+    /// Calls per minute.
     PerMinute,
-    /// Money a month, as the backends' prices have it.
+    /// Cost per month, in the currency of the backends' prices.
     PerMonth,
 }
 
 impl Unit {
-    /// As in JSON.
+    /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -32,29 +32,29 @@ impl Unit {
 /// Declares each metric once: variant, stable name, unit, meaning.
 macro_rules! metrics {
     ($($variant:ident, $name:literal, $unit:ident, $help:literal;)*) => {
-        /// What is measured over time. Names are stored: none is ever changed.
+        /// A metric recorded over time. Names are persisted and must never change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Metric {
             $(#[doc = $help] $variant,)*
         }
 
         impl Metric {
-            /// All that this version knows.
+            /// All metrics known to this version.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// As in JSON and Parquet.
+            /// Returns the name used in JSON and Parquet.
             #[must_use]
             pub fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// What it counts.
+            /// Returns the metric's unit.
             #[must_use]
             pub fn unit(self) -> Unit {
                 match self { $(Self::$variant => Unit::$unit,)* }
             }
 
-            /// What it means, for people.
+            /// Returns a human-readable description.
             #[must_use]
             pub fn help(self) -> &'static str {
                 match self { $(Self::$variant => $help,)* }
@@ -77,7 +77,8 @@ metrics! {
 }
 
 impl Metric {
-    /// The reverse of [`Metric::as_str`]; `None` for one of a newer version.
+    /// Parses a name returned by [`Metric::as_str`]. Returns `None` for a metric from a newer
+    /// version.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|metric| metric.as_str() == name)

@@ -1,9 +1,10 @@
-//! How the volume was: a few numbers with their times, for as long as somebody may ask.
+//! Metrics history: a small time series store for a volume.
 //!
-//! What is new is there by the minute, what is old by the quarter of an hour and then by the half
-//! day ([`RESOLUTIONS`]), each as the mean of what was measured in it: a series has a bound, however old
-//! the volume becomes. All is in memory, and every so often in one Parquet file that is replaced as
-//! a whole: a crash loses the last minutes. Nothing is decided by it.
+//! Recent data is kept per minute, and older data per quarter hour and per half day
+//! ([`RESOLUTIONS`]). Each point is the mean of the samples in its interval, so a series has a
+//! bounded size regardless of the volume's age. All data is held in memory and periodically saved
+//! by replacing one Parquet file, so a crash loses the last few minutes. The history is
+//! informational; no decision depends on it.
 
 mod file;
 mod metric;
@@ -17,20 +18,20 @@ pub use self::metric::{Metric, Unit};
 use super::error::MetadataError;
 use crate::types::Timestamp;
 
-/// The file in a volume's folder.
+/// File name in the volume folder.
 const FILE: &str = "history.parquet";
-/// Seconds of a step, and how many of these are kept: a day, a fortnight, two years.
+/// Interval in seconds and number of points kept, covering one day, two weeks and two years.
 const RESOLUTIONS: [(i64, usize); 3] = [(60, 1440), (900, 1344), (43_200, 1460)];
-/// Series at most, of 70 kB each after two years: what comes later is not kept.
+/// Maximum number of series, each about 70 kB after two years. Further series are dropped.
 const MAX_SERIES: usize = 128;
 
-/// A metric, and the backend that it is of; empty: the volume.
+/// A metric and its backend id, which is empty for volume-wide metrics.
 type SeriesKey = (Metric, String);
 
-/// All that was measured in one step.
+/// The aggregated samples of one interval.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Point {
-    /// Its first second.
+    /// Start of the interval, in Unix seconds.
     start: i64,
     sum: f64,
     count: u32,
@@ -42,12 +43,12 @@ impl Point {
     }
 }
 
-/// One number over time, the oldest first, by each of the steps.
+/// The points of one series at each resolution, oldest first.
 type Series = [VecDeque<Point>; RESOLUTIONS.len()];
 
 fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, value: f64) {
     let start = at - at.rem_euclid(step);
-    // A clock that was set back comes by the same times again.
+    // If the clock was set back, discard the points that are now in the future.
     while points.back().is_some_and(|last| last.start > start) {
         points.pop_back();
     }
@@ -63,49 +64,50 @@ fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, 
     }
 }
 
-/// What is asked.
+/// The time range and resolution of a history query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryQuery {
-    /// Not before, in seconds since 1970.
+    /// Start of the range, in Unix seconds.
     pub from: i64,
-    /// Not after.
+    /// End of the range, in Unix seconds.
     pub to: i64,
-    /// Points of a series at most; more are put together.
+    /// Maximum number of points per series. Adjacent points are merged to fit.
     pub points: usize,
 }
 
-/// One number over time.
+/// One time series in a query result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistorySeries {
-    /// What it is.
+    /// The metric that was measured.
     pub metric: Metric,
-    /// Of which backend; empty: of the volume.
+    /// Backend id, or empty for a volume-wide metric.
     pub backend: String,
-    /// What was measured last, whatever time is asked about.
+    /// The most recent value, regardless of the queried range.
     pub newest: f64,
-    /// The first second of each step, and the mean in it; steps without any are left out.
+    /// Start time and mean of each interval. Intervals without samples are omitted.
     pub points: Vec<(i64, f64)>,
 }
 
-/// The numbers of a volume.
+/// The metrics history of a volume.
 pub struct History {
     path: PathBuf,
     series: Mutex<BTreeMap<SeriesKey, Series>>,
 }
 
 impl History {
-    /// Of a volume's folder. What cannot be read is begun anew.
+    /// Loads the history from a volume folder. Starts empty if the file is unreadable.
     #[must_use]
     pub fn open(volume: &Path) -> Self {
         let path = volume.join(FILE);
         let series = file::read(&path).unwrap_or_else(|error| {
-            tracing::warn!(%error, "how the volume was cannot be read: it is begun anew");
+            tracing::warn!(%error, "cannot read the metrics history; starting an empty one");
             BTreeMap::new()
         });
         Self { path, series: Mutex::new(series) }
     }
 
-    /// Takes what was measured now: what, of which backend (empty: of the volume), how much.
+    /// Records samples taken at `now`. Each is a metric, a backend id (empty for the volume) and a
+    /// value.
     pub fn add(&self, now: Timestamp, measured: &[(Metric, &str, f64)]) {
         let mut all = self.series.lock();
         for (metric, backend, value) in measured {
@@ -120,18 +122,18 @@ impl History {
         }
     }
 
-    /// Makes it durable.
+    /// Durably writes the history to its file.
     ///
     /// # Errors
-    /// Of the file.
+    /// Fails if the file cannot be written.
     pub fn save(&self) -> Result<(), MetadataError> {
-        // Not written under the lock: who measures does not wait for a disk.
+        // Write outside the lock, so that sampling does not wait for the disk.
         let all = self.series.lock().clone();
         file::write(&self.path, &all)
     }
 
-    /// The series of these metrics (none: of all), and the seconds of their steps: the finest
-    /// that reach back so far and are not too many.
+    /// Returns the interval in seconds and the series of `metrics`, or of all metrics if it is
+    /// empty. Uses the finest interval that covers the range within the point limit.
     #[must_use]
     pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
         let HistoryQuery { from, to, points: max_points } = *query;
@@ -144,7 +146,8 @@ impl History {
             RESOLUTIONS.iter().position(|step| reaches(*step)).unwrap_or(RESOLUTIONS.len() - 1);
         let (step, _) = RESOLUTIONS[at];
         let max_points = i64::try_from(max_points.max(1)).unwrap_or(i64::MAX);
-        // A young volume is not put together as if it were old.
+        // Measure the span from the first sample, so that a young volume is not downsampled
+        // needlessly.
         let first = all.values().filter_map(|series| series[at].front()).map(|p| p.start).min();
         let span = to - first.map_or(from, |first| first.max(from));
         let together = span.max(1) / step.saturating_mul(max_points) + 1;
@@ -208,7 +211,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let history = History::open(dir.path());
         let end = 1000 * DAY;
-        // Every quarter of an hour for a thousand days.
+        // One sample every 15 minutes for 1,000 days.
         for quarter in 0..=1000 * 96 {
             let value = f64::from(quarter);
             history.add(at(i64::from(quarter) * 900), &[(Metric::Files, "", value)]);
@@ -223,7 +226,7 @@ mod tests {
         assert_eq!(*points.last().unwrap(), (end, 96_000.0));
         let (step, points) = ask(700);
         assert_eq!((step, points.len()), (43_200, 1401));
-        // The mean of 48 quarters.
+        // The mean of 48 quarter-hour samples.
         assert!((points[0].1 - (300.0 * 96.0 + 23.5)).abs() < 1e-6, "{:?}", points[0]);
         let (few, series) = history.ask(&[], &HistoryQuery { points: 10, ..query(0, end) });
         assert!(few % 43_200 == 0 && series[0].points.len() <= 11, "{few}");
@@ -245,7 +248,7 @@ mod tests {
         history.save().unwrap();
         let again = History::open(dir.path());
         assert_eq!(*again.series.lock(), *history.series.lock());
-        // The step goes on.
+        // New samples continue the interval that was saved.
         again.add(at(62), &[(Metric::Files, "", 63.0)]);
         let (_, series) = again.ask(&[Metric::Files], &query(0, 100));
         assert_eq!(series[0].points, [(0, 15.0), (60, 62.0)]);

@@ -1,5 +1,5 @@
-//! A transaction of any size: sorted on the disk, and written as tables, past log and
-//! memtable (decision 0027).
+//! Bulk transactions of unlimited size. Rows are sorted on disk and ingested as tables, bypassing
+//! the write-ahead log and the memtable (decision 0027).
 
 use std::io;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::metadata::error::MetadataError;
 pub(super) struct BulkTransaction<'e> {
     engine: &'e EmbeddedEngine,
     view: View<'e>,
-    /// The first failure is kept for the commit.
+    /// Holds the first error, if any, until the commit reports it.
     rows: io::Result<ExternalSorter>,
 }
 
@@ -73,7 +73,8 @@ impl Transaction for BulkTransaction<'_> {
         let tables = write().map_err(|error| storage_error(&error))?;
         engine.loaded.store(true, Ordering::Relaxed);
         engine.conflicts.commit_exclusively(|| {
-            // Tables are durable at once, and no earlier commit may be lost or replayed over them.
+            // Ingested tables are durable immediately. Flush first, so that no earlier commit can
+            // be lost or replayed over them.
             engine.tree.flush_all()?;
             tables.finish().map(|()| Commit::Done).map_err(|error| storage_error(&error))
         })

@@ -1,16 +1,16 @@
-//! Which commits a transaction must be compared with when it ends.
+//! Conflict detection for optimistic transactions.
 //!
-//! fjall's own optimistic transactions keep what every commit wrote for as long as
-//! any snapshot is open, and look through all of it at each commit: while a
-//! checkpoint reads a large volume, commits become slower and slower and memory
-//! grows by a kilobyte each (measured: 1 GiB for a million files made beside two
-//! checkpoints). Here only running transactions count, and they are short.
+//! fjall's optimistic transactions retain the write set of every commit while any snapshot is open,
+//! and scan all of them on each commit. While a checkpoint reads a large volume, commits therefore
+//! slow down and each adds a kilobyte of memory (measured: 1 GiB for a million files created during
+//! two checkpoints). This detector retains write sets only for running transactions, which are
+//! short.
 //!
-//! Three things make it serializable, in the order of the commits:
-//! - commits come one at a time, each with its check, under one lock;
-//! - snapshots are taken under that lock, too: each sees the commits up to a number;
-//! - what a commit wrote is kept while a transaction runs that did not see it, and
-//!   a transaction that is older than what is kept is a conflict.
+//! Three rules make transactions serializable in commit order:
+//! - Commits are validated and applied one at a time, under one lock.
+//! - Snapshots are taken under the same lock, so each sees a prefix of the commits.
+//! - A write set is retained while any transaction that did not see it is running. A transaction
+//!   that missed an evicted write set conflicts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,24 +20,24 @@ use parking_lot::Mutex;
 
 use super::versioned_rows::{LATEST, VersionedRows};
 
-/// Bytes of rows that are kept for running transactions; one that is so slow that
-/// they do not suffice begins again.
+/// Maximum bytes of retained write sets. A transaction slow enough to exceed this must retry.
 const MAX_RETAINED_BYTES: usize = 8 << 20;
-/// What a commit takes beside its rows.
+/// Memory used by a retained commit in addition to its rows.
 const COMMIT_OVERHEAD_BYTES: usize = 1024;
 
-/// What a transaction has read.
+/// The keys and ranges that a transaction has read.
 #[derive(Default)]
 pub(super) struct ReadSet {
-    /// Also those that were not there.
+    /// Keys read, including those that did not exist.
     pub keys: VersionedRows,
-    /// First key, and the first key after it; whole, even if the scan ended early.
+    /// Half-open ranges scanned. The whole range counts even if the scan stopped early.
     pub ranges: Vec<(Slice, Slice)>,
 }
 
 impl ReadSet {
-    /// The fewer are looked for among the more: a create beside the commit of hundreds of files
-    /// holds the lock for its own few keys.
+    /// Returns whether `written` overlaps this read set. Iterates over the smaller key set, so that
+    /// a create that races with a commit of hundreds of files holds the lock only for its own few
+    /// keys.
     fn intersects(&self, written: &VersionedRows) -> bool {
         let mut sides = [&self.keys, written];
         sides.sort_by_key(|keys| keys.len());
@@ -49,7 +49,7 @@ impl ReadSet {
     }
 }
 
-/// What one commit wrote.
+/// The rows that one commit wrote.
 struct WriteSet {
     number: u64,
     rows: Arc<VersionedRows>,
@@ -58,33 +58,32 @@ struct WriteSet {
 
 #[derive(Default)]
 struct State {
-    /// Commits so far, also those whose write failed: it may have left something.
+    /// Number of commits so far. Failed writes count too, because they may be partially applied.
     commits: u64,
-    /// What was written by commits that running transactions did not see, oldest
-    /// first.
+    /// Write sets that some running transaction has not seen, oldest first.
     written: VecDeque<WriteSet>,
-    /// Bytes of it.
+    /// Total size of `written`.
     bytes: usize,
-    /// The newest commit that was dropped though a transaction may not have seen it.
+    /// The newest commit that was evicted although a transaction may not have seen it.
     evicted_through: u64,
-    /// Running transactions, by the number of commits that they saw.
+    /// Number of running transactions, keyed by the commit count of their snapshot.
     running: BTreeMap<u64, usize>,
 }
 
-/// The transactions that run, and what was committed beside them.
+/// Tracks running transactions and the commits concurrent with them.
 #[derive(Default)]
 pub(super) struct ConflictDetector {
     state: Mutex<State>,
 }
 
-/// A running transaction; ends when it is dropped.
+/// A running transaction. Dropping it ends the transaction.
 pub(super) struct ActiveTransaction<'c> {
     conflicts: &'c ConflictDetector,
     snapshot_commits: u64,
 }
 
 impl ConflictDetector {
-    /// Begins a transaction on the snapshot that `take` takes.
+    /// Begins a transaction on the snapshot that `take` returns.
     pub fn begin<S>(&self, take: impl FnOnce() -> S) -> (ActiveTransaction<'_>, S) {
         let mut state = self.state.lock();
         let snapshot = take();
@@ -94,7 +93,7 @@ impl ConflictDetector {
         (ActiveTransaction { conflicts: self, snapshot_commits }, snapshot)
     }
 
-    /// Commits more than can be compared: all transactions that run begin again.
+    /// Runs a commit that is too large to track. All running transactions will conflict.
     pub fn commit_exclusively<T>(&self, write: impl FnOnce() -> T) -> T {
         let mut state = self.state.lock();
         state.commits += 1;
@@ -118,7 +117,7 @@ impl State {
 
     fn record_commit(&mut self, rows: &Arc<VersionedRows>) {
         self.commits += 1;
-        // Nobody else runs: nobody will ask.
+        // No other transaction is running, so the write set is not needed.
         if self.running.values().sum::<usize>() <= 1 {
             return;
         }
@@ -151,8 +150,8 @@ impl State {
 }
 
 impl ActiveTransaction<'_> {
-    /// Commits `rows` by `write`, unless something of `reads` has changed since
-    /// the beginning: then `None`. One at a time.
+    /// Applies `rows` with `write`, serialized with all other commits. Returns `None` if anything
+    /// in `reads` has changed since the transaction began.
     pub fn commit<E>(
         self,
         reads: &ReadSet,
@@ -165,7 +164,7 @@ impl ActiveTransaction<'_> {
             drop(state);
             return Ok(None);
         }
-        // Before the write: one that fails or panics may have written a part.
+        // Record the commit first: a write that fails or panics may be partially applied.
         state.record_commit(&rows);
         write(&rows)?;
         drop(state);

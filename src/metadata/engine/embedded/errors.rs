@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::metadata::error::MetadataError;
 
-/// Of each commit and sync after one has failed.
+/// Returns the error for every commit and sync that follows a failed one.
 pub(super) fn poisoned_error(reason: &str) -> MetadataError {
     MetadataError::Storage(format!(
         "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
@@ -34,7 +34,8 @@ pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
     MetadataError::Storage(text)
 }
 
-/// An error while opening: damage, unless somebody else is to blame.
+/// Converts an error from opening the engine. It counts as corruption unless it has an external
+/// cause.
 pub(super) fn open_error(error: &fjall::Error) -> MetadataError {
     use std::io::ErrorKind as Kind;
     match error {
@@ -57,7 +58,7 @@ pub(super) fn io_error(error: io::Error) -> MetadataError {
     storage_error(&error.into())
 }
 
-/// Of a file whose bytes from `at` on cannot be read, though a sync had covered them.
+/// Returns the error for a file whose synced bytes are corrupt from offset `at` on.
 pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
     MetadataError::Unopenable(format!(
         "{} is damaged at byte {at}: the bytes from there on were durable once, and are not what was written",

@@ -1,5 +1,5 @@
-//! Rows that the embedded engine drops when it compacts their tables: a tombstone for each
-//! would cost as much as the row did.
+//! A compaction filter that drops an expired key range. Deleting the rows with tombstones would
+//! cost as much as writing them.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,8 @@ use fjall::compaction::filter::{
     CompactionFilter, CompactionFilterResult, Context, Factory, ItemAccessor, Verdict,
 };
 
-/// Their keys. Not kept over a restart. (Fjall wants a lock that is safe to unwind through.)
+/// The expired keys. Not persisted across restarts. Uses the standard mutex, because fjall requires
+/// an unwind-safe lock.
 #[derive(Clone, Default)]
 pub(super) struct ExpiredRange {
     keys: Arc<Mutex<Option<Range<Slice>>>>,
@@ -22,13 +23,13 @@ impl ExpiredRange {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = Some(keys);
     }
 
-    /// Lets the compaction that runs fail, which fjall has no other way for. Its tables stay as
-    /// they were; the engine takes nothing more.
+    /// Makes running compactions fail, since fjall cannot cancel them. Their input tables are
+    /// unchanged, but the engine accepts no more writes.
     pub fn abort_compactions(&self) {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// The same for each keyspace.
+    /// Returns a function that assigns this filter to every keyspace.
     pub fn filters(&self) -> Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync> {
         let expired = self.clone();
         Arc::new(move |_| Some(Arc::new(expired.clone())))

@@ -1,4 +1,4 @@
-//! An external merge sort of rows: any number of them, in bounded memory.
+//! External merge sort for any number of rows in bounded memory.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -12,16 +12,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 
-/// Bytes that are sorted in memory.
+/// Size of a run that is sorted in memory.
 const RUN_BYTES: usize = if cfg!(test) { 4096 } else { 16 << 20 };
-/// Bytes of each run that a merge holds: a thousandth of all.
+/// Bytes buffered per run during the merge, about a thousandth of the data.
 const CHUNK_BYTES: usize = if cfg!(test) { 256 } else { 16 << 10 };
 
-/// Whole rows in the file.
+/// A sequence of complete rows in the spill file.
 struct Chunk {
     offset: u64,
     len: usize,
-    /// The file is never synced, so nothing else tells of pages that the disk did not take.
+    /// The file is never synced, so only this checksum detects a failed writeback.
     hash: u64,
 }
 
@@ -30,13 +30,13 @@ pub(super) struct ExternalSorter {
     written: u64,
     runs: Vec<VecDeque<Chunk>>,
     held: RowBuffer,
-    /// Where held rows begin, by the first two bytes of their keys. Rows of one table or index
-    /// mostly come in order, and sorting them apart from the others costs next to nothing.
+    /// Offsets of the buffered rows, grouped by the first two key bytes. Rows of one table or index
+    /// mostly arrive in order, so sorting each group separately is nearly free.
     starts: BTreeMap<u16, Vec<u32>>,
 }
 
 impl ExternalSorter {
-    /// With a file that has no name, on the disk of `dir`.
+    /// Creates a sorter that spills to an unnamed file in `dir`.
     pub fn new(dir: &Path) -> io::Result<Self> {
         let (runs, held, starts) = Default::default();
         Ok(Self { file: tempfile::tempfile_in(dir)?, written: 0, runs, held, starts })
@@ -75,7 +75,7 @@ impl ExternalSorter {
         file.flush()
     }
 
-    /// Visits the last row of each key, in the order of the keys, of which none is empty.
+    /// Visits the last row pushed for each key, in key order. Keys must not be empty.
     pub fn merge<E: From<io::Error>>(
         mut self,
         mut visit: impl FnMut(Row<'_>) -> Result<(), E>,
@@ -106,7 +106,7 @@ impl ExternalSorter {
     }
 }
 
-/// What is left of a run.
+/// The read position in one sorted run.
 struct Cursor {
     chunks: VecDeque<Chunk>,
     rows: RowBuffer,
@@ -114,7 +114,7 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Of the row that is taken next.
+    /// Returns the key of the next row, loading a chunk if needed.
     fn key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
         if self.at == self.rows.0.len()
             && let Some(chunk) = self.chunks.pop_front()

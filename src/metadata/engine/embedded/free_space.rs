@@ -4,18 +4,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::metadata::error::MetadataError;
 
-/// Below this much free space nothing is added. After a table that a full disk cut
-/// no more commits are taken until the volume is opened again (what was committed
-/// is safe): better to refuse while there is room.
+/// Free space below which commits that only add data are refused. A table write that hits a full
+/// disk blocks all commits until the volume is reopened (committed data is safe), so it is better
+/// to refuse early.
 pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 
-/// Below this nothing is removed either: removing writes, too.
+/// Free space below which deletions are refused too, because they also write.
 pub(super) const DELETE_RESERVE_BYTES: u64 = 16 << 20;
 
-/// Commits between two looks at the free space.
+/// Commits between free-space probes.
 pub(super) const COMMITS_PER_PROBE: u64 = 32;
 
-/// Free bytes of the disk, looked at now and then.
+/// Periodically sampled free space of the disk.
 pub(super) struct FreeSpace {
     pub(super) probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
     pub(super) commits: AtomicU64,
@@ -27,12 +27,13 @@ impl FreeSpace {
         Self { probe: Box::new(probe), commits: AtomicU64::new(0), free: AtomicU64::new(u64::MAX) }
     }
 
-    /// Whether a commit has room: one that removes something may go further.
+    /// Fails with `NoSpace` if the disk is too full for a commit. Commits that delete rows may use
+    /// part of the reserve.
     pub(super) fn admit(&self, removes: bool) -> Result<(), MetadataError> {
         let known = self.free.load(Ordering::Relaxed);
         let due = self.commits.fetch_add(1, Ordering::Relaxed).is_multiple_of(COMMITS_PER_PROBE);
         let free = if due || known < RESERVE_BYTES {
-            // A disk that does not tell is not full: the log will say.
+            // If the probe fails, assume there is space. The log write will report a full disk.
             let free = (self.probe)().unwrap_or(u64::MAX);
             self.free.store(free, Ordering::Relaxed);
             free

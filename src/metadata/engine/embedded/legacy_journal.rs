@@ -1,23 +1,25 @@
-//! Fjall's own journal, which volumes of format 1 wrote to: it is folded into tables at the
-//! opening, and stays empty.
+//! Migration of fjall's own journal, which format 1 volumes wrote to. On open, the journal is
+//! flushed to tables and then stays empty.
 //!
-//! What was committed and not persisted may be there in part: pages reach a
-//! disk in any order. fjall 3.1 drops a batch that is cut off, but refuses to
-//! open (or panics) at one with a hole; so the newest journal is checked first,
-//! and what follows its last whole batch is moved aside. Sealed journals were
-//! synced before the next began, so a hole there is damage and stays an error.
+//! Commits that were not persisted may be partially present, because pages reach the disk in any
+//! order. fjall 3.1 drops a truncated batch, but refuses to open (or panics) on a batch with a
+//! hole. The newest journal is therefore checked first, and everything after its last complete
+//! batch is moved aside. Sealed journals were synced before the next one was started, so a hole in
+//! them is corruption and remains an error.
 //!
-//! Whether what follows is a torn tail or damage to what was synced is told by
-//! marks: each persist first commits a row with its number, after the persist
-//! before it has ended. A mark that is whole says so of all that lies before the
-//! mark before it: where that begins behind the first bad byte, synced bytes are
-//! bad. What only the last persist covered cannot be told from a torn tail.
+//! Persist marks distinguish a torn tail from corruption of synced data. Each persist starts after
+//! the previous one has finished, and first commits a row with its number. An intact mark thus
+//! proves that everything before the previous mark was synced. If that previous mark lies beyond
+//! the first bad byte, synced data is corrupt. Corruption of data that only the last persist
+//! covered is indistinguishable from a torn tail.
 //!
-//! The form is fjall's own (its `journal/entry.rs`), little-endian: a batch is
-//! `01 count:u32 seqno:u64`, that many items `02 type:u8 compression:u8
-//! keyspace:u64 key_len:u16 len:u32 stored_len:u32 key value` or clears
-//! `04 keyspace:u64`, and `03 xxh3:u64 "FJL" 03`, the hash being that of all
-//! items and clears. Preallocated zeros follow.
+//! The format is fjall's (`journal/entry.rs`), little-endian. A batch consists of:
+//! - a start entry, `01 count:u32 seqno:u64`;
+//! - `count` items, `02 type:u8 compression:u8 keyspace:u64 key_len:u16 len:u32 stored_len:u32 key
+//!   value`, or clears, `04 keyspace:u64`;
+//! - an end entry, `03 xxh3:u64 "FJL" 03`, whose hash covers all items and clears.
+//!
+//! Preallocated zeros follow the last batch.
 
 use std::fs::File;
 use std::hash::Hasher as _;
@@ -39,20 +41,23 @@ const END: u8 = 3;
 const CLEAR: u8 = 4;
 const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 
-/// The row with the number of a persist, a big-endian u64.
+/// Key of the persist mark, whose value is a big-endian u64.
 const PERSIST_KEY: &[u8; 8] = b"Fpersist";
-/// Of what follows the last whole batch so much is searched for marks.
+/// Maximum bytes after the last complete batch that are searched for marks.
 const MAX_SEARCH_BYTES: u64 = 32 << 20;
-/// For so long tables may take to be written, and how often that is looked at.
+/// Timeout and poll interval for flushing the journal to tables.
 const FOLD_WAIT: (Duration, Duration) = (Duration::from_mins(5), Duration::from_millis(2));
 
-/// Ends the newest journal in `dir` behind its last whole batch. Call before fjall is opened.
+/// Truncates the newest journal in `dir` after its last complete batch. Call this before opening
+/// fjall.
 ///
 /// # Errors
-/// `Unopenable` when bytes that were synced are bad, or the journal is gone; `Storage`.
+/// Fails with `Unopenable` if synced bytes are corrupt or the journal is missing, or with
+/// `Storage`.
 pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     let Some(path) = newest(dir).map_err(io_error)? else {
-        // Without one fjall would count its versions from 0, and snapshots would see no table.
+        // Without a journal fjall would restart its sequence numbers at 0, and snapshots would see
+        // no tables.
         let gone = MetadataError::Unopenable(format!("the journal in {} is gone", dir.display()));
         return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
     };
@@ -68,8 +73,9 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     }
 }
 
-/// Writes what fjall has replayed as tables, and empties the journal: it would be replayed over
-/// newer tables. Ended anywhere, the journal is whole or not needed.
+/// Flushes the rows that fjall replayed to tables, then empties the journal so that it is not
+/// replayed over newer tables. If this is interrupted, the journal is either intact or no longer
+/// needed.
 #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
 pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjall::Result<()> {
     for keyspace in all {
@@ -78,7 +84,7 @@ pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjal
     let start = Instant::now();
     while database.journal_count() > 1 || all.iter().any(|one| one.tree.sealed_memtable_count() > 0)
     {
-        // It fails when the worker has.
+        // Surfaces a failure of fjall's worker thread.
         database.persist(PersistMode::Buffer)?;
         if start.elapsed() > FOLD_WAIT.0 {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
@@ -112,7 +118,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|(_, path)| path))
 }
 
-/// Where the last whole batch ends, and the last mark before that.
+/// Returns the end offset of the last complete batch, and the last mark before it.
 fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     let length = file.metadata()?.len();
     let mut input = Input { from: BufReader::with_capacity(1 << 18, file), at: 0, length };
@@ -124,8 +130,8 @@ fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     Ok((whole, mark))
 }
 
-/// Whether a persist covered the first bad byte of `tail`: marks that are whole
-/// behind it say so. `before` is the last mark ahead of it.
+/// Returns whether intact marks in `tail` prove that its first bad byte had been synced. `before`
+/// is the last mark before `tail`.
 fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Result<bool> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(tail.start))?;
@@ -139,7 +145,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
         };
         at += input.at as usize;
         let Some(mark) = found.mark else { continue };
-        // The mark before this one lies behind the bad byte, and was synced.
+        // The preceding mark is beyond the bad byte and was synced.
         if before.is_some_and(|before| mark >= before + 2) || first.is_some_and(|f| mark > f) {
             return Ok(true);
         }
@@ -148,7 +154,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     Ok(false)
 }
 
-/// Where the last byte is that is not zero, `from` on.
+/// Returns the offset after the last non-zero byte at or after `from`, or `from` if there is none.
 fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
     file.seek(SeekFrom::Start(from))?;
     let (mut buffer, mut at, mut last) = (vec![0; 1 << 18], from, from);
@@ -171,7 +177,7 @@ struct Input<R> {
 }
 
 impl<R: Read> Input<R> {
-    /// The next bytes; None when the file is too short for them.
+    /// Reads `N` bytes, or returns `None` if fewer remain.
     fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut bytes = [0; N];
         Ok(self.fill(&mut bytes)?.then_some(bytes))
@@ -186,7 +192,7 @@ impl<R: Read> Input<R> {
         Ok(true)
     }
 
-    /// Hashes so many bytes; false when the file is too short for them.
+    /// Hashes the next `count` bytes, or returns false if fewer remain.
     fn hash(&mut self, mut count: u64, hasher: &mut Xxh3) -> io::Result<bool> {
         if self.length - self.at < count {
             return Ok(false);
@@ -204,13 +210,13 @@ impl<R: Read> Input<R> {
     }
 }
 
-/// A whole batch.
+/// A complete journal batch.
 struct Batch {
-    /// The mark in it.
+    /// The persist mark, if the batch contains one.
     mark: Option<u64>,
 }
 
-/// Reads one batch; None when it is not whole.
+/// Reads one batch, or returns `None` if it is incomplete or corrupt.
 fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<13>()? else {
         return Ok(None);

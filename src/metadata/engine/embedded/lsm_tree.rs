@@ -1,8 +1,10 @@
-//! The log-structured tree: the log, memtables with what it has, and fjall's tables below.
+//! The log-structured merge tree: a write-ahead log and memtables on top of fjall's tables.
 //!
-//! A memtable is sealed together with its file of the log, and written as tables by a thread of
-//! its own. Tables never have what the log could still lose, and replaying what they have already
-//! changes nothing. Locks, in their order: `sealed`, `memtables`, a memtable's own, the log's.
+//! Each memtable holds the contents of one log file. When it is full, both are sealed and a
+//! background thread flushes the memtable to tables. Tables never contain data that the log could
+//! still lose, and replaying data that is already in tables has no effect.
+//!
+//! Lock order: `sealed`, `memtables`, a memtable's own lock, the log's lock.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -21,19 +23,19 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 
-/// The row with the position of the log up to which tables have it, a big-endian u64.
+/// Key of the log position up to which tables are flushed, stored as a big-endian u64.
 const LOG_KEY: &[u8] = b"Flog";
-/// Sealed memtables at which writers wait before they begin. At one more a commit waits, and with
-/// it everybody who needs its lock.
+/// Number of sealed memtables at which writers block before starting a transaction (backpressure).
+/// At one more, the commit itself blocks, along with everything that needs its lock.
 const MAX_SEALED_MEMTABLES: usize = 2;
-/// Of one commit at most: offsets in memtables and lengths in the log have 32 bits.
+/// Maximum size of one commit. Memtable offsets and log record lengths are 32-bit.
 const MAX_COMMIT_BYTES: usize = 1 << 30;
-/// Runs of the newest level at which the next table waits for the compaction; reads look at each.
+/// Number of L0 runs at which a flush waits for compaction, because reads check every run.
 const MAX_L0_RUNS: usize = 20;
-/// How often it looks whether that has ended: fjall tells nobody.
+/// Poll interval for that wait; fjall does not signal the end of a compaction.
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// See the module.
+/// The log, memtables and tables of the embedded engine.
 pub(super) struct LsmTree {
     pub database: Database,
     /// Everything but the block index.
@@ -41,26 +43,26 @@ pub(super) struct LsmTree {
     /// The block index: written in bulk, read by exact key.
     pub blocks: Keyspace,
     pub log: Wal,
-    /// The newest first: that one takes commits.
+    /// Newest first. The newest memtable receives commits.
     memtables: RwLock<Arc<VecDeque<Arc<Memtable>>>>,
-    /// A memtable is full at so many bytes, and its file of the log with it.
+    /// Size at which a memtable and its log file are sealed.
     memtable_bytes: u64,
     sealed: Mutex<Sealed>,
     changed: Condvar,
 }
 
-/// What the log has in one file.
+/// The in-memory contents of one log file.
 struct Memtable {
     rows: RwLock<VersionedRows>,
-    /// Bytes of all memtables, also of those that only snapshots hold.
+    /// Total size of all memtables, including those that only snapshots keep alive.
     all_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
 struct Sealed {
-    /// Where in the log each memtable ends that is to be written, the oldest first.
+    /// Log end position of each memtable that awaits a flush, oldest first.
     ends: VecDeque<u64>,
-    /// No more are written.
+    /// Whether flushing has stopped.
     stopped: bool,
 }
 
@@ -73,7 +75,7 @@ impl Memtable {
         Arc::new(Self { rows: VersionedRows::with_capacity(bytes as usize, 0).into(), all_bytes })
     }
 
-    /// Readers see all of a commit or nothing.
+    /// Applies a commit atomically with respect to readers.
     fn apply<'r>(&self, commit: impl IntoIterator<Item = Row<'r>>) {
         let mut rows = self.rows.write();
         let before = rows.bytes();
@@ -81,7 +83,8 @@ impl Memtable {
         self.all_bytes.fetch_add((rows.bytes() - before) as u64, Ordering::Relaxed);
     }
 
-    /// Ends it at this position of the log; the next one, for so many bytes.
+    /// Seals this memtable at log position `end` and returns a successor with a capacity of
+    /// `bytes`.
     fn seal(&self, end: u64, bytes: u64) -> Arc<Self> {
         self.apply([(LOG_KEY, Some(&end.to_be_bytes()[..]))]);
         Self::new(bytes, Arc::clone(&self.all_bytes))
@@ -94,7 +97,8 @@ impl Drop for Memtable {
     }
 }
 
-/// The value in the first memtable that says anything of `key` at its moment, else that `below`.
+/// Looks up `key` in each memtable at its watermark, and falls back on `below` if none has an
+/// entry.
 fn value_in<'m>(
     memtables: impl IntoIterator<Item = (&'m Arc<Memtable>, usize)>,
     key: &[u8],
@@ -109,7 +113,8 @@ fn value_in<'m>(
 }
 
 impl LsmTree {
-    /// Replays the log in `dir` over the tables. A thread has to [`LsmTree::run_flusher`].
+    /// Replays the log in `dir` over the tables. The caller must run [`LsmTree::run_flusher`] on a
+    /// thread.
     pub fn open(
         dir: &Path,
         database: Database,
@@ -136,26 +141,27 @@ impl LsmTree {
         if is_block_index_key(key) { &self.blocks } else { &self.rows }
     }
 
-    /// Bytes of all memtables.
+    /// Returns the total size of all memtables, in bytes.
     pub fn bytes(&self) -> u64 {
         self.memtables.read()[0].all_bytes.load(Ordering::Relaxed)
     }
 
-    /// The newest committed value.
+    /// Returns the latest committed value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         let memtables = Arc::clone(&self.memtables.read());
         value_in(memtables.iter().map(|one| (one, LATEST)), key, || self.keyspace(key).get(key))
     }
 
-    /// This moment. Not during a commit.
+    /// Takes a snapshot. Must not be called during a commit.
     pub fn view(&self) -> View<'_> {
-        // Under the lock: a memtable leaves only when snapshots have its tables.
+        // Take the table snapshot under the lock: a memtable is removed only after new snapshots
+        // see its tables.
         let memtables = self.memtables.read();
         let (watermark, tables) = (memtables[0].rows.read().watermark(), self.database.snapshot());
         View { tree: self, watermark, memtables: Arc::clone(&memtables), tables }
     }
 
-    /// Writes one commit, whole or not at all. One at a time.
+    /// Writes one commit atomically. Callers must serialize commits.
     pub fn commit(&self, writes: &VersionedRows) -> Result<(), MetadataError> {
         if writes.bytes() > MAX_COMMIT_BYTES {
             return Err(MetadataError::Invalid("a transaction has more than 1 GiB"));
@@ -170,12 +176,12 @@ impl LsmTree {
         Ok(())
     }
 
-    /// Waits while tables are written more slowly than memtables fill.
+    /// Blocks while flushes lag behind writes (backpressure).
     pub fn admit(&self) -> Result<(), MetadataError> {
         self.wait_for_flush(MAX_SEALED_MEMTABLES - 1)
     }
 
-    /// Returns when tables have all commits. Not during one.
+    /// Flushes all commits to tables and waits for completion. Must not be called during a commit.
     pub fn flush_all(&self) -> Result<(), MetadataError> {
         if !self.log.newest().is_empty() {
             self.rotate()?;
@@ -192,7 +198,7 @@ impl LsmTree {
         Ok(())
     }
 
-    /// Until so many memtables at most are still to be written.
+    /// Blocks until at most `max_sealed` memtables await a flush.
     pub fn wait_for_flush(&self, max_sealed: usize) -> Result<(), MetadataError> {
         let mut sealed = self.sealed.lock();
         self.changed
@@ -200,13 +206,14 @@ impl LsmTree {
         if sealed.stopped { self.log.check() } else { Ok(()) }
     }
 
-    /// Ends [`LsmTree::run_flusher`]; what is sealed stays in the log.
+    /// Stops [`LsmTree::run_flusher`]. Unflushed data remains in the log.
     pub fn stop(&self) {
         self.sealed.lock().stopped = true;
         self.changed.notify_all();
     }
 
-    /// Writes sealed memtables until it is stopped. After a failure nothing is committed any more.
+    /// Flushes sealed memtables until stopped. A failure poisons the log, so that no further
+    /// commits are accepted.
     pub fn run_flusher(&self) {
         loop {
             let mut sealed = self.sealed.lock();
@@ -217,7 +224,8 @@ impl LsmTree {
             };
             drop(sealed);
             let Some(oldest) = self.memtables.read().back().cloned() else { return };
-            // Fjall asserts much; who waits for this thread must learn of its end.
+            // Fjall has many assertions. Catch a panic, so that waiting threads learn that the
+            // flusher has stopped.
             let written = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 self.log.sync()?;
                 self.ingest(&oldest).map_err(|error| storage_error(&error))
@@ -225,7 +233,7 @@ impl LsmTree {
             if let Err(error) =
                 written.unwrap_or(Err(MetadataError::Invalid("a bug in the engine")))
             {
-                tracing::error!(%error, "tables of the metadata cannot be written; the log has all");
+                tracing::error!(%error, "cannot flush metadata tables; commits are refused, and the log keeps all data");
                 self.log.poison(format!("a table was not written: {error}"));
                 return self.stop();
             }
@@ -237,13 +245,14 @@ impl LsmTree {
         }
     }
 
-    /// `rows` comes last: it says that the log is not needed.
+    /// Writes a memtable to tables. `rows` is finished last, because it records that the log file
+    /// is no longer needed.
     fn ingest(&self, memtable: &Memtable) -> fjall::Result<()> {
         let (rows, keyspaces) = (memtable.rows.read(), [&self.blocks, &self.rows]);
         let mut all = [None, None];
         for (key, value) in rows.sorted() {
             let which = usize::from(!is_block_index_key(key));
-            // One that is begun without a row would leave a file.
+            // Start ingestion lazily: an empty one would leave a file behind.
             let tables = match &mut all[which] {
                 Some(tables) => tables,
                 none => none.insert(keyspaces[which].start_ingestion()?),
@@ -258,7 +267,8 @@ impl LsmTree {
             if let Some(tables) = tables {
                 tables.finish()?;
             }
-            // Tables that compactions replaced go; fjall sees to that after its own memtables only.
+            // Delete the tables that compactions have replaced. Fjall does this only after flushing
+            // its own memtables.
             let unseen = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
             keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), unseen)?;
         }
@@ -271,15 +281,16 @@ impl LsmTree {
         {
             std::thread::sleep(COMPACTION_POLL_INTERVAL);
         }
-        // It fails when a compaction has.
+        // Surfaces a failed compaction.
         self.database.persist(PersistMode::Buffer)
     }
 }
 
-/// The rows of one moment. It keeps the memtables of that moment, and none that came later.
+/// A snapshot of the tree. It keeps alive the memtables that existed when it was taken, but no
+/// later ones.
 pub(super) struct View<'t> {
     tree: &'t LsmTree,
-    /// Of the newest memtable; the others are sealed.
+    /// Watermark in the newest memtable. The others are sealed.
     watermark: usize,
     memtables: Arc<VecDeque<Arc<Memtable>>>,
     tables: Snapshot,

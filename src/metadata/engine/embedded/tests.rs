@@ -1,3 +1,5 @@
+//! Tests of the embedded engine: disk space, flushing, bulk commits and memory bounds.
+
 mod model;
 mod on_disk;
 
@@ -41,7 +43,7 @@ fn a_full_disk_refuses_what_adds_lets_remove_and_recovers_when_there_is_room() {
     engine.persist().unwrap();
 }
 
-/// The files of the log, in order.
+/// Returns the log files in order.
 fn logs(dir: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut logs: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
@@ -53,10 +55,10 @@ fn logged_bytes(dir: &Path) -> u64 {
     logs(dir).iter().map(|path| path.metadata().unwrap().len()).sum()
 }
 
-/// So many rows are set in bulk.
+/// Row count at which `set` uses a bulk transaction.
 const MANY: u64 = 32_768;
 
-/// Sets, or removes, numbered keys of a table in one commit.
+/// Writes or deletes numbered keys of a table in one commit.
 fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value: Option<&[u8]>) {
     let is_bulk = numbers.end - numbers.start >= MANY;
     let mut tx = if is_bulk { engine.begin_bulk() } else { engine.begin() }.unwrap();
@@ -69,7 +71,7 @@ fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value:
     assert_eq!(tx.commit().unwrap(), Commit::Done);
 }
 
-/// The first byte of each value of a table.
+/// Returns the first byte of each value in a table.
 fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
     let mut found = Vec::new();
     let mut visit = |_: &[u8], value: &[u8]| {
@@ -184,7 +186,7 @@ fn memtables_stay_within_their_bound_however_fast_rows_come() {
     assert!(most > MEMTABLE && most <= 5 * MEMTABLE, "{most} bytes of 57 MiB");
 }
 
-/// What is flushed stays in memory for as long as a snapshot may read it.
+/// A flushed memtable stays in memory as long as a snapshot can read it.
 #[test]
 fn a_base_holds_no_memtables_that_are_filled_meanwhile() {
     const ROW: usize = 1000;

@@ -1,8 +1,8 @@
-//! Rows in memory, with all their versions: a memtable, or what one transaction wrote or read.
+//! Multi-version rows in memory, used for memtables and for transactions' read and write sets.
 //!
-//! They lie in one buffer in the order in which they came, and are found by hash. A moment is a
-//! length of that buffer. Keys are sorted only for the tables (first bytes) that somebody scans:
-//! decision 0032 says what keeping all in order costs.
+//! Rows are appended to one buffer and indexed by hash. A snapshot is a watermark: a length of that
+//! buffer. Keys are sorted lazily, and only for the tables (first key bytes) that are scanned.
+//! Decision 0032 gives the cost of keeping all keys sorted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow, Deref};
@@ -17,25 +17,26 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 use crate::metadata::error::MetadataError;
 
-/// What a key takes beside its row: its slot, and its place in the order.
+/// Memory per key in addition to its row: the hash slot and the sorted index entry.
 const KEY_BYTES: usize = 96;
-/// In place of the offset of a version before the first.
+/// Previous-version offset of a key's first version.
 const NONE: u32 = u32::MAX;
-/// Keys that a scan takes at a time: at first, as many scans want one row, and at most.
+/// Initial and maximum number of keys per scan page. The first page is small, because many scans
+/// need only one row.
 const PAGE: (usize, usize) = (4, 256);
-/// The moment that has all versions.
+/// The watermark that sees all versions.
 pub(super) const LATEST: usize = usize::MAX;
 
-/// Names are their users' to choose; their hashes must not be.
+/// Random hash seed. Users choose file names, and must not be able to force collisions.
 static SEED: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..));
 
-/// What a scan calls with each key and value.
+/// Callback that receives each key and value of a scan.
 pub(super) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
 
-/// See the module. Of less than 4 GiB.
+/// An append-only store of row versions. Must stay below 4 GiB.
 #[derive(Default)]
 pub(super) struct VersionedRows {
-    /// Each row follows the offset of its version before, a u32.
+    /// Each row is preceded by the u32 offset of its previous version.
     versions: RowBuffer,
     newest: HashTable<Slot>,
     order: Mutex<Order>,
@@ -50,11 +51,11 @@ struct Slot {
 #[derive(Default)]
 struct Order {
     keys: BTreeSet<(KeyPrefix, Slice)>,
-    /// By table: the moment up to which its keys are among them.
+    /// For each table, the watermark up to which its keys are in `keys`.
     until: BTreeMap<u8, usize>,
 }
 
-/// The first 16 bytes of a key: they decide nearly all comparisons, without a look elsewhere.
+/// The first 16 bytes of a key. They decide nearly all comparisons without following a pointer.
 type KeyPrefix = (u64, u64);
 
 struct Version<'r> {
@@ -75,7 +76,7 @@ fn hash(key: &[u8]) -> u32 {
     xxh3_64_with_seed(key, *SEED) as u32
 }
 
-/// The table looks at the highest bits and at the lowest.
+/// Widens a hash to 64 bits. The hash table uses both the highest and the lowest bits.
 fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -92,24 +93,24 @@ impl Slot {
 }
 
 impl VersionedRows {
-    /// With room for so many bytes, and so many keys.
+    /// Creates an empty store with capacity for `bytes` of rows and `keys` keys.
     pub fn with_capacity(bytes: usize, keys: usize) -> Self {
         let (versions, newest) =
             (RowBuffer(Vec::with_capacity(bytes)), HashTable::with_capacity(keys));
         Self { versions, newest, order: Mutex::default() }
     }
 
-    /// Sees all that was put so far, and nothing that follows.
+    /// Returns a watermark that sees all current versions and no later ones.
     pub fn watermark(&self) -> usize {
         self.versions.0.len()
     }
 
-    /// Different keys.
+    /// Returns the number of distinct keys.
     pub fn len(&self) -> usize {
         self.newest.len()
     }
 
-    /// Bytes that it takes, roughly, when all of it is sorted.
+    /// Returns the approximate memory use, assuming that all keys are sorted.
     pub fn bytes(&self) -> usize {
         self.watermark() + self.len() * KEY_BYTES
     }
@@ -131,7 +132,8 @@ impl VersionedRows {
         self.versions.push(row);
     }
 
-    /// The row at that moment, perhaps a removal; `None` when nothing was said of it until then.
+    /// Returns the version of `key` visible at `watermark`, which may be a tombstone, or `None` if
+    /// there is none.
     pub fn get(&self, key: &[u8], watermark: usize) -> Option<Row<'_>> {
         let hash = hash(key);
         let slot =
@@ -148,12 +150,12 @@ impl VersionedRows {
         std::iter::successors(first, |version| version_at(&self.versions, version.next))
     }
 
-    /// All versions, as they came.
+    /// Iterates over all versions in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         self.since(0).map(|version| version.row)
     }
 
-    /// The newest version of each row, by key.
+    /// Iterates over the newest version of each row in key order.
     pub fn sorted(&self) -> impl Iterator<Item = Row<'_>> {
         let row = |at: u32| version_at(&self.versions, at as usize).map(|version| version.row);
         let sort_entry = |slot: &Slot| Some((head(row(slot.at)?.0), slot.at));
@@ -163,7 +165,7 @@ impl VersionedRows {
         sort_entries.into_iter().filter_map(move |(_, at)| row(at))
     }
 
-    /// Sorts the keys in that the tables of `start..end` got since their last scan.
+    /// Adds to `order` the keys that the tables of `start..end` gained since their last scan.
     fn sort_new_keys(&self, order: &mut Order, (start, end): (&[u8], &[u8])) {
         let table_of = |key: &[u8]| key.first().copied().unwrap_or(0);
         for table in table_of(start)..=table_of(end).saturating_sub(u8::from(end.len() == 1)) {
@@ -175,12 +177,13 @@ impl VersionedRows {
     }
 }
 
-/// A scan of rows that others add to: they are at hand, and locked, for a page at a time.
+/// A cursor over rows that are being appended to concurrently. It locks them for one page at a
+/// time.
 struct Cursor<'k, F> {
     rows: F,
     watermark: usize,
     range: (&'k [u8], &'k [u8]),
-    /// Where the next page begins, if there is one.
+    /// Start of the next page, or `None` at the end.
     from: Option<Bound<(KeyPrefix, Slice)>>,
     len: usize,
     page: RowBuffer,
@@ -207,7 +210,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
         self.page.row_at(self.at)
     }
 
-    /// Visits its rows up to that of the layer below, and that one unless it has its own.
+    /// Visits this layer's rows up to the lower layer's row `below`, then `below` itself unless
+    /// this layer shadows it.
     fn visit_to(
         &mut self,
         below: Option<(&[u8], &[u8])>,
@@ -227,8 +231,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     }
 }
 
-/// Visits `range` of the scan `lower`, with `rows` as they were at `watermark` laid over it. What
-/// `rows` gives is not held during a visit.
+/// Scans `range` with `rows`, as of `watermark`, overlaid on the scan `lower`. The guard that
+/// `rows` returns is not held while `visit` runs.
 pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
     (rows, watermark): (impl Fn() -> R, usize),
     range: (&[u8], &[u8]),

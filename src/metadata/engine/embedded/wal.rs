@@ -1,8 +1,10 @@
-//! The write-ahead log: one write a commit, one flush for all who sync at a time.
+//! The write-ahead log. Each commit is one write, and concurrent syncs share one flush (group
+//! commit).
 //!
-//! It is one stream of records in files that are named by the position of their first byte;
-//! `src/docs/format.md` has the bytes. Each record says up to where the stream was durable when it
-//! was written: that tells damage of what was acknowledged from the torn tail of a power cut.
+//! The log is a single stream of records, split into files named after the position of their first
+//! byte. `src/docs/format.md` describes the format. Each record stores the position up to which the
+//! stream was durable when it was written. This distinguishes corruption of acknowledged data from
+//! the torn tail that a power failure leaves.
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
@@ -23,17 +25,17 @@ use crate::metadata::error::MetadataError;
 use crate::runtime::{failpoint, replace_file};
 
 const VERSION: u8 = 1;
-/// Version, length of the rows, and the durable position.
+/// Record header: version, length of the rows and durable position.
 const HEADER_BYTES: usize = 13;
-/// Zeros that are written ahead of small syncs. Those then change no block map and no length,
-/// which halves their time (decision 0032).
+/// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
+/// file length, which halves their latency (decision 0032).
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
-/// A sync of more bytes gains too little by them.
+/// Larger syncs gain too little from preallocation.
 const SMALL_SYNC_BYTES: u64 = 32 << 10;
-/// A larger buffer is not kept for the next record.
+/// Largest record buffer that is kept for reuse.
 const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 
-/// See the module.
+/// An open write-ahead log.
 pub(super) struct Wal {
     dir: PathBuf,
     folder: File,
@@ -45,16 +47,16 @@ struct State {
     /// The newest file, and the position of its first byte.
     file: Arc<File>,
     start: u64,
-    /// Earlier files with bytes that no sync has taken up.
+    /// Earlier files that still need a sync.
     unsynced: Vec<Arc<File>>,
-    /// Positions: behind the last record, behind the zeros, and behind what is durable.
+    /// End positions of the last record, of the preallocated zeros and of the durable data.
     end: u64,
     zeroed: u64,
     durable: u64,
-    /// The start of the newest file whose name is durable.
+    /// Start position of the newest file whose directory entry is durable.
     durable_name_start: u64,
     is_syncing: bool,
-    /// Why nothing is taken any more.
+    /// The reason that the log was poisoned, if it was.
     failed: Option<String>,
     record: RowBuffer,
 }
@@ -64,21 +66,22 @@ struct Record<'b> {
     len: usize,
 }
 
-/// What [`Wal::open`] finds.
+/// An item replayed by [`Wal::open`].
 pub(super) enum Replayed<'r> {
-    /// The rows of a commit as a [`RowBuffer`] has them.
+    /// The rows of a commit, in [`RowBuffer`] encoding.
     Commit(&'r [u8]),
     /// The next file begins at this position.
     File(u64),
 }
 
-/// A record is good at its own position only. The highest bit is set: none ends in a zero.
+/// Returns a checksum seeded with `position`, so that a record is valid only there. The top bit is
+/// set, so that no record ends in a zero byte.
 fn checksum(bytes: &[u8], position: u64) -> [u8; 8] {
     (xxh3_64_with_seed(bytes, position) | 1 << 63).to_le_bytes()
 }
 
-/// The record that `bytes` begin with, if it is whole and says that the log was durable up to
-/// `at_least`.
+/// Parses the record at the start of `bytes`. Returns `None` unless it is intact and its durable
+/// position is at least `at_least`.
 fn parse_record(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
     let (&[VERSION, l0, l1, l2, l3, ref durable @ ..], rest) =
         bytes.split_first_chunk::<HEADER_BYTES>()?
@@ -98,7 +101,7 @@ fn path_of(dir: &Path, start: u64) -> PathBuf {
     dir.join(format!("{start:016x}.log"))
 }
 
-/// Where the files begin, in order.
+/// Returns the start positions of the log files, in order.
 fn list_file_starts(dir: &Path) -> io::Result<Vec<u64>> {
     let mut starts = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -110,7 +113,7 @@ fn list_file_starts(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(starts)
 }
 
-/// Ends a file where `tail` begins, which is kept beside it.
+/// Truncates a file at the start of `tail`, and saves the tail in a `.torn` file next to it.
 pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
     let (file, kept) =
         (File::options().read(true).write(true).open(path)?, path.with_extension("torn"));
@@ -122,13 +125,14 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
     failpoint::reach("metadata.log.cut");
     tracing::warn!(
         bytes = bytes.len(), kept = %kept.display(),
-        "the machine stopped amid a write: what was not synced is set aside"
+        "the metadata log has a torn tail from a crash; unsynced data was moved aside"
     );
     file.sync_all()
 }
 
-/// The file that begins at `start` has whole records up to `end`. What follows there and in
-/// `later` files was never synced and is set aside, or it is damage and nothing is changed.
+/// Handles the data after `end`, the last complete record in the file at `start`, and in the
+/// `later` files. Data that was never synced is set aside. If it had been synced, this reports
+/// corruption and changes nothing.
 fn truncate_torn_tail(
     dir: &Path,
     (start, end): (u64, u64),
@@ -157,11 +161,12 @@ fn truncate_torn_tail(
 }
 
 impl Wal {
-    /// Replays the commits from the position `from` on, and makes them durable. `None`: tables
-    /// have nothing of it yet, and it is begun if there is none.
+    /// Replays the commits from position `from` and makes them durable. `None` means that nothing
+    /// has been flushed to tables yet; the log is then created if it does not exist.
     ///
     /// # Errors
-    /// `Unopenable` when what was durable is damaged or gone; `Storage`, `NoSpace`.
+    /// Fails with `Unopenable` if durable data is corrupt or missing, or with `Storage` or
+    /// `NoSpace`.
     pub fn open(
         dir: &Path,
         from: Option<u64>,
@@ -214,7 +219,7 @@ impl Wal {
         Ok(log)
     }
 
-    /// The positions of the records in the newest file.
+    /// Returns the range of positions in the newest file.
     pub fn newest(&self) -> Range<u64> {
         let state = self.state.lock();
         state.start..state.end
@@ -225,24 +230,24 @@ impl Wal {
         state.failed.as_deref().map(poisoned_error).map_or(Ok(state), Err)
     }
 
-    /// Goes on in `file`, which may be one that fails; the one before.
+    /// Replaces the current file, for fault injection, and returns the previous one.
     #[cfg(test)]
     pub fn swap(&self, file: Arc<File>) -> Arc<File> {
         std::mem::replace(&mut self.state.lock().file, file)
     }
 
-    /// Whether it takes commits.
+    /// Fails if the log is poisoned.
     pub fn check(&self) -> Result<(), MetadataError> {
         self.lock_unpoisoned().map(drop)
     }
 
-    /// Nothing is taken from now on, for this reason.
+    /// Rejects all further appends and syncs with `reason`.
     pub fn poison(&self, reason: String) {
         self.state.lock().failed.get_or_insert(reason);
     }
 
-    /// Hands a commit of less than 4 GiB to the operating system. After an error it is not
-    /// in the log, and later ones may be.
+    /// Writes a commit of less than 4 GiB to the operating system. On error the commit is not in
+    /// the log, but later appends may succeed.
     pub fn append<'r>(&self, rows: impl Iterator<Item = Row<'r>>) -> Result<(), MetadataError> {
         let state = &mut *self.lock_unpoisoned()?;
         let mut record = std::mem::take(&mut state.record);
@@ -253,7 +258,8 @@ impl Wal {
         let len = (record.0.len() - HEADER_BYTES) as u32;
         record.0[1..5].copy_from_slice(&len.to_le_bytes());
         record.0.extend(checksum(&record.0, state.end));
-        // What a failure leaves is no record: it is written over, or a torn tail.
+        // A partial write is not a valid record. It is either overwritten or treated as a torn
+        // tail.
         state.file.write_all_at(&record.0, state.end - state.start).map_err(io_error)?;
         state.end += record.0.len() as u64;
         if record.0.capacity() <= MAX_RETAINED_BUFFER_BYTES {
@@ -262,7 +268,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Goes on in a new file; the position of its first byte. The newest must not be empty.
+    /// Starts a new file and returns its start position. The current file must not be empty.
     pub fn rotate(&self) -> Result<u64, MetadataError> {
         let state = &mut *self.lock_unpoisoned()?;
         let file = File::create_new(path_of(&self.dir, state.end)).map_err(io_error)?;
@@ -271,8 +277,9 @@ impl Wal {
         Ok(state.start)
     }
 
-    /// Returns when all that was appended or begun before the call is durable. One caller flushes
-    /// for all, and commits go on meanwhile. A failure poisons: the kernel tells of it once.
+    /// Blocks until all earlier appends and new files are durable. One caller flushes on behalf of
+    /// all, while commits continue. A failure poisons the log, because the kernel reports an fsync
+    /// error only once.
     pub fn sync(&self) -> Result<(), MetadataError> {
         let mut state = self.state.lock();
         let wanted = (state.end, state.start);
@@ -308,7 +315,8 @@ impl Wal {
         }
     }
 
-    /// Syncs, and says so by a record without rows: damage of the last commits is known as such.
+    /// Syncs and appends an empty record that proves it, so that corruption of the last commits is
+    /// not mistaken for a torn tail.
     pub fn close(&self) -> Result<(), MetadataError> {
         self.sync()?;
         self.append(std::iter::empty())?;
@@ -316,14 +324,15 @@ impl Wal {
         state.file.set_len(state.end - state.start).map_err(io_error)
     }
 
-    /// Removes the files that tables have all of. One that stays goes the next time.
+    /// Deletes the files that start before `position`, which are fully flushed to tables. Failed
+    /// deletions are retried on the next call.
     pub fn remove_before(&self, position: u64) {
         let removed = list_file_starts(&self.dir).and_then(|starts| {
             let mut done = starts.into_iter().filter(|start| *start < position);
             done.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
         });
         if let Err(error) = removed {
-            tracing::warn!(%error, "a file of the metadata's log stays, though tables have it");
+            tracing::warn!(%error, "cannot remove a flushed metadata log file; retrying after the next flush");
         }
     }
 }
@@ -335,10 +344,10 @@ impl State {
             return;
         }
         let from = self.zeroed.max(self.end);
-        // Also after a failure: it is not tried again at each sync.
+        // Advance even if the write fails, so that it is not retried on every sync.
         self.zeroed = from + ZEROS.len() as u64;
         if let Err(error) = self.file.write_all_at(&ZEROS, from - self.start) {
-            tracing::debug!(%error, "the log grows with each sync");
+            tracing::debug!(%error, "cannot preallocate the metadata log; syncs will be slower");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Memtables and tables together against one map.
+//! Model test that compares memtables and tables with an in-memory map.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,8 @@ use super::*;
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Few keys, so that they meet; some differ only in zeros at their end, or behind 16 bytes.
+/// Returns a key from a small set, so that keys collide. Some differ only in trailing zeros or
+/// after the first 16 bytes.
 fn key(random: &mut fastrand::Rng, table: u8) -> Vec<u8> {
     let mut key = vec![0; random.choice([1, 13, 15, 30]).unwrap()];
     key[0] = table;

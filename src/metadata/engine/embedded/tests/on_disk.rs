@@ -1,4 +1,4 @@
-//! The log's files: their bytes, a crash between two of them, and what came before them.
+//! Tests of the log files: byte format, crashes between files, and migration from fjall's journal.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -12,7 +12,7 @@ fn open(dir: &Path) -> Result<EmbeddedEngine, MetadataError> {
     EmbeddedEngine::open_sized(dir, 1 << 20, 1 << 20)
 }
 
-/// Commit `number` sets the same 100 rows of both keyspaces, and is a fifth of a megabyte.
+/// Writes `number` to the same 100 rows of each keyspace, about 200 kB in total.
 fn commit(engine: &EmbeddedEngine, number: u8) {
     let mut tx = engine.begin().unwrap();
     for row in 0..200 {
@@ -21,7 +21,7 @@ fn commit(engine: &EmbeddedEngine, number: u8) {
     assert_eq!(tx.commit().unwrap(), Commit::Done);
 }
 
-/// The commit that the engine in `dir` is at; it is whole.
+/// Returns the number of the last commit in `dir`, and asserts that it is complete.
 fn last_commit(dir: &Path) -> u8 {
     let engine = open(dir).unwrap();
     let found = [b'k', keys::BLOCK].map(|table| firsts(&engine.view(), table)).concat();
@@ -29,7 +29,7 @@ fn last_commit(dir: &Path) -> u8 {
     found[0]
 }
 
-/// Commits 1 to 14 in three files, of which no table was written.
+/// Writes commits 1 to 14 into three log files without flushing any table.
 fn three_files(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
     let engine = open(dir).unwrap();
     engine.tree.stop();
@@ -81,7 +81,7 @@ fn files_behind_one_that_is_torn_count_for_nothing_and_never_come_back() {
         let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         cut(&three_files(live.path(), crashed.path(), 2)[torn], 1);
         assert_eq!(last_commit(crashed.path()), last);
-        // It ends where the lost one did, and the next file began.
+        // This commit ends at the same position as the lost one, where the next file began.
         commit(&open(crashed.path()).unwrap(), 99);
         assert_eq!(last_commit(crashed.path()), 99);
     }
@@ -106,7 +106,7 @@ fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
     copy_folder(before.path(), after.path());
     open(after.path()).unwrap().tree.flush_all().unwrap();
     assert_eq!(logged_bytes(after.path()), 0);
-    // Fjall numbers keyspaces as they are made: tables of `blocks` (2), then of `rows` (1).
+    // Fjall numbers keyspaces in creation order. `blocks` (2) is flushed before `rows` (1).
     for written in [&[][..], &["2"], &["2", "1"]] {
         let crashed = tempfile::tempdir().unwrap();
         copy_folder(before.path(), crashed.path());
@@ -144,7 +144,8 @@ fn a_commit_that_the_log_refuses_is_not_seen_and_what_it_left_hides_no_later_one
     let file = engine.tree.log.swap(Arc::new(full));
     assert!(matches!(put(&engine, b"x"), Err(MetadataError::NoSpace)));
     assert_eq!(engine.get(b"x").unwrap(), None);
-    // A disk that fills takes the beginning of a record: here of one that is longer than the next.
+    // A filling disk accepts only the start of a record. Simulate one that is longer than the next
+    // record.
     let (end, first) = (engine.tree.log.newest().end, fs::read(&logs(live.path())[0]).unwrap());
     file.write_all_at(&first[..first.len() / 2], end).unwrap();
     engine.tree.log.swap(file);
@@ -162,7 +163,7 @@ fn after_a_sync_of_the_log_that_failed_none_succeeds_and_what_was_synced_before_
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
     engine.persist().unwrap();
-    // It takes all bytes, keeps none, and cannot be synced.
+    // `/dev/null` accepts and discards all writes, and cannot be synced.
     let lossy = fs::File::options().write(true).open("/dev/null").unwrap();
     let file = engine.tree.log.swap(Arc::new(lossy));
     commit(&engine, 2);

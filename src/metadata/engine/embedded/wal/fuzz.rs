@@ -9,14 +9,18 @@ use crate::metadata::error::MetadataError;
 
 /// Writes the log files that `input` describes into the empty `dir` and replays them.
 ///
-/// The input is a list of steps, each a kind, a length and that many bytes: a record with a
-/// valid checksum, garbage, the start of a new file, or the rest of the input as it is.
+/// The input is a list of steps, each a kind, a length and that many bytes: a record with a valid
+/// checksum, garbage, the start of a new file, or the rest of the input verbatim.
 ///
 /// # Errors
-/// Of the file system, and when a log that opened once does not open again.
+/// Fails on I/O errors, or if a log that opened once does not open again.
 ///
 /// # Panics
-/// When an intact commit is lost, or a second replay differs from the first.
+/// Panics if an intact commit is lost, or if a second replay differs from the first.
+///
+/// # Errors
+/// Of the file system, and when a log that opened once does not open again. # Panics When an intact
+/// commit is lost, or a second replay differs from the first.
 pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
     let (mut start, mut file) = (0, Vec::new());
     let (mut intact, mut is_damaged) = (Vec::new(), false);
