@@ -1,3 +1,5 @@
+//! Tests of the metadata layer, and their shared helpers.
+
 mod checks;
 mod crash;
 mod engines;
@@ -56,14 +58,14 @@ pub(super) fn on_both(test: impl Fn(&Namespace)) {
     test(&tree_over(embedded(dir.path())));
 }
 
-/// Nothing is wrong with the tree.
+/// Asserts that `check` finds no problems.
 pub(super) fn assert_sound(tree: &Namespace) {
     let mut problems = Vec::new();
     tree.check(false, &mut |problem| problems.push(problem.to_string())).unwrap();
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
-/// What a crash of the process would leave, unless files are written meanwhile.
+/// Copies a folder to simulate a process crash. Its files must not change during the copy.
 pub(super) fn copy_folder(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {

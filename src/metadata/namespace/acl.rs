@@ -1,4 +1,5 @@
-//! ACLs keep step with permission bits, in the transaction that changes either.
+//! POSIX ACLs. The access ACL and the permission bits are kept in sync by the transaction that
+//! changes either.
 
 use crate::metadata::database::{Namespace, Tx};
 use crate::metadata::error::MetadataError;
@@ -11,7 +12,7 @@ const SETGID: u32 = 0o2000;
 fn stored(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>, MetadataError> {
     let key = keys::under(keys::XATTR, ino, name);
     let value = tx.inner.get(&key)?;
-    // What does not parse was put there by no `set_acl`; it grants nothing.
+    // A value that does not parse was not written by `set_acl`, and grants nothing.
     Ok(value.and_then(|value| Acl::parse(&value)).filter(|acl| !acl.is_empty()))
 }
 
@@ -21,8 +22,8 @@ fn put(tx: &mut Tx<'_>, ino: Ino, name: &[u8], acl: &Acl) {
     tx.marked.push(key);
 }
 
-/// Bits and lists of something that is made: by the directory's default list, or
-/// by the umask.
+/// Sets the mode and ACLs of a new inode from the directory's default ACL, or from the umask if
+/// there is none.
 pub(super) fn inherit(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &InodeRecord),
@@ -47,7 +48,7 @@ pub(super) fn inherit(
     Ok(())
 }
 
-/// A chmod changes the list, too.
+/// Updates the access ACL after a chmod.
 pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<(), MetadataError> {
     if let Some(mut access) = stored(tx, ino, acl::ACCESS)? {
         access.set_mode(mode);
@@ -57,13 +58,14 @@ pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<(), Me
 }
 
 impl Namespace {
-    /// Sets (or with an empty list removes) an ACL: `name` is
-    /// [`acl::ACCESS`] or [`acl::DEFAULT`]. An access list sets the permission
-    /// bits and is kept only when they do not say it all. `drop_setgid`: the
-    /// caller is not of the file's group.
+    /// Sets an ACL, or removes it if `list` is empty. `name` is [`acl::ACCESS`] or
+    /// [`acl::DEFAULT`].
+    ///
+    /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
+    /// Set `drop_setgid` if the caller is not in the file's group.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Fails with `NotFound`.
     pub fn set_acl(
         &self,
         ino: Ino,

@@ -14,13 +14,13 @@ use crate::types::{FileKind, Ino, Name};
 /// One page of a directory in cookie order.
 #[derive(Debug, Clone, Default)]
 pub struct DirectoryPage {
-    /// Entries with cookies above the one asked for.
+    /// Entries whose cookies are greater than the requested one.
     pub entries: Vec<(Name, DentryRecord)>,
-    /// No entry follows.
+    /// Whether this is the last page.
     pub last: bool,
 }
 
-/// Entries of a directory at one moment, as [`Namespace::read_directory`] has them.
+/// Like [`Namespace::read_directory`], but reads from the given snapshot.
 pub(super) fn page(
     reader: &dyn Reader,
     ino: Ino,
@@ -57,12 +57,14 @@ pub(super) fn page(
 }
 
 impl Namespace {
-    /// Entries with cookie > `after`, at most `limit`, in the order of their
-    /// cookies: an entry that stays is met once, whatever comes and goes between
-    /// two pages (POSIX readdir). A directory that is gone, or none, is empty.
+    /// Returns up to `limit` entries whose cookies are greater than `after`, in cookie order.
+    ///
+    /// An entry that exists throughout a listing is returned exactly once, regardless of other
+    /// changes between pages (POSIX readdir). A missing inode or a non-directory yields an empty
+    /// page.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn read_directory(
         &self,
         ino: Ino,
@@ -72,10 +74,10 @@ impl Namespace {
         page(self.engine.snapshot()?.as_ref(), ino, after, limit)
     }
 
-    /// Directories that have a name for this inode, each once.
+    /// Returns each directory that links to this inode, without duplicates.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Fails with `NotFound`.
     pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>, MetadataError> {
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::Directory || inode.nlink <= 1 {
@@ -90,20 +92,20 @@ impl Namespace {
         Ok(parents)
     }
 
-    /// A path from the root to the inode, for messages; `None` for an orphan.
-    /// Looks through each directory on the way.
+    /// Returns a path from the root to the inode, for use in messages, or `None` for an orphan.
+    /// Scans every ancestor directory.
     ///
     /// # Errors
-    /// `NotFound`; `Damaged` when the parents run in a circle.
+    /// Fails with `NotFound`, or with `Damaged` if the parents form a cycle.
     pub fn path_of(&self, ino: Ino) -> Result<Option<Vec<u8>>, MetadataError> {
         self.path_within(ino, u64::MAX)
     }
 
-    /// As [`Namespace::path_of`]; `None`, too, when more than `names` would have to be
-    /// looked at, for who cannot wait for a large directory.
+    /// Like [`Namespace::path_of`], but also returns `None` if more than `names` entries would have
+    /// to be scanned. For callers that cannot wait for a large directory.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Namespace::path_of`].
     pub fn path_within(&self, ino: Ino, names: u64) -> Result<Option<Vec<u8>>, MetadataError> {
         let snapshot = self.engine.snapshot()?;
         let (mut at, mut parts, mut left) = (ino, Vec::new(), names);

@@ -7,47 +7,46 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
-/// What a new inode starts with.
+/// The initial attributes of a new inode.
 #[derive(Debug, Clone)]
 pub struct NewNode {
-    /// Its kind.
+    /// File type.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Made by a program with this umask: it applies unless the directory has a
-    /// default ACL, which is inherited then. `None`: the bits are exact.
+    /// The creating process's umask. It is ignored if the directory has a default ACL, which is
+    /// inherited instead. With `None`, `mode` is used unchanged.
     pub umask: Option<u32>,
-    /// Owner.
+    /// Owner's user ID.
     pub uid: u32,
-    /// Group (the parent's when the parent is setgid; then a new directory is
-    /// setgid too: [`Namespace::create`] applies that rule).
+    /// Group ID. If the parent is setgid, [`Namespace::create`] uses the parent's group instead and
+    /// makes a new directory setgid too.
     pub gid: u32,
-    /// Device number.
+    /// Device number of a device node.
     pub rdev: u32,
-    /// Bytes of a symlink; empty otherwise.
+    /// Target of a symlink, otherwise empty.
     pub target: Vec<u8>,
-    /// All four times.
+    /// Initial value of all four timestamps.
     pub now: Timestamp,
 }
 
-/// An inode, just made.
+/// A newly created inode.
 #[derive(Debug, Clone)]
 pub struct Created {
-    /// Its number.
+    /// The new inode number.
     pub ino: Ino,
-    /// Its row.
+    /// The new inode's record.
     pub inode: InodeRecord,
-    /// The row of its directory, with it in there.
+    /// The updated record of the parent directory, or `None` for an unnamed inode.
     pub directory: Option<InodeRecord>,
 }
 
-/// What an unlink or a rename-over left behind.
+/// An inode that lost a link through unlink or rename.
 #[derive(Debug, Clone)]
 pub struct Removed {
-    /// The inode that lost a name.
+    /// The inode number.
     pub ino: Ino,
-    /// Its row after that. With `nlink == 0` it is an orphan until
-    /// [`Namespace::reap`].
+    /// The updated record. With `nlink == 0` the inode is an orphan until [`Namespace::reap`].
     pub inode: InodeRecord,
 }
 
@@ -81,7 +80,7 @@ pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
     }
 }
 
-/// A new inode with the group and ACL that it inherits from its directory.
+/// Builds a new inode with the group and ACL that it inherits from its directory.
 pub(super) fn inherit(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &InodeRecord),
@@ -108,8 +107,7 @@ pub(super) fn order_key(parent: Ino, cookie: u64) -> Vec<u8> {
     keys::under(keys::ORDER, parent, &cookie.to_be_bytes())
 }
 
-/// Adds an entry to `directory`'s row and tables, at its end; the caller puts the
-/// row.
+/// Appends an entry to a directory and updates `directory`. The caller must store that record.
 pub(super) fn add_entry(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &mut InodeRecord),
@@ -122,7 +120,7 @@ pub(super) fn add_entry(
     add_entry_at(tx, (parent, directory), name, entry, cookie, now);
 }
 
-/// The same, at a place that an entry had.
+/// Like [`add_entry`], but reuses the cookie of an earlier entry.
 pub(super) fn add_entry_at(
     tx: &mut Tx<'_>,
     (parent, directory): (Ino, &mut InodeRecord),
@@ -157,8 +155,8 @@ pub(super) fn remove_entry(
     tx.inner.delete(&order_key(parent, dentry.cookie));
 }
 
-/// Counts names in `parent` of an inode that has, or had, several links; only
-/// such an inode has these rows.
+/// Adjusts by `by` the number of links to `ino` in `parent`, and returns the new count. Only
+/// hard-linked inodes have these rows.
 pub(super) fn count_link(
     tx: &mut Tx<'_>,
     ino: Ino,
@@ -175,7 +173,7 @@ pub(super) fn count_link(
     Ok(count)
 }
 
-/// One name of `ino` goes; the inode becomes an orphan with its last one.
+/// Removes one link from `ino`. Removing the last link makes it an orphan.
 pub(super) fn unlink_inode(
     tx: &mut Tx<'_>,
     ino: Ino,
@@ -200,7 +198,7 @@ pub(super) fn unlink_inode(
         }
     }
     if inode.parent != stored.parent && tx.tree.has_quotas() {
-        // Its names lay under different quotas before those were set.
+        // The links can be under different quotas if they predate those quotas.
         let chain = tx.quotas_in(inode.parent)?;
         tx.charge_move(ino, &stored, chain, true)?;
     }
@@ -209,15 +207,16 @@ pub(super) fn unlink_inode(
 }
 
 impl Namespace {
-    /// The entry of that name.
+    /// Looks up `name` in the directory `parent`.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Fails with `NotFound`.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord, MetadataError> {
         let key = dentry_key(parent, name);
         match self.engine.get(&key)? {
             Some(value) => decode(&key, &value),
-            // Found by who knows of it, and listed by nothing that copies a tree.
+            // The snapshots directory resolves by name but is not listed, so that tools that copy a
+            // tree skip it.
             None if parent == Ino::ROOT
                 && name.as_bytes() == super::limits::SNAPSHOTS_FOLDER
                 && self.has_snapshots()? =>
@@ -228,10 +227,11 @@ impl Namespace {
         }
     }
 
-    /// Makes an inode with a name.
+    /// Creates an inode and links it into `parent` as `name`.
     ///
     /// # Errors
-    /// `Exists`, `NotFound` (the parent is gone), `NotADirectory`, `QuotaExceeded`.
+    /// Fails with `Exists`, `NotFound` (the parent was deleted), `NotADirectory` or
+    /// `QuotaExceeded`.
     pub fn create(
         &self,
         parent: Ino,
@@ -241,7 +241,7 @@ impl Namespace {
         self.create_as(self.next_ino()?, parent, name, node)
     }
 
-    /// [`Namespace::create`] with a number from [`Namespace::next_ino`].
+    /// Like [`Namespace::create`], with a number from [`Namespace::next_ino`].
     pub(crate) fn create_as(
         &self,
         ino: Ino,
@@ -271,11 +271,11 @@ impl Namespace {
         })
     }
 
-    /// An inode without a name (`O_TMPFILE`): an orphan until `link`, which no
-    /// quota counts before.
+    /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
+    /// charged to any quota.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn create_orphan(&self, node: &NewNode) -> Result<Created, MetadataError> {
         let ino = self.next_ino()?;
         self.run(|tx| {
@@ -287,11 +287,11 @@ impl Namespace {
         })
     }
 
-    /// Another name for an inode.
+    /// Creates a hard link to an inode.
     ///
     /// # Errors
-    /// `NotPermitted` for directories, `Exists`, `TooManyLinks`, `NotFound`,
-    /// `CrossesQuota`; `QuotaExceeded` for an orphan.
+    /// Fails with `NotPermitted` for a directory, `Exists`, `TooManyLinks`, `NotFound` or
+    /// `CrossesQuota`. Linking an orphan can also fail with `QuotaExceeded`.
     pub fn link(
         &self,
         ino: Ino,
@@ -340,10 +340,10 @@ impl Namespace {
         })
     }
 
-    /// Removes a name of something that is no directory.
+    /// Removes a directory entry that does not refer to a directory.
     ///
     /// # Errors
-    /// `NotFound`, `IsADirectory`.
+    /// Fails with `NotFound` or `IsADirectory`.
     pub fn unlink(
         &self,
         parent: Ino,
@@ -353,12 +353,14 @@ impl Namespace {
         self.unlink_unused(parent, name, now, &mut |_| false).map(|(removed, _)| removed)
     }
 
-    /// As [`Namespace::unlink`]; an inode that lost its last name and is `unused` is
-    /// reaped with it, which is said. What `unused` finds has to hold until this returns.
-    /// It may be asked again after a conflict.
+    /// Like [`Namespace::unlink`], but also reaps the inode if this was its last link and `unused`
+    /// returns true. The returned flag indicates whether it was reaped.
+    ///
+    /// The result of `unused` must stay valid until this returns. It may be called again after a
+    /// conflict.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Namespace::unlink`].
     pub fn unlink_unused(
         &self,
         parent: Ino,
@@ -376,7 +378,7 @@ impl Namespace {
             remove_entry(tx, (parent, &mut directory), name, &dentry, now);
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
-            // Quotas charge the two steps one after the other.
+            // With quotas, unlinking and reaping must be charged in separate transactions.
             let reaped = removed.inode.nlink == 0 && !tx.tree.has_quotas() && unused(removed.ino);
             if reaped {
                 tx.reap(removed.ino, &removed.inode)?;
@@ -388,7 +390,7 @@ impl Namespace {
     /// Removes an empty directory.
     ///
     /// # Errors
-    /// `NotFound`, `NotADirectory`, `NotEmpty`.
+    /// Fails with `NotFound`, `NotADirectory` or `NotEmpty`.
     pub fn rmdir(
         &self,
         parent: Ino,

@@ -8,7 +8,7 @@ use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode, encode};
 use crate::types::{FileKind, Ino, Timestamp};
 
-/// Attributes to change; `None` keeps.
+/// Attributes to change. A `None` field is left unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SetAttributes {
     /// New permission bits (07777).
@@ -28,20 +28,20 @@ pub struct SetAttributes {
 }
 
 impl Namespace {
-    /// The row of an inode, orphans included.
+    /// Returns the record of an inode, which may be an orphan.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Fails with `NotFound`.
     pub fn inode(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         let key = keys::inode(ino);
         let value = self.engine.get(&key)?.ok_or(MetadataError::NotFound)?;
         decode(&key, &value)
     }
 
-    /// Changes attributes.
+    /// Applies `set` to an inode and returns the updated record.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// Fails with `NotFound`.
     pub fn set_attributes(
         &self,
         ino: Ino,
@@ -59,10 +59,10 @@ impl Namespace {
         })
     }
 
-    /// Applies any change to a row; `change` may run again after a conflict.
+    /// Applies `change` to an inode record. `change` may run again after a conflict.
     ///
     /// # Errors
-    /// `NotFound`; of `change`.
+    /// Fails with `NotFound` or any error from `change`.
     pub fn update_inode(
         &self,
         ino: Ino,
@@ -83,12 +83,12 @@ impl Namespace {
         })
     }
 
-    /// Moves times of last access, each from what it was; a row that has another
-    /// by now, or is gone, is passed over. The rows are not marked: it is no
-    /// change that a checkpoint is made for.
+    /// Updates access times, given `(inode, old, new)` triples. Inodes that were deleted or whose
+    /// atime is no longer `old` are skipped. The rows are not marked dirty, because a read does not
+    /// justify a checkpoint.
     ///
     /// # Errors
-    /// `Storage`, `NoSpace`, `Contended`.
+    /// Fails with `Storage`, `NoSpace` or `Contended`.
     pub fn set_access_times(
         &self,
         times: &[(Ino, Timestamp, Timestamp)],
@@ -105,10 +105,10 @@ impl Namespace {
         })
     }
 
-    /// Orphans (nlink 0), left by a crash or still open.
+    /// Returns the orphans (`nlink` 0), which are still open or were left by a crash.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn orphans(&self) -> Result<Vec<Ino>, MetadataError> {
         let mut orphans = Vec::new();
         let (start, end) = ([keys::ORPHAN], [keys::ORPHAN + 1]);
@@ -119,11 +119,11 @@ impl Namespace {
         Ok(orphans)
     }
 
-    /// Ends an orphan: its rows go, its content loses a reference. An inode
-    /// that has a name again, or is gone, is left alone.
+    /// Deletes an orphan's rows and releases its content reference. Does nothing if the inode was
+    /// linked again or is already deleted.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn reap(&self, ino: Ino) -> Result<(), MetadataError> {
         self.run(|tx| match tx.inode(ino) {
             Ok(inode) if inode.nlink == 0 => tx.reap(ino, &inode),

@@ -1,4 +1,4 @@
-//! Files that are created without a name, and the quota charges of inodes that have none.
+//! Creates unnamed files, and manages the quota charges of orphans.
 
 use super::entries::{Created, NewNode, inherit};
 use super::quota::ledger::QuotaChain;

@@ -1,6 +1,6 @@
 //! Finds the paths of files by their content, for messages and listings.
 //!
-//! There is no index from contents to inodes, so a lookup scans the inode table. The scan is
+//! There is no index from root CIDs to inodes, so a lookup scans the inode table. The scan is
 //! bounded, and its results are cached.
 
 use std::collections::{HashMap, HashSet, hash_map};
@@ -17,14 +17,14 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::records::PinState;
 use crate::types::{Cid, Ino, Name, printable_path};
 
-/// Inodes that one lookup reads at most.
+/// Maximum number of inodes read per lookup.
 const SCAN_LIMIT: usize = 2_000_000;
 const PAGE: usize = 1024;
 const CACHE_ENTRIES: usize = 4096;
-/// How long a content whose file was not found is not searched for again.
+/// How long a failed lookup is cached.
 const RETRY_MISS: Duration = Duration::from_mins(1);
 
-/// A directory, and a name in it.
+/// A parent directory and an entry name.
 type Entry = (Ino, Name);
 
 #[derive(Clone)]
@@ -33,7 +33,7 @@ enum Cached {
     Missed(Instant),
 }
 
-/// Maps contents to the path of one file that has them.
+/// Maps a root CID to the path of one file with that content.
 pub(crate) struct PathFinder {
     namespace: Arc<Namespace>,
     cache: Cache<Cid, Cached>,
@@ -44,7 +44,8 @@ impl PathFinder {
         Self { namespace, cache: Cache::new(CACHE_ENTRIES) }
     }
 
-    /// Printable paths from the volume's root. Contents without a named file are left out.
+    /// Returns a printable path from the volume root for each of `roots`. Roots without a named
+    /// file are omitted.
     pub fn paths(
         &self,
         roots: impl IntoIterator<Item = Cid>,
@@ -83,7 +84,8 @@ impl PathFinder {
         Ok(paths)
     }
 
-    /// The first `limit` contents below their minimum of copies, the riskiest first.
+    /// Returns up to `limit` queued pins that are below their minimum replica count, riskiest
+    /// first.
     pub fn riskiest(&self, limit: usize) -> Result<Vec<Cid>, MetadataError> {
         let mut roots = Vec::new();
         for (_, root) in self.namespace.waiting_page(None)?.into_iter().take(limit) {
@@ -99,7 +101,7 @@ impl PathFinder {
         Ok(inode.and_then(|inode| inode.content))
     }
 
-    /// One inode for each wanted content, grouped by parent directory.
+    /// Finds one inode for each wanted root, grouped by parent directory.
     fn scan(
         &self,
         mut wanted: HashSet<Cid>,
@@ -148,7 +150,7 @@ impl PathFinder {
     }
 }
 
-/// Files and directories may be removed while a lookup runs.
+/// Maps `NotFound` to `None`, because files and directories may be removed during a lookup.
 fn unless_removed<T>(result: Result<T, MetadataError>) -> Result<Option<T>, MetadataError> {
     match result {
         Err(MetadataError::NotFound) => Ok(None),

@@ -28,7 +28,7 @@ impl Principal {
     pub const WRITE: u32 = 0o2;
     pub const SEARCH: u32 = 0o1;
 
-    /// Whether the inode itself grants all of `wanted`. Its ancestors are not examined.
+    /// Returns whether the inode itself grants all of `wanted`. Its ancestors are not examined.
     pub fn may(
         &self,
         namespace: &Namespace,
@@ -46,7 +46,8 @@ impl Principal {
         })
     }
 
-    /// Whether everything at and below `top` is readable, which its CID and its DAG require.
+    /// Returns whether everything at and below `top` is readable, which access to its CID and DAG
+    /// requires.
     pub fn may_read_all(&self, namespace: &Namespace, top: Ino) -> Result<bool, MetadataError> {
         let mut check = TreeCheck::new(top);
         loop {
@@ -69,7 +70,7 @@ impl TreeCheck {
         Self { unchecked: vec![top], unlisted: Vec::new() }
     }
 
-    /// The verdict, or `None` if another step is needed.
+    /// Returns the verdict, or `None` if another step is needed.
     pub fn step(
         &mut self,
         namespace: &Namespace,
@@ -108,7 +109,7 @@ impl TreeCheck {
 }
 
 impl Namespace {
-    /// The inode's access ACL, or the equivalent of its mode.
+    /// Returns the inode's access ACL, or the equivalent of its mode.
     fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl, MetadataError> {
         let stored = match record.has_xattrs.then(|| self.get_xattr(ino, acl::ACCESS)) {
             None | Some(Err(MetadataError::NoAttribute)) => None,

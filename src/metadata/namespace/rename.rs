@@ -11,22 +11,21 @@ use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
 use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 
-/// renameat2's flags.
+/// The rename variants that `renameat2` flags select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenameMode {
-    /// Replace what is there.
+    /// Replace the destination if it exists.
     Replace,
-    /// Fail when the new name exists.
+    /// Fail if the destination exists.
     NoReplace,
     /// Swap the two names.
     Exchange,
-    /// Replace, and leave a device node 0:0 of this owner under the old name: what
-    /// an overlay filesystem takes for "nothing is here" (renameat2(2),
-    /// Documentation/filesystems/overlayfs.rst).
+    /// Replace the destination, and leave a 0:0 device node at the old name. Overlay filesystems
+    /// treat it as a deletion marker (renameat2(2), Documentation/filesystems/overlayfs.rst).
     Whiteout {
-        /// Its user.
+        /// Owner of the whiteout.
         uid: u32,
-        /// Its group.
+        /// Group of the whiteout.
         gid: u32,
     },
 }
@@ -38,12 +37,12 @@ impl RenameMode {
 }
 
 impl Namespace {
-    /// renameat2. Returns the inode that lost the new name, if any.
+    /// Renames an entry with `renameat2` semantics. Returns the replaced inode, if any.
     ///
     /// # Errors
-    /// `NotFound`, `Exists` (`NoReplace`), `NotADirectory`, `IsADirectory`,
-    /// `NotEmpty`, `Invalid` (a directory into itself), `TooManyLinks`,
-    /// `CrossesQuota` (a directory, or one of several names), `QuotaExceeded`.
+    /// Fails with `NotFound`, `Exists` (for `NoReplace`), `NotADirectory`, `IsADirectory`,
+    /// `NotEmpty`, `Invalid` (moving a directory into itself), `TooManyLinks`, `CrossesQuota` (for
+    /// a directory or a hard-linked file) or `QuotaExceeded`.
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -54,11 +53,11 @@ impl Namespace {
         self.rename_and_walk(from, to, mode, now, false)
     }
 
-    /// As [`Namespace::rename`]; with `walk`, what moved is to be brought in line with
-    /// the policy of where it is now.
+    /// Like [`Namespace::rename`]. If `walk` is true, also requests a policy walk, so that the
+    /// moved inodes adopt the policy of their new location.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Namespace::rename`].
     pub fn rename_and_walk(
         &self,
         from: (Ino, &Name),
@@ -83,7 +82,7 @@ impl Namespace {
             match (&target, mode) {
                 (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
                 (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
-                // Two names of one inode: POSIX rename does nothing.
+                // Both names refer to the same inode, so POSIX requires a no-op.
                 (Some(there), _) if there.ino == source.ino => return Ok(None),
                 _ => {}
             }
@@ -134,9 +133,9 @@ impl Namespace {
             if let Some(there) = &target {
                 remove_entry(tx, (to.0, &mut new), to.1, there, now);
             }
-            // A name that stays, and an inode that stays in its directory, keep
-            // their place: who reads the directory meanwhile meets each once, and a
-            // loop that renames what it reads ends.
+            // A replaced name, or an inode that stays in its directory, keeps its cookie. A
+            // concurrent readdir then sees each once, and a loop that renames the entries it reads
+            // terminates.
             let entry = (source.ino, source.kind);
             match target.map(|there| there.cookie).or(same.then_some(source.cookie)) {
                 Some(cookie) => add_entry_at(tx, (to.0, &mut new), to.1, entry, cookie, now),
@@ -191,7 +190,7 @@ fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
     NewNode { kind, mode: 0, umask: None, uid, gid, rdev: 0, target, now }
 }
 
-/// A directory must not become its own ancestor.
+/// Fails if moving `moved` into `into` would make a directory its own ancestor.
 fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> {
     let mut at = into;
     for _ in 0..MAX_DEPTH {
@@ -206,7 +205,7 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> 
     Err(damaged(&keys::inode(into), "its parents run in a circle"))
 }
 
-/// A name moves between directories: a file takes its charge along.
+/// Moves a file's quota charge when it is renamed into another directory.
 fn charge_rename(tx: &mut Tx<'_>, (from, ino): (Ino, Ino), to: Ino) -> Result<(), MetadataError> {
     let (old, new) = (tx.quotas_in(from)?, tx.quotas_in(to)?);
     if old == new {
@@ -219,8 +218,8 @@ fn charge_rename(tx: &mut Tx<'_>, (from, ino): (Ino, Ino), to: Ino) -> Result<()
     tx.charge_move(ino, &inode, new, false)
 }
 
-/// An inode's name moves between directories. Nothing of its own is known to be on a backend:
-/// then the content that it replaced is what is left of the name.
+/// Updates the ctime and parent of a renamed inode. If it has no recovery fallback of its own, it
+/// inherits `replaced`, the content of the file that it overwrote.
 fn move_inode(
     tx: &mut Tx<'_>,
     ino: Ino,

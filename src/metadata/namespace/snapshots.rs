@@ -1,10 +1,11 @@
-//! Snapshots: the tree, or a part of it, as it was at one moment (decision 0018).
+//! Snapshots: point-in-time copies of the tree or a subtree (decision 0018).
 //!
-//! A snapshot is ordinary rows, in a range of inode numbers of its own: whoever asks what
-//! a content is needed for finds it among the inodes that refer to it, as any file. It
-//! hangs in a directory that no other lists, [`Ino::SNAPSHOTS`]; its number is its cookie
-//! there, which never comes again. While it is made or removed its name begins with a
-//! dot; what a crash leaves so goes before the next one is made or removed.
+//! A snapshot consists of ordinary rows in its own range of inode numbers, so its files hold
+//! content references like any other file. Snapshots are entries of the unlisted directory
+//! [`Ino::SNAPSHOTS`]. A snapshot's number is its cookie in that directory and is never reused.
+//!
+//! While a snapshot is being created or removed, its name starts with a dot. Such leftovers from a
+//! crash are deleted before the next snapshot is created or removed.
 
 use std::ops::ControlFlow;
 
@@ -18,38 +19,38 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino, Name, Timestamp};
-/// The attribute of a snapshot's top that says what it is.
+/// The extended attribute on a snapshot's root that holds its [`SnapshotNote`].
 const NOTE_XATTR: &[u8] = b"system.cairn.snapshot";
-/// The newest format of that.
+/// The newest format of [`SnapshotNote`].
 const FORMAT: u32 = 1;
-/// Rows that one transaction removes.
+/// Rows deleted per transaction.
 const PAGE: usize = 512;
-/// Snapshots have lower numbers, so that inode numbers are positive for who reads them
-/// as signed.
+/// Exclusive upper bound on snapshot numbers. Keeps inode numbers positive when they are read as
+/// signed.
 const MAX_SNAPSHOTS: u64 = 1 << 19;
 
-/// What a snapshot is of.
+/// The description of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotNote {
     format: u32,
-    /// When it was made.
+    /// Creation time.
     pub created: Timestamp,
-    /// The directory that it shows, from the root, for people.
+    /// Path of the source directory from the volume root, for display.
     pub path: String,
-    /// Files, links and special nodes.
+    /// Number of files, symlinks and special nodes.
     pub files: u64,
-    /// Directories.
+    /// Number of directories.
     pub directories: u64,
     /// Sum of file sizes.
     pub bytes: u64,
 }
 
 impl SnapshotNote {
-    /// Reads its JSON.
+    /// Parses a note from JSON.
     ///
     /// # Errors
-    /// `TooNew`, `Damaged`.
+    /// Fails with `TooNew` or `Damaged`.
     pub fn decode(bytes: &[u8]) -> Result<Self, MetadataError> {
         #[derive(Deserialize)]
         struct Head {
@@ -69,7 +70,7 @@ fn hidden(name: &Name) -> Result<Name, MetadataError> {
     Name::new(bytes).map_err(|_| MetadataError::Invalid("the name of a snapshot is too long"))
 }
 
-/// Gives an entry of the directory another name, at its place.
+/// Renames an entry of the snapshots directory, keeping its cookie.
 fn rename(
     tx: &mut Tx<'_>,
     (from, to): (&Name, &Name),
@@ -90,18 +91,18 @@ fn rename(
 }
 
 impl Namespace {
-    /// Whether there ever was a snapshot.
+    /// Returns whether a snapshot was ever created.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn has_snapshots(&self) -> Result<bool, MetadataError> {
         Ok(self.engine.get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
     }
 
-    /// All snapshots, the oldest first, each with its top.
+    /// Returns the name, root inode and note of every snapshot, oldest first.
     ///
     /// # Errors
-    /// `Damaged`, `Storage`.
+    /// Fails with `Damaged` or `Storage`.
     pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>, MetadataError> {
         let mut found = Vec::new();
         for (name, dentry) in self.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries {
@@ -115,13 +116,15 @@ impl Namespace {
         Ok(found)
     }
 
-    /// Keeps a directory of the living tree, with all below it, as it is now. What is
-    /// written and not committed is not in it. `path` is for people. No content that has
-    /// a file now may be collected until this returns.
+    /// Creates a snapshot of the live directory `top` and everything below it. Uncommitted writes
+    /// are not included. `path` is only for display.
+    ///
+    /// The caller must prevent garbage collection of currently referenced content until this
+    /// returns.
     ///
     /// # Errors
-    /// `Exists`; `Invalid` for a name that begins with a dot or is too long;
-    /// `NotADirectory`, `NotFound`; of `progress`; `Damaged`, `Storage`, `NoSpace`.
+    /// Fails with `Invalid` if the name starts with a dot or is too long. Also fails with `Exists`,
+    /// `NotADirectory`, `NotFound`, `Damaged`, `Storage`, `NoSpace` or any error from `progress`.
     pub fn create_snapshot(
         &self,
         name: &Name,
@@ -166,15 +169,16 @@ impl Namespace {
         if made.is_err()
             && let Err(error) = self.clear_unfinished()
         {
-            tracing::warn!(%error, "a part of a snapshot stays until the next one is made");
+            tracing::warn!(%error, "cannot clean up a failed snapshot; retrying before the next one is created");
         }
         made
     }
 
-    /// Removes a snapshot: contents that nothing else refers to can be collected.
+    /// Removes a snapshot. Content that nothing else refers to can then be garbage-collected.
     ///
     /// # Errors
-    /// `NotFound`; `Storage`, `NoSpace`, then it goes on before the next one is made.
+    /// Fails with `NotFound`, `Storage` or `NoSpace`. An interrupted removal resumes before the
+    /// next snapshot is created.
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<(), MetadataError> {
         let _one = self.snapshots.lock();
         self.clear_unfinished()?;
@@ -186,11 +190,12 @@ impl Namespace {
         self.clear_unfinished()
     }
 
-    /// Copies what is at `top` into the living tree, under a name that is not taken; all
-    /// that `top` refers to stays meanwhile. A part of it may be there after an error.
+    /// Copies `top` and everything below it into the live tree under an unused name. The content
+    /// that `top` refers to must be retained until this returns. An error may leave a partial copy.
     ///
     /// # Errors
-    /// `Exists`, `NotADirectory`, `NotFound`, `QuotaExceeded`; of `progress`; `Storage`.
+    /// Fails with `Exists`, `NotADirectory`, `NotFound`, `QuotaExceeded`, `Storage` or any error
+    /// from `progress`.
     pub fn copy_tree(
         &self,
         top: Ino,
@@ -218,7 +223,7 @@ impl Namespace {
         TreeCopier::new(self, moment.as_ref(), numbers, now, progress).copy(top, slot)
     }
 
-    /// The number of the next snapshot; makes the directory when it is the first.
+    /// Allocates the next snapshot number, creating the snapshots directory on first use.
     fn reserve_snapshot(&self, now: Timestamp) -> Result<u64, MetadataError> {
         self.run(|tx| {
             let key = keys::inode(Ino::SNAPSHOTS);
@@ -246,15 +251,16 @@ impl Namespace {
         })
     }
 
-    /// Removes what a crash left of snapshots, unless one is being made or removed.
+    /// Deletes incomplete snapshots left by a crash. Does nothing while a snapshot is being created
+    /// or removed.
     ///
     /// # Errors
-    /// `Storage`, `NoSpace`.
+    /// Fails with `Storage` or `NoSpace`.
     pub fn finish_snapshots(&self) -> Result<(), MetadataError> {
         self.snapshots.try_lock().map_or(Ok(()), |_one| self.clear_unfinished())
     }
 
-    /// Removes what is not whole, or not wanted any more.
+    /// Deletes partially created and partially removed snapshots.
     pub(super) fn clear_unfinished(&self) -> Result<(), MetadataError> {
         if !self.has_snapshots()? {
             return Ok(());
@@ -262,7 +268,7 @@ impl Namespace {
         let now = self.inode(Ino::SNAPSHOTS)?.ctime;
         for (name, dentry) in self.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries {
             if name.as_bytes().starts_with(b".") {
-                // Inodes last: as long as one is there, so are all references to contents.
+                // Delete inodes last, so that each content reference lasts as long as its inode.
                 for table in [keys::ORDER, keys::PARENT, keys::DENTRY, keys::XATTR, keys::INODE] {
                     self.clear_rows(table, dentry.cookie, now)?;
                 }
@@ -277,7 +283,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Removes the rows of a table that a snapshot has.
+    /// Deletes a snapshot's rows from one table.
     fn clear_rows(&self, table: u8, snapshot: u64, now: Timestamp) -> Result<(), MetadataError> {
         let first = |snapshot| keys::number(table, Ino(0).in_snapshot(snapshot).0);
         let (mut start, end) = (first(snapshot), first(snapshot + 1));
@@ -289,7 +295,7 @@ impl Namespace {
             })?;
             self.run(|tx| {
                 for (key, value) in &page {
-                    // Of a row that does not decode a check counts what is left.
+                    // A damaged inode row leaks its content reference, which `check` recounts.
                     if table == keys::INODE
                         && let Ok(InodeRecord { content: Some(root), .. }) = decode(key, value)
                     {

@@ -1,8 +1,8 @@
-//! Copies a part of the tree as it was at one moment: names, attributes, and what files
-//! refer to. No byte of a file is read or written.
+//! Copies a subtree from an engine snapshot: entries, attributes and content references. No file
+//! data is read or written.
 //!
-//! Whatever is cut off leaves a tree that is sound: a directory's row counts the entries
-//! that it has so far.
+//! An interrupted copy leaves a consistent tree, because each directory record counts only the
+//! entries copied so far.
 
 use std::collections::HashMap;
 
@@ -18,33 +18,33 @@ use crate::metadata::records::{
 };
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
-/// Entries that one transaction makes at most.
+/// Maximum number of entries created per transaction.
 const PAGE: usize = 512;
 
-/// What a copy has, hard links once.
+/// Totals of a copied tree. Hard-linked inodes count once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TreeCounts {
-    /// Regular files, links and special nodes.
+    /// Number of regular files, symlinks and special nodes.
     pub files: u64,
-    /// Directories, the top included.
+    /// Number of directories, including the top one.
     pub directories: u64,
     /// Sum of the sizes of regular files.
     pub bytes: u64,
 }
 
-/// Told after each page; an error ends the copy.
+/// Progress callback, called after each page. An error aborts the copy.
 pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
-/// Where the numbers of copies come from.
+/// How inode numbers are assigned to the copies.
 pub(crate) enum InodeNumbering {
-    /// Those of a snapshot.
+    /// Numbers in the range of this snapshot.
     Snapshot(u64),
-    /// New ones, in the living tree below this directory; and of what has several links,
-    /// those that were given out.
+    /// Fresh numbers in the live tree below this directory. The map holds the numbers already
+    /// assigned to hard-linked inodes.
     Live(Ino, HashMap<Ino, Ino>),
 }
 
-/// A name for an inode, at a place that is reserved for it.
+/// A name and a reserved cookie in a parent directory.
 pub(crate) struct EntrySlot {
     pub parent: Ino,
     pub name: Name,
@@ -54,7 +54,7 @@ pub(crate) struct EntrySlot {
 struct Entry {
     slot: EntrySlot,
     ino: Ino,
-    /// It may have come by another name.
+    /// The inode is hard-linked and may already have been copied under another name.
     linked: bool,
     inode: InodeRecord,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
@@ -62,12 +62,12 @@ struct Entry {
 
 pub(crate) struct TreeCopier<'c, 'p> {
     tree: &'c Namespace,
-    /// The moment.
+    /// The engine snapshot to copy from.
     from: &'c dyn Reader,
     numbers: InodeNumbering,
     now: Timestamp,
     entries: Vec<Entry>,
-    /// Directories whose entries are to be copied, each with its copy.
+    /// Source and destination of each directory whose entries are still to be copied.
     stack: Vec<(Ino, Ino)>,
     counts: TreeCounts,
     progress: CopyProgress<'p>,
@@ -85,7 +85,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         Self { tree, from, numbers, now, entries, stack, counts: TreeCounts::default(), progress }
     }
 
-    /// Copies `top` with all below it to a place; the number that it has there.
+    /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
     pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts), MetadataError> {
         let copied = self.add(top, slot)?;
         if let (InodeNumbering::Snapshot(_), Some(entry)) =
@@ -173,7 +173,8 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     }
 }
 
-/// `below`: the directory of the living tree in which all of it comes to be.
+/// Writes one page of entries. `below` is the live directory that receives the copy, or `None` for
+/// a snapshot.
 fn put_all(
     tx: &mut Tx<'_>,
     entries: &[Entry],
@@ -181,7 +182,7 @@ fn put_all(
     below: Option<Ino>,
 ) -> Result<TreeCounts, MetadataError> {
     let mut counts = TreeCounts::default();
-    // The row of the directory that the last entry came into.
+    // The record of the previous entry's parent directory.
     let mut last: Option<(Ino, InodeRecord)> = None;
     for entry in entries {
         let parent = entry.slot.parent;
@@ -218,7 +219,7 @@ fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
     tx.inner.put(&order_key(*parent, cookie), &encode(&order));
 }
 
-/// Another name for what was copied already.
+/// Adds a hard link to an inode that was already copied.
 fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<(), MetadataError> {
     if known.nlink == 1 {
         count_link(tx, entry.ino, known.parent, 1)?;
@@ -253,7 +254,7 @@ fn put_node(
     }
     if let Some(below) = below {
         tx.delta.inode(None, Some(inode));
-        // No directory of the copy has a quota of its own.
+        // Quotas are not copied, so every inode has the chain of `below`.
         tx.charge_new(below, inode)?;
     }
     tx.put_inode(entry.ino, inode);

@@ -1,4 +1,4 @@
-//! Extended attributes.
+//! Reads, writes and lists extended attributes.
 
 use std::ops::ControlFlow;
 
@@ -8,13 +8,13 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::keys;
 use crate::types::{Ino, Timestamp};
 
-/// Quotas, and what snapshots are of, lie among the attributes, so that checkpoints have
-/// them; programs do not see them.
+/// Returns whether an attribute is hidden from applications. Quotas and snapshot notes are stored
+/// as attributes, so that checkpoints include them.
 fn is_internal(name: &[u8]) -> bool {
     name.starts_with(b"system.cairn.")
 }
 
-/// What programs see of an inode's attributes at one moment.
+/// Returns all of an inode's attributes that are visible to applications.
 pub(super) fn all_of(
     reader: &dyn Reader,
     ino: Ino,
@@ -31,10 +31,10 @@ pub(super) fn all_of(
 }
 
 impl Namespace {
-    /// The value of an extended attribute.
+    /// Returns the value of an extended attribute.
     ///
     /// # Errors
-    /// `NoAttribute`.
+    /// Fails with `NoAttribute`.
     pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>, MetadataError> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
@@ -43,10 +43,11 @@ impl Namespace {
         self.engine.get(&key)?.ok_or(MetadataError::NoAttribute)
     }
 
-    /// Sets an extended attribute; `create`/`replace` as `XATTR_CREATE/REPLACE`.
+    /// Sets an extended attribute. `create` and `replace` correspond to `XATTR_CREATE` and
+    /// `XATTR_REPLACE`.
     ///
     /// # Errors
-    /// `Exists` (create), `NoAttribute` (replace), `NotFound`.
+    /// Fails with `Exists` (for `create`), `NoAttribute` (for `replace`) or `NotFound`.
     pub fn set_xattr(
         &self,
         ino: Ino,
@@ -77,10 +78,10 @@ impl Namespace {
         })
     }
 
-    /// Names of all extended attributes; what Cairn keeps there is not shown.
+    /// Returns the names of an inode's extended attributes, excluding Cairn's internal ones.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, MetadataError> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
@@ -96,7 +97,7 @@ impl Namespace {
     /// Removes an extended attribute.
     ///
     /// # Errors
-    /// `NoAttribute`.
+    /// Fails with `NoAttribute`.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<(), MetadataError> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);

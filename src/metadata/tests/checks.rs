@@ -1,4 +1,4 @@
-//! What `fsck` finds and repairs: rows are damaged below the tree.
+//! Tests that `fsck` finds and repairs rows that were corrupted directly in the engine.
 
 use super::super::records::{Stored, decode, encode};
 use super::super::{
@@ -8,7 +8,7 @@ use super::super::{
 use super::{assert_sound, at, name, node, on_both};
 use crate::types::{Cid, FileKind, Ino, cid};
 
-/// A directory with a file of two names, a plain file with content, an xattr.
+/// A directory with a hard-linked file, a plain file with content, and an xattr.
 struct Sample {
     directory: Ino,
     linked: Ino,
@@ -73,7 +73,7 @@ where
     set(tree, key, Some(&encode(&row)));
 }
 
-/// Damages, finds a problem that says `text`, repairs, and finds nothing.
+/// Applies `damage`, expects a problem that mentions `text`, repairs it and expects a clean check.
 fn repaired(text: &str, damage: impl Fn(&Namespace, &Sample)) {
     on_both(|tree| {
         let sample = sample(tree);
@@ -187,7 +187,7 @@ fn rows_that_belong_to_nothing_go() {
 #[test]
 fn counters_and_the_next_number_are_counted_again() {
     repaired("counters", |tree, sample| {
-        // Behind the tree's back, so that its counters are wrong.
+        // Bypass the namespace, so that its counters become wrong.
         change(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.size = 1000);
     });
     repaired("next inode number", |tree, _| set(tree, keys::NEXT_INO, Some(&encode(&2u64))));

@@ -1,5 +1,5 @@
-//! The embedded engine after the death of the machine: copies of its folder,
-//! their log cut or torn behind what was persisted.
+//! Power-failure tests of the embedded engine. Each copies its folder and truncates or tears the
+//! log after the persisted data.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -9,7 +9,7 @@ use super::super::{EmbeddedEngine, Engine};
 use super::{assert_sound, at, copy_folder, embedded, name, node, tree_over};
 use crate::types::{FileKind, Ino};
 
-/// The log's only file.
+/// Returns the path of the only log file.
 fn log(dir: &Path) -> PathBuf {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
@@ -17,14 +17,13 @@ fn log(dir: &Path) -> PathBuf {
     found.remove(0)
 }
 
-/// Bytes of the log that were written (zeros may follow).
+/// Returns the length of the log without trailing zeros.
 fn written(log: &Path) -> u64 {
     let bytes = fs::read(log).unwrap();
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
-/// How many of the numbered transactions are there; asserts that they are the
-/// first ones and whole.
+/// Returns the number of surviving transactions, and asserts that they form a complete prefix.
 fn prefix(dir: &Path) -> usize {
     let engine = EmbeddedEngine::open(dir, 1 << 20).unwrap();
     let mut seen = Vec::new();
@@ -56,7 +55,7 @@ fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
-    // (length of the log, transactions in it), at each persist.
+    // Log length and transaction count at each persist.
     let mut persisted = vec![(0, 0)];
     for number in 0..60u32 {
         write(&engine, number);
@@ -79,14 +78,14 @@ fn every_cut_of_the_log_leaves_a_prefix_with_all_that_was_persisted() {
         let file = fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap();
         file.set_len(cut).unwrap();
         if round % 2 == 0 {
-            // The length was durable before the bytes: zeros follow.
+            // The file length became durable before the data, so zeros follow.
             file.set_len(64 << 20).unwrap();
         }
         drop(file);
         let kept = prefix(&crashed);
         let due = persisted.iter().rfind(|(at, _)| *at <= cut).unwrap().1;
         assert!(kept >= due, "cut at {cut} of {length}: {kept} of {due} persisted");
-        // What comes after the crash is kept, too.
+        // Commits made after the crash survive too.
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
         write(&engine, kept as u32);
         drop(engine);
@@ -110,7 +109,7 @@ fn a_tree_that_was_killed_is_sound_and_has_every_commit() {
             tree.unlink(Ino::ROOT, &text, at(3)).unwrap();
         }
         if n % 40 == 7 {
-            // No close, no persist: the process dies here.
+            // Simulate a process crash, without a close or a persist.
             let killed = dir.path().join(format!("killed{n}"));
             copy_folder(&live, &killed);
             let found = tree_over(embedded(&killed));
@@ -163,7 +162,7 @@ fn a_torn_last_commit_is_dropped_and_all_before_it_stays() {
     }
     engine.persist().unwrap();
     let first = written(&log(&live));
-    // One large commit over many pages, of which some never reached the disk.
+    // One large commit spans many pages, some of which never reach the disk.
     let mut tx = engine.begin().unwrap();
     for number in 0..200u32 {
         tx.put(&[b"z".as_slice(), &number.to_be_bytes()].concat(), &[7; 300]);
@@ -183,8 +182,8 @@ fn a_torn_last_commit_is_dropped_and_all_before_it_stays() {
     }
 }
 
-/// The folder of a live engine with persists now and then; (bytes of the log that were
-/// durable, transactions in them) at the end of each.
+/// Creates the folder of a running engine with occasional persists. Returns the durable log length
+/// and transaction count after each.
 fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usize)> {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
@@ -208,7 +207,7 @@ fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let persisted = live_with_persists(&live, &mut random);
-    // A commit follows this persist, and says that it ended.
+    // A later commit records that this persist completed.
     let known = persisted[persisted.len() - 2].0;
     let before = fs::read(log(&live)).unwrap();
     for round in 0..24 {
@@ -254,8 +253,8 @@ fn whatever_reaches_the_disk_of_what_was_not_persisted_the_engine_opens_with_all
     for round in 0..24 {
         let crashed = dir.path().join(format!("crashed{round}"));
         copy_folder(&live, &crashed);
-        // The machine stops between this persist and the end of the next one: of
-        // what came after it, sectors are there in any order, or torn.
+        // Power fails between this persist and the end of the next. Later sectors may be present in
+        // any order, or torn.
         let index = random.usize(0..persisted.len());
         let (durable, due) = persisted[index];
         let stop = persisted.get(index + 1).map_or(end, |(next, _)| *next as usize);

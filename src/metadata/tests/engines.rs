@@ -1,4 +1,4 @@
-//! What every engine must do; each test runs on both.
+//! Conformance tests that run on both engines.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -211,7 +211,7 @@ fn counters_of_many_threads_lose_no_increment() {
                             tx.put(b"n", &(old + 1).to_be_bytes());
                             Ok(())
                         };
-                        // The loser tries again for as long as it takes.
+                        // Retry until the transaction commits.
                         while let Err(error) = transact(engine, increment) {
                             assert!(matches!(error, MetadataError::Contended), "{error}");
                         }
@@ -226,7 +226,7 @@ fn counters_of_many_threads_lose_no_increment() {
 
 #[test]
 fn write_skew_over_ranges_is_impossible() {
-    // Each thread adds its row only when the range is empty: one may succeed.
+    // Each thread inserts only if the range is empty, so only one may succeed.
     engines(|engine| {
         for round in 0..20u8 {
             let barrier = Barrier::new(3);
@@ -297,7 +297,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Runs transactions, and shows what each read, against a map.
+/// Runs transactions and compares each read with an in-memory map.
 fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
     let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
     for (steps, commits) in transactions {

@@ -1,4 +1,4 @@
-//! An engine in memory that fails, or is behind, when it is told to.
+//! An in-memory engine with injectable failures and backpressure.
 
 use std::ops::ControlFlow;
 
@@ -6,10 +6,10 @@ use parking_lot::{Condvar, Mutex};
 
 use super::super::{Commit, Engine, MemoryEngine, MetadataError, Reader, Transaction};
 
-/// What fails next.
+/// The operation that fails next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fails {
-    /// The commit after so many others.
+    /// The commit that follows this many successful ones.
     Commit(u32),
     Snapshot,
     /// Reading this key in a snapshot.
@@ -19,7 +19,7 @@ pub(super) enum Fails {
 #[derive(Default)]
 struct Plan {
     fails: Option<Fails>,
-    /// Until it is healed; else once.
+    /// Whether the failure persists until healed, instead of occurring once.
     lasting: bool,
     behind: bool,
     waiting: u32,
@@ -42,7 +42,7 @@ impl FailingEngine {
         self.plan.lock().fails = None;
     }
 
-    /// Who asks for admission waits until this is taken back.
+    /// While set, callers of `admit` block.
     pub fn behind(&self, behind: bool) {
         self.plan.lock().behind = behind;
         self.changed.notify_all();

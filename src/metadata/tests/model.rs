@@ -1,5 +1,5 @@
-//! Random operations against a plain model of POSIX, on both engines; deltas of
-//! random moments against the whole; the recovered tree against the lost one.
+//! Model-based tests on both engines. They compare random operations with a simple POSIX model,
+//! deltas taken at random points with the full state, and a recovered tree with the original.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -62,18 +62,18 @@ struct Node {
     content: Option<Cid>,
     size: u64,
     version: u64,
-    /// Growth that is not committed.
+    /// Uncommitted growth.
     staged: i64,
-    /// Without a name: the quotas that counted it when it lost it.
+    /// For an orphan, the quotas that it was charged to when it was unlinked.
     charged: Vec<Ino>,
 }
 
-/// What POSIX says the tree is.
+/// The expected state of the tree according to POSIX.
 struct Model {
     nodes: BTreeMap<Ino, Node>,
-    /// All numbers ever, gone ones included: they are tried again.
+    /// Every inode number used so far. Operations also target deleted inodes.
     known: Vec<Ino>,
-    /// By directory: most bytes, most inodes.
+    /// Quota limits by directory.
     quotas: BTreeMap<Ino, QuotaLimits>,
 }
 
@@ -107,7 +107,7 @@ impl Model {
         self.nodes.get(&ino).is_some_and(|node| node.kind == FileKind::Directory)
     }
 
-    /// The directories that name it, once for each name.
+    /// Returns the parent directory of each link to `ino`.
     fn namers(&self, ino: Ino) -> Vec<Ino> {
         let named = |(parent, node): (&Ino, &Node)| {
             vec![*parent; node.entries.values().filter(|there| **there == ino).count()]
@@ -190,7 +190,7 @@ impl Model {
         Ok(true)
     }
 
-    /// The quotas at and above a directory.
+    /// Returns the quotas at and above a directory.
     fn chain(&self, directory: Ino) -> Vec<Ino> {
         let (mut at, mut chain) = (directory, Vec::new());
         loop {
@@ -204,7 +204,7 @@ impl Model {
         }
     }
 
-    /// What counts an inode. Which of its names does, the tree may choose.
+    /// Returns the quotas that an inode is charged to. The tree chooses which link determines them.
     fn counted_by(&self, tree: &Namespace, ino: Ino) -> Vec<Ino> {
         match self.is_gone(ino) {
             true => self.nodes[&ino].charged.clone(),
@@ -213,10 +213,10 @@ impl Model {
         }
     }
 
-    /// Bytes and inodes that a quota counts.
+    /// Returns the bytes and inodes charged to a quota.
     fn usage(&self, tree: &Namespace, quota: Ino, live: bool) -> (i64, i64) {
         let counted = |(ino, node): (&Ino, &Node)| {
-            // A recovered tree knows of no orphans' charges and of nothing staged.
+            // A recovered tree has neither orphan charges nor staged growth.
             let counts =
                 (live || !self.is_gone(*ino)) && self.counted_by(tree, *ino).contains(&quota);
             let staged = if live { node.staged } else { 0 };
@@ -226,7 +226,7 @@ impl Model {
         self.nodes.iter().filter_map(counted).fold((0, 0), add)
     }
 
-    /// Whether the limits allow what is added to each quota.
+    /// Checks the amounts added to each quota against its limits.
     fn allows(&self, tree: &Namespace, added: &[(Vec<Ino>, i64, i64)]) -> Said<()> {
         let mut sums: BTreeMap<Ino, (i64, i64)> = BTreeMap::new();
         for (chain, bytes, inodes) in added {
@@ -248,7 +248,8 @@ impl Model {
         Ok(())
     }
 
-    /// `left`: an inode is made there, too.
+    /// Checks whether quotas allow `moves`. `left` is a directory in which an inode is also
+    /// created.
     fn may_cross(
         &self,
         tree: &Namespace,
@@ -313,7 +314,7 @@ fn record(n: u8) -> ContentRecord {
     }
 }
 
-/// Rows as checkpoints have them.
+/// The rows that checkpoints record.
 #[derive(Default, PartialEq, Debug)]
 struct Rows {
     inodes: BTreeMap<Ino, InodeRecord>,
@@ -390,7 +391,7 @@ fn run(tree: &Namespace, ops: &[Op]) {
     assert_eq!(again, whole);
     let (mut lost, mut found) = (tree.stats(), recovered.stats());
     (lost.queued, found.queued) = (0, 0);
-    // Copies of what is gone left their times behind.
+    // `newest` still includes the check times of deleted replicas.
     let known = std::mem::take(&mut lost.newest);
     for (id, at) in std::mem::take(&mut found.newest) {
         assert!(known.get(&id).is_some_and(|newest| *newest >= at), "{id}");
@@ -612,7 +613,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             let Some(node) = model.nodes.get(&ino).filter(|n| n.kind == FileKind::File) else {
                 return;
             };
-            // A file is no shorter than nothing.
+            // A file's size cannot become negative.
             let growth = i64::from(growth).max(-node.size.cast_signed());
             let chain = model.counted_by(tree, ino);
             let said = if forced || !tree.has_quotas() {
@@ -687,8 +688,7 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
     assert_eq!(tree.stats(), stats, "counters drift from the rows");
 }
 
-/// A base whose rows are of many moments, and what changed meanwhile, are the tree as it is
-/// at the end.
+/// Checks that a base read during concurrent changes, plus those changes, equals the final tree.
 fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
     let (mut model, mut replica, mut whole) = (Model::new(), Rows::default(), Rows::default());
     let mut steps = ops.iter().filter(|op| !matches!(op, Op::Delta)).zip(10..);
@@ -721,7 +721,7 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
     assert_eq!(whole, now, "a later delta does not know of all changes");
 }
 
-/// A directory read in pages.
+/// Lists a directory page by page.
 fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
     let (mut after, mut found) = (0, BTreeMap::new());
     loop {

@@ -1,4 +1,4 @@
-//! The indexes of pins: what is listed, at what cost, and how an older tree gets them.
+//! Tests of the pin indexes: listings, their cost, and upgrades of older formats.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -36,7 +36,7 @@ fn record(pin: PinState, copies: Vec<CopyRecord>) -> ContentRecord {
     }
 }
 
-/// A file with a content.
+/// Creates a file with content.
 fn add(tree: &Namespace, text: &str, record: ContentRecord, enqueue: bool) -> (Ino, Cid) {
     let ino = tree.create(Ino::ROOT, &name(text), &node(FileKind::File)).unwrap().ino;
     let root = cid::of_raw(text.as_bytes());
@@ -54,7 +54,7 @@ fn add(tree: &Namespace, text: &str, record: ContentRecord, enqueue: bool) -> (I
     (ino, root)
 }
 
-/// One of each kind: by state, with and without a row, with bad copies, unlinked.
+/// Creates pins of every kind: in each state, queued or not, with bad replicas, and unlinked.
 fn sample(tree: &Namespace) {
     use CopyState::{Claimed, Corrupt, Lost, Verified};
     let local = || copy("local", Verified);
@@ -80,7 +80,7 @@ fn sample(tree: &Namespace) {
     tree.unlink(Ino::ROOT, &name("gone"), at(31)).unwrap();
 }
 
-/// An engine with the rows of a tree of format 4: each key and value behind its length.
+/// Loads a format 4 tree from a golden file of length-prefixed keys and values.
 fn of_format_4() -> Arc<dyn Engine> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/tree-4");
     let bytes = std::fs::read(path).unwrap();
@@ -120,7 +120,7 @@ fn put(tree: &Namespace, key: &[u8], value: &[u8]) {
 fn a_tree_of_format_4_gets_its_indexes_when_it_is_opened() {
     let fresh = tree_over(Arc::new(MemoryEngine::default()));
     sample(&fresh);
-    // Then a row began at its file's own time.
+    // In format 4, a queue row's `since` was the file's mtime.
     fresh
         .update_all_contents(&mut |_, _, row| {
             if let Some(row) = row.as_mut().filter(|row| row.since.seconds == 40) {
@@ -161,7 +161,8 @@ fn an_upgrade_that_was_cut_off_begins_anew() {
     let engine = of_format_4();
     let wanted = keys_of(&tree_over(of_format_4()), keys::AT_RISK);
     {
-        // Of a try before, and of contents that an older program changed since.
+        // Add stale index rows, as left by an interrupted build after which an older version
+        // changed the records.
         let tree = tree_over(Arc::new(MemoryEngine::default()));
         for n in 0..1500u32 {
             add(&tree, &n.to_string(), record(PinState::BelowMin, Vec::new()), false);
@@ -175,7 +176,7 @@ fn an_upgrade_that_was_cut_off_begins_anew() {
     assert_sound(&tree);
 }
 
-/// All pages of a list, with each page's bound held.
+/// Collects all pages of a listing, and asserts each page's bounds.
 fn listed(
     tree: &Namespace,
     order: &PinOrder,
@@ -208,12 +209,13 @@ fn lists_come_page_by_page_whatever_the_pages_are() {
         let all = of(&PinOrder::all());
         assert_eq!(all.len() as u64, tree.stats().pins);
         let below_min = of(&PinOrder::InState(PinState::BelowMin));
-        // As risky as others, and for longer: its age is its content's.
+        // At equal risk the older pin sorts first. Without a queue row, its age is that of its
+        // content.
         assert_eq!(below_min, [root("gone"), root("new"), root("alone")]);
         assert_eq!(of(&PinOrder::InState(PinState::BelowTarget)), [root("short")]);
         assert_eq!(of(&PinOrder::InState(PinState::AtTarget)), []);
         let waiting = of(&PinOrder::Waiting);
-        // By verified copies, then by age; what lacks none comes last.
+        // Ordered by verified replicas, then by age. Fully replicated pins sort last.
         let mut alike = [root("new"), root("short")];
         alike.sort_by_key(Cid::to_bytes);
         assert_eq!(waiting, [root("gone"), alike[0], alike[1], root("many")]);
@@ -234,10 +236,10 @@ fn lists_come_page_by_page_whatever_the_pages_are() {
         assert_eq!(damaged(CopyState::Corrupt, Some("b")), [root("damaged")]);
         assert_eq!(damaged(CopyState::Corrupt, Some("c")), []);
         assert_eq!(damaged(CopyState::Lost, None), [root("gone"), root("damaged")]);
-        // Good or bad, but none that was given up.
+        // Includes good and bad replicas, but not released ones.
         let mut at_d = [root("damaged"), root("many"), root("good")];
         at_d.sort_by_key(Cid::to_bytes);
-        // All have one size and one age.
+        // All pins have the same size and age.
         let mut alike = all.clone();
         alike.sort_by_key(Cid::to_bytes);
         let by = |sizes, times| (of(&PinOrder::BySize(sizes)), of(&PinOrder::ByAge(times)));
@@ -273,10 +275,10 @@ fn what_waits_is_listed_by_verified_copies_that_count_then_by_age() {
             roots.push(add(tree, &n.to_string(), record, true).1);
         }
         let waiting = |tree: &Namespace| listed(tree, &PinOrder::Waiting, (9, 9), &mut |_, _| true);
-        // The time is that of the commit, not the file's own.
+        // `since` is the commit time, not the file's mtime.
         assert_eq!(tree.queue_row(&roots[0]).unwrap().unwrap().since.seconds, 99);
         assert_eq!(waiting(tree), [roots[3], roots[2], roots[1], roots[0]]);
-        // Its copies are counted by those who know what they are worth.
+        // The replication layer supplies the count of valid verified replicas.
         tree.update_contents(&roots[..1], &mut |_, _, row| {
             if let Some(row) = row {
                 row.verified = 0;
@@ -328,11 +330,11 @@ fn copies_are_counted_as_a_look_at_all_contents_counts_them() {
                 8 if step > 20 => {
                     let gone = random.u32(0..step);
                     let gone = tree.unlink(Ino::ROOT, &name(&gone.to_string()), at(now));
-                    // There may be none of this name.
+                    // The name may not exist.
                     assert!(matches!(gone, Ok(_) | Err(MetadataError::NotFound)), "{gone:?}");
                 }
                 _ => {
-                    // The backend comes back after a long time.
+                    // The backend returns after a long outage.
                     now += 1;
                     let n = random.usize(0..3);
                     trusted[n] = at(now);
@@ -370,7 +372,8 @@ fn a_page_looks_at_no_more_rows_than_it_may_however_few_are_wanted() {
         }
         let copies = vec![copy("b", CopyState::Verified)];
         let (_, rare) = add(tree, "rare", record(PinState::BelowMin, copies), false);
-        // One of 301 by its state: one row. By anything else: as many as a page may.
+        // An indexed query finds one pin among 301 by examining one row. Other filters examine up
+        // to the page limit.
         let page = |order: &PinOrder, wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool| {
             tree.pins_page(order, None, (100, 50), wanted).unwrap()
         };
@@ -383,7 +386,7 @@ fn a_page_looks_at_no_more_rows_than_it_may_however_few_are_wanted() {
         assert!(found.next.is_some());
         let mut wanted = |root: &Cid, _: &ContentRecord| *root == rare;
         assert_eq!(listed(tree, &PinOrder::all(), (100, 50), &mut wanted), [rare]);
-        // By a range of CIDs: only rows in it.
+        // A CID range examines only the rows in that range.
         let bytes = rare.to_bytes();
         let order = PinOrder::ByCid(bytes[..6].to_vec(), keys::end_of(&bytes[..6]));
         let found = page(&order, &mut |_, _| true);

@@ -1,4 +1,4 @@
-//! Numbers of policies, and walks that are due until they are done.
+//! Tests of policy numbers and pending policy walks.
 
 use std::ops::ControlFlow;
 
@@ -14,7 +14,7 @@ fn a_policy_that_is_set_asks_for_its_walk_in_the_same_transaction() {
         tree.set_policy(dir, "archive,min=3").unwrap();
         let due = tree.walks_due().unwrap();
         assert_eq!(due.iter().map(|(ino, _)| *ino).collect::<Vec<_>>(), [dir]);
-        // Asked for again while it walked: it is not done.
+        // A request made during a walk keeps it pending.
         tree.request_walk(dir).unwrap();
         tree.walk_done(dir, due[0].1).unwrap();
         let again = tree.walks_due().unwrap();

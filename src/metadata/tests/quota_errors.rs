@@ -1,4 +1,4 @@
-//! Quotas over an engine that fails or waits, and over damaged rows.
+//! Quota tests with a failing or stalled engine, and with damaged rows.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ fn inodes(limit: u64) -> QuotaLimits {
     QuotaLimits { bytes: None, inodes: Some(limit) }
 }
 
-/// A directory with one in it, which has a file.
+/// Creates `top/inner/file`.
 fn small_tree(tree: &Namespace) -> (Ino, Ino, Ino) {
     let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
     let inner = make(tree, top, "inner", FileKind::Directory);
@@ -40,7 +40,7 @@ fn a_quota_that_could_not_be_counted_is_taken_back_or_counted_when_it_is_set_aga
                 2 => Fails::Read(keys::inode(inner)),
                 _ => Fails::Commit(1),
             };
-            // It was written before the quota was set.
+            // These bytes were written before the quota was set.
             let set = |limit| {
                 let mut stage = || tree.stage_growth(file, 5, true);
                 tree.set_quota(top, inodes(limit), at(1), &mut stage)
@@ -127,7 +127,7 @@ fn who_waits_for_the_engine_holds_no_lock() {
         scope.spawn(|| tree.unlink(inner, &name("file"), at(2)).unwrap());
         scope.spawn(|| tree.remove_quota(inner, at(2)).unwrap_err());
         engine.wait_for_waiting(3);
-        // All that needs the commit lock, the quotas' or that of numbers goes on.
+        // Operations that need the commit, quota or inode number lock are not blocked.
         assert_eq!(tree.stats().files, 1);
         tree.stage_growth(file, 5, false).unwrap();
         assert_eq!(used(&tree, top), (5, 2));

@@ -1,4 +1,4 @@
-//! Quotas beside concurrency, crashes and damage; the model has the rules.
+//! Quota tests for concurrency, crashes and corruption. The model tests cover the rules.
 
 use std::sync::Arc;
 
@@ -120,7 +120,7 @@ fn a_count_that_a_crash_interrupted_is_made_at_the_next_opening() {
             make(&tree, top, &format!("f{i}"), FileKind::File);
         }
         set(&tree, top, limits(0, 21));
-        // As it stands while the count runs.
+        // Write the usage row as it is during the initial count.
         let mut tx = tree.engine().begin().unwrap();
         let row = UsageRecord { bytes: 0, inodes: 0, counted: false };
         tx.put(&keys::number(keys::USAGE, top.0), &encode(&row));

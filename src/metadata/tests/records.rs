@@ -1,4 +1,4 @@
-//! Stored forms: each is pinned by a file that is never edited.
+//! Pins each record encoding against a golden file, which is never edited.
 
 use std::fmt::Debug;
 use std::path::PathBuf;
@@ -17,8 +17,8 @@ fn golden(version: u8, file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder).join(file)
 }
 
-/// The record is written as in the file, and the file reads as the record. With
-/// `CAIRN_WRITE_GOLDEN` set, a file that is missing is made; none is replaced.
+/// Asserts that `record` encodes to the golden file and decodes from it. With `CAIRN_WRITE_GOLDEN`
+/// set, a missing file is created; existing files are never replaced.
 fn pinned<T: Stored + PartialEq + Debug>(file: &str, record: &T) {
     let path = golden(T::VERSION, file);
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
@@ -203,7 +203,7 @@ fn every_record_keeps_its_stored_form() {
     pinned("orphan", &OrphanRecord { quotas: vec![Ino(1 << 40), Ino(1)] });
 }
 
-/// As versions 1 and 2 had it.
+/// Returns the content record as versions 1 and 2 stored it.
 fn content_before(holes: u64) -> ContentRecord {
     let mut record =
         ContentRecord { holes, policies: Vec::new(), created_s: 0, accessed_s: 0, ..content() };

@@ -1,4 +1,4 @@
-//! Contents, staged rows, marks and events.
+//! Tests of content records, staged rows, dirty marks and events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,7 +58,7 @@ fn event(n: i64) -> EventRecord {
     EventRecord::new(at(n), EventKind::Mount, n.to_string())
 }
 
-/// What a delta would hold: rows and the numbers of events.
+/// Returns the rows and event numbers of the next delta, and its token.
 fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
     let (mut rows, mut events) = (Vec::new(), Vec::new());
     let token = tree.snapshot_rows(true, &mut |change| {

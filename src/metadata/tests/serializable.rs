@@ -1,4 +1,4 @@
-//! Transactions that run at the same time end as if they had run one by one.
+//! Tests that concurrent transactions are serializable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use super::super::{Commit, EmbeddedEngine, Engine, MemoryEngine, Reader, Transac
 type Key = [u8; 2];
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Keys of both keyspaces of the embedded engine.
+/// Key prefixes that cover both keyspaces of the embedded engine.
 const PREFIXES: [u8; 2] = [b'k', b'B'];
 const NUMBERS: u8 = 5;
 
@@ -23,7 +23,7 @@ fn some_key(random: &mut fastrand::Rng) -> Key {
     [PREFIXES[random.usize(..2)], random.u8(..NUMBERS)]
 }
 
-/// Ends after `most` rows, as who looks for the first does.
+/// Scans at most `most` rows, like a caller that needs only the first match.
 fn scan(reader: &dyn Reader, start: Key, end: Key, most: usize) -> Rows {
     let mut rows = Vec::new();
     let visit = &mut |key: &[u8], value: &[u8]| {
@@ -50,8 +50,8 @@ fn write(map: &mut Map, key: Key, value: Option<Vec<u8>>) {
     }
 }
 
-/// What a transaction of these steps would have read on its own; it leaves its
-/// writes in `map`.
+/// Replays a transaction's steps serially against `map`, checking its reads and applying its
+/// writes.
 fn replay(map: &mut Map, steps: &[Step]) -> Result<(), String> {
     for step in steps {
         let same = match step {
@@ -74,7 +74,7 @@ fn replay(map: &mut Map, steps: &[Step]) -> Result<(), String> {
 
 struct Open<'e> {
     tx: Box<dyn Transaction + 'e>,
-    /// The rows and the number of commits when it began.
+    /// The rows and the commit count when the transaction began.
     base: Map,
     began: usize,
     steps: Vec<Step>,
@@ -119,8 +119,8 @@ impl Open<'_> {
     }
 }
 
-/// Interleaves transactions step by step; the order of the commits is the serial
-/// order. With `exact`, a conflict has a reason, too.
+/// Interleaves transactions step by step, with commit order as the serial order. With `exact`, also
+/// asserts that every conflict is justified.
 fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut model = Map::new();
@@ -177,13 +177,13 @@ fn interleaved_transactions_are_as_if_one_by_one_in_the_order_of_their_commits()
             assert!(commits > 30 && conflicts > 5, "seed {seed}: {commits} {conflicts}");
         };
         embedded(clear);
-        // It compares values: a key that was changed back is not changed.
+        // The memory engine compares values, so a key that was changed back does not conflict.
         interleave(&MemoryEngine::default(), seed, false);
     }
 }
 
-/// A transaction of [`appends`] that was committed: the list of each key that it
-/// read, before its own append.
+/// A committed transaction of [`appends`], with the list that it read from each key before
+/// appending.
 #[derive(Debug, Default)]
 struct Seen {
     lists: HashMap<Key, Vec<u32>>,
@@ -194,7 +194,7 @@ fn list(value: &[u8]) -> Vec<u32> {
     value.as_chunks().0.iter().map(|id| u32::from_be_bytes(*id)).collect()
 }
 
-/// Transactions of one thread that read lists and append their number to some.
+/// Runs one thread's transactions, which read lists and append their id to some.
 fn append(engine: &dyn Engine, first: u32, random: &mut fastrand::Rng) -> Vec<(u32, Seen)> {
     let mut done = Vec::new();
     for id in first..first + 300 {
@@ -237,8 +237,7 @@ fn append(engine: &dyn Engine, first: u32, random: &mut fastrand::Rng) -> Vec<(u
     done
 }
 
-/// The edges "comes before" of what was read and written; who reads a part of a
-/// list comes before who appends to it next.
+/// Returns the edges of the precedence graph. A reader of a list prefix precedes the next appender.
 fn order(done: &[(u32, Seen)], last: &HashMap<Key, Vec<u32>>) -> Vec<(u32, u32)> {
     let mut edges = Vec::new();
     for ids in last.values() {
@@ -256,7 +255,7 @@ fn order(done: &[(u32, Seen)], last: &HashMap<Key, Vec<u32>>) -> Vec<(u32, u32)>
     edges
 }
 
-/// How many cannot be put in an order.
+/// Returns the number of transactions that cannot be sorted topologically.
 fn on_cycles(done: &[(u32, Seen)], edges: &[(u32, u32)]) -> usize {
     let (mut after, mut waits): (HashMap<u32, Vec<u32>>, HashMap<u32, usize>) = Default::default();
     for (one, other) in edges {
@@ -323,7 +322,7 @@ fn nobody_sees_half_of_a_commit_while_tables_are_flushed_and_compacted() {
     };
     put_all(0);
     let ended = AtomicBool::new(false);
-    // Behind the last row that a commit writes comes the first that it wrote.
+    // Read a commit's last row before its first, to detect a partially visible commit.
     let is_whole = |reader: &dyn Reader| {
         let last = reader.get(&key(ROWS - 1)).unwrap();
         assert_eq!(reader.get(&key(0)).unwrap(), last, "half of a commit");

@@ -1,4 +1,4 @@
-//! Snapshots: what they keep, what they give back, and what a crash leaves of them.
+//! Tests of snapshot creation, restore, removal and crash cleanup.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ fn refs(tree: &Namespace, n: u8) -> u64 {
     tree.content(&cid::of_raw(&[n])).unwrap().map_or(0, |record| record.refs)
 }
 
-/// `d` with `one`, which is `two` in the root, too; `d/deep/plain`; a file in the root.
+/// Creates `d/one`, hard-linked as `/two`, `d/deep/plain` and a file in the root.
 fn sample(tree: &Namespace) -> (Ino, Ino) {
     let make = |parent, text, kind| tree.create(parent, &name(text), &node(kind)).unwrap().ino;
     let directory = make(Ino::ROOT, "d", FileKind::Directory);
@@ -59,7 +59,7 @@ fn a_snapshot_keeps_what_files_had_and_gives_it_back_when_it_goes() {
         assert_eq!(tree.stats(), before, "it is no file of the living tree");
         assert_sound(tree);
 
-        // What is removed and changed since is there as it was.
+        // The snapshot is unaffected by later deletions and changes.
         tree.unlink(Ino::ROOT, &name("two"), at(5)).unwrap();
         let removed = tree.unlink(directory, &name("one"), at(5)).unwrap();
         tree.reap(removed.ino).unwrap();
@@ -90,7 +90,7 @@ fn a_snapshot_keeps_what_files_had_and_gives_it_back_when_it_goes() {
         assert!(matches!(tree.remove_snapshot(&name("s"), at(8)), Err(MetadataError::NotFound)));
         assert!(matches!(tree.inode(*top), Err(MetadataError::NotFound)));
         assert_sound(tree);
-        // Nothing that was a snapshot's number comes again.
+        // A snapshot's inode numbers are never reused.
         tree.create_snapshot(&name("s"), (directory, "/d"), at(9), &mut { GO_ON }).unwrap();
         assert!(tree.snapshots().unwrap()[0].1 > *top);
     });
@@ -127,7 +127,7 @@ fn a_recovery_brings_snapshots_back_and_what_a_crash_left_of_one_goes() {
         tree.create(Ino::ROOT, &name(&format!("f{n}")), &node(FileKind::File)).unwrap();
     }
     tree.create_snapshot(&name("whole"), (Ino::ROOT, "/"), at(4), &mut { GO_ON }).unwrap();
-    // Checkpoints of the moments in which another one is made, and one that is cut off.
+    // Take checkpoints while a second snapshot is being created, and after it is aborted.
     let mut moments = Vec::new();
     let cut = tree.create_snapshot(&name("half"), (Ino::ROOT, "/"), at(5), &mut |_| {
         moments.push(rows(&tree));

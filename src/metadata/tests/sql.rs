@@ -1,4 +1,4 @@
-//! Questions in SQL: what they find, and what they may not.
+//! Tests of SQL queries: their results and their restrictions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ fn rows(tree: &Namespace, sql: &str) -> Value {
     ask(tree, sql).unwrap_or_else(|error| panic!("{sql}: {error}")).rows.into()
 }
 
-/// `d/e/file` and `d/copy` with one content in two places, an empty `d/\xff`.
+/// Creates `d/e/file` and `d/copy`, which share content with two replicas, and an empty `d/\xff`.
 fn sample(tree: &Namespace) {
     let make = |parent, name: Name, kind| tree.create(parent, &name, &node(kind)).unwrap().ino;
     let d = make(Ino::ROOT, name("d"), FileKind::Directory);

@@ -1,4 +1,4 @@
-//! Rules of names and links that the model does not show, on both engines.
+//! Tests, on both engines, of the name and link rules that the model does not cover.
 
 use std::sync::Arc;
 use std::thread;
@@ -65,18 +65,18 @@ fn cookies_start_at_16_are_never_reused_and_a_rename_keeps_the_place() {
         let (old, new) = (name("a"), name("z"));
         tree.rename((Ino::ROOT, &old), (Ino::ROOT, &new), RenameMode::Replace, at(3)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &new).unwrap().cookie, 16);
-        // Over a name that is there: that name stays where it is.
+        // Renaming over an existing name keeps that name's cookie.
         let over = name("c");
         tree.rename((Ino::ROOT, &new), (Ino::ROOT, &over), RenameMode::Replace, at(4)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
-        // Swapped: both names stay.
+        // An exchange keeps both cookies.
         let dir = make(tree, Ino::ROOT, "d", DIRECTORY);
         make(tree, dir, "other", FILE);
         let other = name("other");
         tree.rename((Ino::ROOT, &over), (dir, &other), RenameMode::Exchange, at(5)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
         assert_eq!(tree.lookup(dir, &other).unwrap().cookie, 16);
-        // Into another directory: at its end.
+        // Moving into another directory appends the entry.
         let moved = name("moved");
         tree.rename((Ino::ROOT, &over), (dir, &moved), RenameMode::Replace, at(6)).unwrap();
         assert_eq!(tree.lookup(dir, &moved).unwrap().cookie, 17);
@@ -199,7 +199,7 @@ fn inode_numbers_are_not_reused_by_the_next_life() {
     }
 }
 
-/// Threads that all change one directory: everybody gets through.
+/// Modifies one directory from several threads, all of which must succeed.
 fn crowd(tree: &Namespace) {
     thread::scope(|scope| {
         for me in 0..4 {

@@ -1,4 +1,4 @@
-//! Checks that entries, inodes, contents, indexes and counters agree.
+//! Checks that directory entries, inodes, content records, indexes and counters are consistent.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -23,18 +23,18 @@ use crate::metadata::records::{
 };
 use crate::types::{BackendId, Cid, FileKind, Ino, Name};
 
-/// Inodes and contents that one pass keeps in memory, some 100 bytes each. A
-/// larger volume is read in several passes, each with its share of the numbers.
+/// Inodes and content records held in memory per pass, at about 100 bytes each. A larger volume is
+/// checked in several passes, each covering a share of the inode numbers and CIDs.
 const ITEMS_PER_PASS: u64 = 1 << 20;
 
-/// What names say about an inode.
+/// An inode's link information, as derived from directory entries.
 #[derive(Default)]
 struct LinkSummary {
     names: u32,
-    /// Where one of its names is.
+    /// The directory that contains one of its links.
     parent: u64,
-    /// As a directory: entries, their bytes, those that are directories, and the
-    /// first cookie that is free.
+    /// For a directory: the number of entries, their total name length, the number of
+    /// subdirectories and the first unused cookie.
     entries: u64,
     bytes: u64,
     subdirectories: u32,
@@ -54,20 +54,21 @@ struct Checker<'c> {
 }
 
 impl Namespace {
-    /// Checks that names, links, entries, references, indexes and counters
-    /// agree, in one snapshot. `repair` sets right what follows from other rows;
-    /// what has lost its name comes to `/lost+found`, nothing is thrown away.
-    /// Not for a tree that others change: repair only what is not mounted.
-    /// Returns the problems found or, with `repair`, repaired.
+    /// Checks in one snapshot that entries, link counts, reference counts, indexes and counters are
+    /// consistent. Returns the number of problems found or, with `repair`, repaired.
+    ///
+    /// `repair` fixes everything that can be derived from other rows. Inodes without a name are
+    /// moved to `/lost+found`; none is discarded. Repair is not safe against concurrent changes, so
+    /// use it only on an unmounted volume.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn check(
         &self,
         repair: bool,
         report: &mut dyn FnMut(Problem),
     ) -> Result<u64, MetadataError> {
-        // One that is half made, or half removed, is not sound.
+        // A partially created or removed snapshot would appear inconsistent.
         let _snapshots = self.snapshots.lock();
         self.clear_unfinished()?;
         let kept = self.snapshots().unwrap_or_default().into_iter();
@@ -121,7 +122,7 @@ impl Checker<'_> {
         self.report_problem(Problem::Index { key: key.escape_ascii().to_string(), what });
     }
 
-    /// A row, or a report and nothing when it does not decode.
+    /// Decodes a row, or reports it as damaged and returns `None`.
     fn row<T: Stored>(&mut self, key: &[u8], value: &[u8]) -> Option<T> {
         match decode(key, value) {
             Ok(row) => Some(row),
@@ -134,11 +135,11 @@ impl Checker<'_> {
 
     fn inode(&self, ino: Ino) -> Result<Option<InodeRecord>, MetadataError> {
         let key = keys::inode(ino);
-        // A row that does not decode is told where inodes are read in order.
+        // Damaged rows are reported by the scan of the inode table.
         Ok(self.reader.get(&key)?.and_then(|value| decode(&key, &value).ok()))
     }
 
-    /// Whether a number belongs to this pass.
+    /// Returns whether `number` belongs to the current pass.
     fn is_in_pass(&self, number: u64) -> bool {
         number % self.passes == self.pass
     }
@@ -149,7 +150,7 @@ impl Checker<'_> {
         self.is_in_pass(number.map_or(0, u64::from_be_bytes))
     }
 
-    /// Calls `each` for every row of a table; it may stop with an error.
+    /// Calls `each` for every row of a table, stopping at the first error.
     fn each(
         &mut self,
         table: u8,
@@ -163,7 +164,7 @@ impl Checker<'_> {
         outcome
     }
 
-    /// Names against inodes against contents, for the numbers of this pass.
+    /// Cross-checks the entries, inodes and content records of the current pass.
     fn tree(&mut self) -> Result<(), MetadataError> {
         self.each(keys::ORDER, &mut Self::order)?;
         let mut named: HashMap<u64, LinkSummary> = HashMap::new();
@@ -197,7 +198,7 @@ impl Checker<'_> {
             if found != record.refs {
                 check.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
                 if found == 0 {
-                    // It is no pin any more.
+                    // Unreferenced content is not a pin, so drop its index rows.
                     for key in check.pin_keys(&root, &record)? {
                         check.fixes.remove(&key);
                     }
@@ -212,7 +213,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// The indexes of a pin, as its rows want them.
+    /// Checks that all index rows of a pin exist.
     fn pin(&mut self, root: &Cid, record: &ContentRecord) -> Result<(), MetadataError> {
         for key in self.pin_keys(root, record)? {
             if self.reader.get(&key)?.is_none() {
@@ -229,7 +230,7 @@ impl Checker<'_> {
         Ok(pins::all_keys(root, record, row.as_ref()))
     }
 
-    /// Rows of the indexes of pins that no pin has.
+    /// Finds pin index rows that belong to no pin.
     fn pin_indexes(&mut self) -> Result<(), MetadataError> {
         for (table, order) in [
             (keys::AT_RISK, PinOrder::ByRisk),
@@ -260,7 +261,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// A row of a directory's order without its name.
+    /// Checks that a directory order row has a matching entry.
     fn order(&mut self, key: &[u8], value: &[u8]) -> Result<(), MetadataError> {
         let (Some(parent), Some(cookie)) = (keys::number_in(key), keys::second_number_in(key))
         else {
@@ -281,13 +282,13 @@ impl Checker<'_> {
         };
         if dentry.is_none_or(|dentry| dentry.cookie != cookie) {
             self.index(key, "left over");
-            // The name's own row, where there is one, makes it again.
+            // If the entry exists, checking it recreates the order row.
             self.fixes.remove(key);
         }
         Ok(())
     }
 
-    /// A name, counted for its directory and for its inode.
+    /// Checks a directory entry and counts it for its directory and its inode.
     fn name(
         &mut self,
         key: &[u8],
@@ -316,7 +317,7 @@ impl Checker<'_> {
         }
         let parent = Ino(parent);
         let Some(inode) = self.inode(dentry.ino)? else {
-            // An inode that is damaged is still there: its names stay.
+            // A damaged inode still exists, so its entries are kept.
             let exists = self.reader.get(&keys::inode(dentry.ino))?.is_some();
             if is_in_pass && !exists {
                 let text = name.as_bytes().escape_ascii().to_string();
@@ -355,7 +356,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// An inode's row against its names.
+    /// Checks an inode record against the directory entries.
     fn links(
         &mut self,
         ino: Ino,
@@ -363,7 +364,7 @@ impl Checker<'_> {
         named: &LinkSummary,
     ) -> Result<(), MetadataError> {
         let directory = inode.kind == FileKind::Directory;
-        // No directory lists them.
+        // These two inodes have no directory entry.
         let top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
         let names = named.names + u32::from(top);
         let orphan_key = keys::number(keys::ORPHAN, ino.0);
@@ -446,7 +447,7 @@ impl Checker<'_> {
         Ok(parents)
     }
 
-    /// Rows of tables that belong to an inode or a content that is not there.
+    /// Finds rows that belong to a missing inode or content record.
     fn indexes(&mut self) -> Result<(), MetadataError> {
         for table in [keys::ORPHAN, keys::STAGED, keys::XATTR, keys::PARENT] {
             self.each(table, &mut |check, key, _| {
@@ -473,7 +474,7 @@ impl Checker<'_> {
         })
     }
 
-    /// No number is given out twice.
+    /// Checks that no inode number can be allocated twice.
     fn numbers(&mut self) -> Result<(), MetadataError> {
         let mut highest = 0;
         self.each(keys::INODE, &mut |_, key, _| {
@@ -492,7 +493,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// What is used of quotas. The repair of counters counts it again.
+    /// Checks the recorded quota usage. A repair recounts it along with the counters.
     fn quotas(&mut self) -> Result<(), MetadataError> {
         let text = |usage: Option<UsageRecord>| match usage {
             Some(UsageRecord { counted: false, .. }) => "no count yet".to_owned(),
@@ -507,7 +508,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Directories that lead to themselves instead of the root.
+    /// Finds directories whose ancestors form a cycle instead of reaching the root.
     fn check_cycles(&mut self) -> Result<(), MetadataError> {
         let mut rooted: HashSet<u64> = HashSet::new();
         self.each(keys::INODE, &mut |check, key, value| {
@@ -523,7 +524,7 @@ impl Checker<'_> {
             while at != Ino::ROOT.0 && !rooted.contains(&at) && path.len() <= MAX_DEPTH {
                 match check.inode(Ino(at))? {
                     Some(inode) => at = inode.parent.0,
-                    // No parent: told as a wrong parent or a missing name.
+                    // A missing parent is reported elsewhere, as a wrong parent or a missing name.
                     None => return Ok(()),
                 }
                 if at == ino {

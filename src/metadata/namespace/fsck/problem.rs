@@ -2,129 +2,130 @@
 
 use crate::types::{Cid, Ino};
 
-/// Something that does not add up in the metadata.
+/// An inconsistency in the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// A name leads to no inode.
+    /// A directory entry refers to a missing inode.
     #[error("name {name} in directory {parent} leads to inode {ino}, which does not exist")]
     DanglingName {
-        /// The directory.
+        /// The directory that contains the entry.
         parent: Ino,
         /// The name, escaped.
         name: String,
-        /// The inode.
+        /// The missing inode.
         ino: Ino,
     },
-    /// An inode has another number of names than its row says.
+    /// An inode's link count does not match its directory entries.
     #[error("inode {ino} has {found} links, its row says {said}")]
     LinkCount {
-        /// The inode.
+        /// The affected inode.
         ino: Ino,
-        /// Names found (directories: 2 + subdirectories).
+        /// Actual link count. For a directory, 2 plus the number of subdirectories.
         found: u32,
-        /// The row's.
+        /// Recorded link count.
         said: u32,
     },
-    /// A directory has another number of entries than its row says.
+    /// A directory's recorded entry count is wrong.
     #[error("directory {ino} has {found} entries, its row says {said}")]
     EntryCount {
-        /// The directory.
+        /// The affected directory.
         ino: Ino,
-        /// Entries found.
+        /// Actual number of entries.
         found: u64,
-        /// The row's.
+        /// Recorded number of entries.
         said: u64,
     },
-    /// An inode has no name and is no orphan.
+    /// An inode has no directory entry but is not an orphan.
     #[error("inode {ino} has no name; its row says {said} links")]
     Nameless {
-        /// The inode.
+        /// The affected inode.
         ino: Ino,
-        /// The row's.
+        /// Recorded link count.
         said: u32,
     },
-    /// A name says another kind than its inode.
+    /// A directory entry's file type differs from its inode's.
     #[error("name {name} in directory {parent} has the wrong kind for inode {ino}")]
     Kind {
-        /// The directory.
+        /// The directory that contains the entry.
         parent: Ino,
         /// The name, escaped.
         name: String,
-        /// The inode.
+        /// The inode that the entry refers to.
         ino: Ino,
     },
-    /// A row points to another parent than its name's.
+    /// An inode's recorded parent is not the directory that links to it.
     #[error("inode {ino} has a name in directory {found}, its row says {said}")]
     Parent {
-        /// The inode.
+        /// The affected inode.
         ino: Ino,
-        /// Where its name is.
+        /// The directory that links to it.
         found: Ino,
-        /// The row's.
+        /// Recorded parent.
         said: Ino,
     },
     /// A directory has several names, or is its own ancestor.
     #[error("directory {ino} does not hang in the tree once: {reason}")]
     Directory {
-        /// The directory.
+        /// The affected directory.
         ino: Ino,
-        /// What is wrong.
+        /// Description of the problem.
         reason: &'static str,
     },
-    /// A derived row is missing, left over or wrong.
+    /// A derived row is missing, stale or wrong.
     #[error("index row {key} is {what}")]
     Index {
-        /// Its key, escaped.
+        /// The row's key, escaped.
         key: String,
-        /// Missing, left over or wrong.
+        /// Description of the problem, such as "missing", "left over" or "wrong".
         what: &'static str,
     },
-    /// Inode numbers could be given out twice.
+    /// Inode numbers could be allocated twice.
     #[error("the next inode number is {said}, but inode {highest} exists")]
     NextNumber {
-        /// The highest in use.
+        /// The highest inode number in use.
         highest: Ino,
-        /// The next to be reserved.
+        /// The next number that would be reserved.
         said: u64,
     },
-    /// A content has another number of files than its row says.
+    /// A content record's reference count is wrong.
     #[error("content {root} is used by {found} files, its row says {said}")]
     ReferenceCount {
-        /// The content.
+        /// Root CID of the record.
         root: Cid,
-        /// Files found.
+        /// Actual number of referring files.
         found: u64,
-        /// The row's.
+        /// Recorded reference count.
         said: u64,
     },
-    /// A file refers to a content without a row.
+    /// A file refers to a root that has no content record.
     #[error("inode {ino} refers to content {root}, which has no row")]
     UnknownContent {
-        /// The file.
+        /// The affected file.
         ino: Ino,
-        /// The content.
+        /// The root CID that has no record.
         root: Cid,
     },
-    /// What is used of a quota is not what its row says.
+    /// A quota's recorded usage is wrong.
     #[error("the quota of directory {ino} has {found}, its row says {said}")]
     Quota {
-        /// The directory.
+        /// The quota's directory.
         ino: Ino,
-        /// Counted.
+        /// Actual usage.
         found: String,
-        /// The row's.
+        /// Recorded usage.
         said: String,
     },
-    /// The counters are wrong.
+    /// The volume-wide counters are wrong.
     #[error("the volume's counters differ from its rows")]
     Counters,
-    /// A row does not decode. It is left as it is.
+    /// A row cannot be decoded. Repair leaves it unchanged.
     #[error("a row is damaged: {0}")]
     Damaged(String),
 }
 
 impl Problem {
-    /// Whether [`Namespace::check`](crate::metadata::Namespace::check) can set it right from other rows.
+    /// Returns whether [`Namespace::check`](crate::metadata::Namespace::check) can repair this from
+    /// other rows.
     pub fn is_repairable(&self) -> bool {
         !matches!(self, Self::Directory { .. } | Self::UnknownContent { .. } | Self::Damaged(_))
     }

@@ -15,21 +15,21 @@ use crate::metadata::records::{
 };
 use crate::types::{FileKind, Ino, Name};
 
-/// Rows that one transaction repairs at most.
+/// Maximum number of rows repaired per transaction.
 const PAGE: usize = 512;
-/// Repairs that one run collects at most; a second run does the rest.
+/// Maximum number of fixes collected per run. Another run handles the rest.
 const MAX_FIXES: usize = 1 << 20;
-/// Where inodes come that have lost their names.
+/// The directory that receives inodes without a name.
 const LOST_AND_FOUND: &[u8] = b"lost+found";
 
-/// What a check found out how to set right.
+/// The repairs collected by a check.
 #[derive(Default)]
 pub(crate) struct Fixes {
-    /// Rows as they should be; `None` removes.
+    /// Corrected rows. `None` deletes the row.
     rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// Inodes without a name.
+    /// Inodes to link into `/lost+found`.
     rescues: Vec<Ino>,
-    /// Inodes whose names per parent are counted again.
+    /// Inodes whose per-parent link counts must be rebuilt.
     relinks: HashSet<Ino>,
 }
 
@@ -95,7 +95,7 @@ impl Namespace {
         self.recount_quotas()
     }
 
-    /// Counts the names per parent of these inodes.
+    /// Rebuilds the per-parent link counts of `inodes`.
     fn relink(&self, inodes: &HashSet<Ino>) -> Result<(), MetadataError> {
         if inodes.is_empty() {
             return Ok(());
@@ -129,7 +129,7 @@ impl Namespace {
         Ok(())
     }
 
-    /// Gives an inode without a name one in `/lost+found`.
+    /// Links a nameless inode into `/lost+found`.
     fn rescue(&self, ino: Ino) -> Result<(), MetadataError> {
         let Ok(folder_name) = Name::new(LOST_AND_FOUND) else { return Ok(()) };
         let Ok(name) = Name::new(format!("#{ino}")) else { return Ok(()) };
@@ -169,12 +169,12 @@ impl Namespace {
         })
     }
 
-    /// Counts everything again and stores the counters.
+    /// Recomputes the volume-wide counters from the rows and stores them.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn recount(&self) -> Result<(), MetadataError> {
-        // Under the commit lock: no change can come between count and store.
+        // Hold the commit lock, so that nothing changes between counting and storing.
         let mut commit_state = self.commit_state.lock();
         let snapshot = self.engine.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;
@@ -185,7 +185,7 @@ impl Namespace {
                 ControlFlow::Continue(())
             })
         };
-        // A row that does not decode counts for nothing; `check` tells of it.
+        // Damaged rows are not counted; `check` reports them.
         count(keys::INODE, &mut |delta, key, value| {
             let living = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
             if living && let Ok(inode) = decode::<InodeRecord>(key, value) {

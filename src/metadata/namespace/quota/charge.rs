@@ -22,14 +22,14 @@ impl Tx<'_> {
         })
     }
 
-    /// The quotas that hold in a directory.
+    /// Returns the quotas that apply inside a directory.
     pub(crate) fn quotas_in(&mut self, directory: Ino) -> Result<QuotaChain, MetadataError> {
         let tree = self.tree;
         let chain = tree.quotas.chain(&|key| tree.engine.get(key), directory)?;
         Ok(self.chain_or_stale(chain, directory))
     }
 
-    /// The quotas that an inode is charged to.
+    /// Returns the quotas that an inode is charged to.
     pub(crate) fn quotas_of(
         &mut self,
         ino: Ino,
@@ -40,7 +40,7 @@ impl Tx<'_> {
         Ok(self.chain_or_stale(chain, inode.parent))
     }
 
-    /// An inode is made in a directory.
+    /// Charges a new inode to the quotas of `directory`.
     pub(crate) fn charge_new(
         &mut self,
         directory: Ino,
@@ -53,7 +53,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// A file's row gets another length; what was staged of it is committed.
+    /// Charges a committed size change, which replaces the file's staged growth.
     pub(crate) fn charge_resize(
         &mut self,
         ino: Ino,
@@ -69,8 +69,8 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// An inode is charged to `chain` instead of what its row, as it is stored,
-    /// says. `forced`: it cannot be refused.
+    /// Moves an inode's charge from the chain of its `stored` record to `chain`. If `forced`,
+    /// limits are not enforced.
     pub(crate) fn charge_move(
         &mut self,
         ino: Ino,
@@ -88,7 +88,8 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// An inode's last name goes: its orphan row remembers the charge.
+    /// Writes the orphan row of an inode that lost its last link. The row records the quotas that
+    /// it stays charged to.
     pub(crate) fn charge_orphan(
         &mut self,
         ino: Ino,
@@ -99,7 +100,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// An orphan ends, and a quota of its own.
+    /// Releases the charge of a reaped orphan, and removes its own quota if it is a directory.
     pub(crate) fn charge_reap(
         &mut self,
         ino: Ino,

@@ -14,15 +14,15 @@ use crate::metadata::keys;
 use crate::metadata::namespace::limits::MAX_DEPTH;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
-/// Quotas of a volume at most: some 200 bytes of memory each.
+/// Maximum number of quotas per volume. Each uses about 200 bytes of memory.
 pub(super) const MAX_QUOTAS: usize = 16_384;
-/// Directories whose chains are remembered.
+/// Number of directories whose quota chains are cached.
 const CACHED_CHAINS: usize = 16_384;
 
-/// The quotas that something is charged to, the nearest first.
+/// The quotas that an inode is charged to, nearest first.
 pub(crate) type QuotaChain = Arc<[Ino]>;
 
-/// A number of bytes and inodes, or a change of it.
+/// A number of bytes and inodes, or a change in them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Amount {
     pub bytes: i64,
@@ -45,7 +45,7 @@ impl Amount {
 pub(crate) struct Quota {
     pub limits: QuotaLimits,
     pub used: Amount,
-    /// Growth of files that is not committed; negative when they shrank.
+    /// Uncommitted growth of files, in bytes. Negative if they shrank.
     pub staged: i64,
     pub counted: bool,
 }
@@ -57,7 +57,7 @@ impl Quota {
         encode(&UsageRecord { bytes, inodes, counted: self.counted })
     }
 
-    /// Whether so much more would exceed it. Only growth is refused.
+    /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused.
     fn would_exceed(&self, bytes: i64, inodes: i64) -> bool {
         let over = |limit: Option<u64>, now: i64, more: i64| {
             more > 0 && limit.is_some_and(|limit| i128::from(now) + i128::from(more) > limit.into())
@@ -78,7 +78,7 @@ impl Quota {
     }
 }
 
-/// Growth of a file that is not committed.
+/// Uncommitted growth of one file.
 pub(super) struct StagedGrowth {
     pub(super) growth: i64,
     pub(super) chain: QuotaChain,
@@ -88,19 +88,19 @@ pub(super) struct StagedGrowth {
 pub(crate) struct QuotaTable {
     pub quotas: HashMap<Ino, Quota>,
     pub(super) staged: HashMap<Ino, StagedGrowth>,
-    /// Rises when an inode gets another chain.
+    /// Incremented whenever an inode's chain changes.
     pub(super) moves: u64,
 }
 
 /// The quotas of a volume. Lock order: the commit lock, then this table's.
 pub(crate) struct Quotas {
     pub(super) table: Mutex<QuotaTable>,
-    /// Zero while there are none and never were; rises when one is set or
-    /// removed, under the commit lock.
+    /// Incremented under the commit lock whenever a quota is set or removed. Zero means that there
+    /// have been no quotas.
     pub(super) generation: AtomicU64,
     chains: Cache<Ino, (u64, QuotaChain)>,
     pub(super) none: QuotaChain,
-    /// One is set, counted or removed at a time.
+    /// Serializes setting, counting and removing quotas.
     pub changing: Mutex<()>,
 }
 
@@ -125,14 +125,14 @@ impl Quotas {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// With the table's lock held, and the commit lock.
+    /// Invalidates all cached chains. The caller must hold the commit lock and the table lock.
     pub fn invalidate_chains(&self, table: &mut QuotaTable) {
         table.moves += 1;
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.chains.clear();
     }
 
-    /// The quotas at and above a directory; `None` when it is gone.
+    /// Returns the quotas at and above a directory, or `None` if it was deleted.
     pub(super) fn chain(
         &self,
         reader: Getter<'_>,
@@ -155,7 +155,8 @@ impl Quotas {
         Ok(chain)
     }
 
-    /// What a row is charged to; `None` when the directory it names is gone.
+    /// Returns the quotas that an inode is charged to, or `None` if its parent directory was
+    /// deleted.
     pub fn chain_of(
         &self,
         reader: Getter<'_>,
@@ -174,15 +175,16 @@ impl Quotas {
     }
 }
 
-/// Of a directory whose way to the root ends.
+/// Returns the error for a directory that is not connected to the root.
 pub(crate) fn detached_directory_error(directory: Ino) -> MetadataError {
     damaged(&keys::inode(directory), "a file is in it, and it or a directory above it is gone")
 }
 
-/// Reads the newest value of a key.
+/// Reads the latest value of a key.
 pub(crate) type Getter<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError>;
 
-/// Climbs from a directory to the root; `None` when it is gone.
+/// Collects the quotas from a directory up to the root. Returns `None` if a directory on the path
+/// is missing.
 pub(super) fn find_quota_chain(
     get: Getter<'_>,
     directory: Ino,
@@ -203,19 +205,19 @@ pub(super) fn find_quota_chain(
     Err(damaged(&keys::inode(directory), "its parents run in a circle"))
 }
 
-/// What a transaction changes in quotas.
+/// One transaction's changes to quota usage.
 #[derive(Default)]
 pub(crate) struct Charges {
     amounts: BTreeMap<Ino, Amount>,
-    /// Compared with no limit: what cannot be refused.
+    /// The change cannot be refused, so limits are not checked.
     pub(super) forced: bool,
-    /// Files whose staged growth is committed, or gone.
+    /// Files whose staged growth was committed or discarded.
     pub(super) settled: Vec<Ino>,
-    /// Files that are charged to other quotas now.
+    /// Files whose charge moved to a different chain.
     pub(super) moved: Vec<(Ino, QuotaChain)>,
-    /// Quotas whose directory is gone.
+    /// Quotas whose directory was deleted.
     pub(super) gone: Vec<Ino>,
-    /// A directory vanished while it was looked at: the transaction will not hold.
+    /// A directory that disappeared during a chain lookup. The transaction must not commit.
     pub stale: Option<Ino>,
 }
 
@@ -234,18 +236,19 @@ impl Charges {
     }
 }
 
-/// A transaction's changes of quotas, compared with the limits and held until it
-/// is known whether it commits.
+/// Charges that passed the limit check. Holds the table lock until the outcome of the commit is
+/// known.
 pub(crate) struct PendingCharges<'q> {
     pub(super) quotas: &'q Quotas,
     pub(super) table: MutexGuard<'q, QuotaTable>,
-    /// New amounts by quota.
+    /// The new state of each affected quota.
     pub(super) after: Vec<(Ino, Quota)>,
 }
 
 impl Quotas {
-    /// Compares with the limits and writes the rows. `Ok(None)`: nothing to do.
-    /// A stale transaction is the caller's conflict; see [`Quotas::is_stale`].
+    /// Checks `charges` against the limits and writes the usage rows. Returns `Ok(None)` if there
+    /// are no charges. The caller must treat a stale transaction as a conflict; see
+    /// [`Quotas::is_stale`].
     pub fn prepare(
         &self,
         charges: &Charges,
@@ -294,15 +297,15 @@ impl Quotas {
         Ok(Some(PendingCharges { quotas: self, table, after }))
     }
 
-    /// Whether a transaction that began in this generation saw quotas that are
-    /// others now. Under the commit lock.
+    /// Returns whether a transaction that began in `generation` saw outdated quotas. Call this
+    /// under the commit lock.
     pub fn is_stale(&self, generation: u64, charges: &Charges) -> bool {
         charges.stale.is_some() || generation != self.generation()
     }
 }
 
 impl PendingCharges<'_> {
-    /// The transaction has committed.
+    /// Applies the charges after the transaction has committed.
     pub fn done(mut self, charges: &Charges) {
         for (ino, quota) in std::mem::take(&mut self.after) {
             self.table.quotas.insert(ino, quota);
@@ -325,7 +328,7 @@ impl PendingCharges<'_> {
 }
 
 impl QuotaTable {
-    /// True when there was one.
+    /// Removes the quota of `ino`, and returns whether it existed.
     pub fn drop_quota(&mut self, ino: Ino) -> bool {
         if self.quotas.remove(&ino).is_none() {
             return false;
@@ -336,7 +339,7 @@ impl QuotaTable {
         true
     }
 
-    /// A new quota counts what is staged below it. Nothing, on an error.
+    /// Charges the growth already staged below `ino` to its new quota. Changes nothing on error.
     pub fn adopt_staged(
         &mut self,
         ino: Ino,
@@ -351,7 +354,7 @@ impl QuotaTable {
         let mut growth = 0;
         for file in below {
             if let Some(entry) = self.staged.get_mut(&file) {
-                // The order within a chain says nothing here.
+                // The order of the chain does not matter here.
                 entry.chain = entry.chain.iter().copied().chain([ino]).collect();
                 growth += entry.growth;
             }
@@ -372,8 +375,8 @@ impl QuotaTable {
         growth: i64,
         forced: bool,
     ) -> Result<(), MetadataError> {
-        // An orphan's row names quotas that were removed since. What is held of it here
-        // names none: one that is set again takes what does not name it.
+        // An orphan row may list quotas that have been removed. Drop them from the staged entry,
+        // because a quota that is set again adopts only the entries that do not list it.
         let chain = if chain.iter().all(|at| self.quotas.contains_key(at)) {
             chain
         } else {
@@ -397,7 +400,7 @@ impl QuotaTable {
     }
 }
 
-/// A snapshot's values, as [`find_quota_chain`] reads them.
+/// Adapts a snapshot to the getter that [`find_quota_chain`] takes.
 pub(super) fn getter(
     reader: &dyn Reader,
 ) -> impl Fn(&[u8]) -> Result<Option<Vec<u8>>, MetadataError> {

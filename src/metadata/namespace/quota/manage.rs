@@ -1,4 +1,4 @@
-//! Setting and removing quotas, and counting what lies below them.
+//! Sets and removes quotas, and counts their usage.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -12,13 +12,13 @@ use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino, Timestamp};
 
-/// Chains that a count remembers; beyond it they are found again.
+/// Maximum number of chains cached during a count. The cache is cleared when full.
 const MAX_CACHED_CHAINS: usize = 1 << 16;
 
-/// What a count found, by quota.
+/// Counted usage by quota directory.
 pub(crate) type Counts = BTreeMap<Ino, Amount>;
 
-/// Counts, in one pass over all inodes, what is charged to each of `quotas`.
+/// Counts the usage of every directory that matches `is_quota`, in one pass over all inodes.
 pub(crate) fn count(
     reader: &dyn Reader,
     is_quota: &dyn Fn(Ino) -> bool,
@@ -28,7 +28,7 @@ pub(crate) fn count(
     let mut known: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
     let mut one = |key: &[u8], value: &[u8]| -> Result<(), MetadataError> {
-        // A row that does not decode counts for nothing; `check` tells of it.
+        // Damaged rows are not counted; `check` reports them.
         let (Some(ino), Ok(inode)) =
             (keys::number_in(key).map(Ino), decode::<InodeRecord>(key, value))
         else {
@@ -48,7 +48,7 @@ pub(crate) fn count(
                 known.clear();
             }
             let chain = match find_quota_chain(get, inode.parent, is_quota) {
-                // Parents that lead nowhere are damage; `check` tells of it.
+                // A broken parent chain is corruption; `check` reports it.
                 Err(MetadataError::Damaged { .. }) => None,
                 found => found?,
             };
@@ -68,7 +68,7 @@ pub(crate) fn count(
     outcome.map(|()| counts)
 }
 
-/// The quotas that directories' attributes say.
+/// Reads all quota limits from the directories' extended attributes.
 fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>, MetadataError> {
     let mut all = BTreeMap::new();
     reader.scan(&[keys::XATTR], &[keys::XATTR + 1], &mut |key, value| {
@@ -85,7 +85,7 @@ fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>, Metadat
 fn parse(key: &[u8], value: &[u8]) -> Option<QuotaLimits> {
     let limits = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     if limits.is_none() {
-        tracing::warn!(key = %key.escape_ascii(), "a quota does not decode and does not hold");
+        tracing::warn!(key = %key.escape_ascii(), "cannot decode a quota; it is not enforced");
     }
     limits
 }
@@ -99,7 +99,7 @@ pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
 }
 
 impl Namespace {
-    /// Loads the quotas; counts again what a crash interrupted.
+    /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub(crate) fn open_quotas(&self) -> Result<(), MetadataError> {
         let mut rows = Vec::new();
         self.engine.snapshot()?.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, value| {
@@ -134,11 +134,11 @@ impl Namespace {
         Ok(())
     }
 
-    /// Counts what is used of every quota again and stores it. Nothing may be
-    /// staged: for trees that nobody has open for writing.
+    /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
+    /// be open for writing.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn recount_quotas(&self) -> Result<(), MetadataError> {
         let _one = self.quotas.changing.lock();
         self.engine.admit()?;
@@ -175,15 +175,16 @@ impl Namespace {
         Ok(())
     }
 
-    /// Sets a directory's quota, or other limits for it. What lies there already
-    /// is counted before this returns; until then nothing is refused. It may be
-    /// more than the limits: then only growth is refused. `stage` is called once
-    /// the quota counts changes, to stage what is written and not committed.
+    /// Sets a directory's quota or changes its limits.
+    ///
+    /// Existing usage is counted before this returns, and the quota is not enforced until then. If
+    /// usage already exceeds the limits, only growth is refused. `stage` is called once the quota
+    /// tracks changes, so that the caller can stage uncommitted writes.
     ///
     /// # Errors
-    /// `NotADirectory`, `NotFound`, `TooManyQuotas`; of `stage`; `Storage`,
-    /// `NoSpace`. Then all is as it was; where even that cannot be written, the
-    /// quota refuses nothing until it is set again or the tree is opened again.
+    /// Fails with `NotADirectory`, `NotFound`, `TooManyQuotas`, `Storage`, `NoSpace` or any error
+    /// from `stage`. The change is then rolled back. If the rollback also fails, the quota is not
+    /// enforced until it is set again or the volume is reopened.
     pub fn set_quota(
         &self,
         ino: Ino,
@@ -194,7 +195,8 @@ impl Namespace {
         let _one = self.quotas.changing.lock();
         self.engine.admit()?;
         let snapshot = {
-            // No change comes between the quota and the snapshot that it counts.
+            // Hold the commit lock, so that nothing changes between creating the quota and taking
+            // the snapshot to count.
             let mut commit_state = self.commit_state.lock();
             let (known, quotas) = {
                 let table = self.quotas.table();
@@ -207,7 +209,7 @@ impl Namespace {
                 let quota = Quota { limits, ..counted };
                 return self.put_quota(&mut commit_state, ino, Some(quota), now);
             }
-            // One that is known was left by a count that failed: from the beginning.
+            // An existing uncounted quota was left by a failed count. Start over.
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
@@ -221,19 +223,19 @@ impl Namespace {
             let mut commit_state = self.commit_state.lock();
             let left = self.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
             if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
-                tracing::warn!(%error, %ino, "a quota that could not be counted holds nothing back");
+                tracing::warn!(%error, %ino, "cannot roll back an uncounted quota; it is not enforced");
             }
         }
         counted
     }
 
-    /// Adds what a snapshot has below a new quota: from now on it holds.
+    /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<(), MetadataError> {
         let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
         self.engine.admit()?;
         let _sequenced = self.commit_state.lock();
         let mut table = self.quotas.table();
-        // Its directory may be gone.
+        // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
         let mut new = *quota;
         new.used.add(counted, 1);
@@ -250,7 +252,7 @@ impl Namespace {
     /// Removes a directory's quota.
     ///
     /// # Errors
-    /// `NoAttribute` when it has none; `Storage`.
+    /// Fails with `NoAttribute` if the directory has no quota, or with `Storage`.
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<(), MetadataError> {
         let _one = self.quotas.changing.lock();
         self.engine.admit()?;
@@ -261,7 +263,7 @@ impl Namespace {
         self.put_quota(&mut commit_state, ino, None, now)
     }
 
-    /// Writes a quota's rows, and takes it into the table or out of it.
+    /// Writes or deletes a quota's rows and updates the in-memory table.
     fn put_quota(
         &self,
         commit_state: &mut CommitState,
@@ -291,7 +293,8 @@ impl Namespace {
             tx.put_inode(ino, &inode);
             Ok(())
         })?;
-        // Under the commit lock: nobody else can have changed what it read.
+        // The commit lock is held, so no other transaction can have changed the rows that were
+        // read.
         if self.commit(commit_state, begun, &changes)? == Commit::Conflict {
             return Err(MetadataError::Contended);
         }
@@ -314,7 +317,8 @@ impl Namespace {
                     return Ok(false);
                 }
                 if inode.nlink == 0 {
-                    // As `count` has it: what charged it when it lost its name.
+                    // As in `count`, an orphan is charged to the quotas that it had when it was
+                    // unlinked.
                     let key = keys::number(keys::ORPHAN, file.0);
                     let Some(row) = get(&key)? else { return Ok(false) };
                     return Ok(orphan_quotas(&key, &row)?.contains(&ino));
@@ -327,10 +331,10 @@ impl Namespace {
     }
 }
 
-/// The rows `U` that a tree should have, and those that it has.
+/// The expected and the stored usage row (`U`) of each quota.
 pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
 
-/// For `check`: counts and rows of one snapshot.
+/// Counts usage and reads the stored rows from one snapshot, for `check`.
 pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison, MetadataError> {
     let mut compared = UsageComparison::new();
     reader.scan(&[keys::USAGE], &[keys::USAGE + 1], &mut |key, value| {

@@ -1,19 +1,17 @@
 //! Quotas: limits on the bytes and inodes below a directory.
 //!
-//! A quota's limits are an extended attribute of its directory, so checkpoints
-//! carry them; what is used is row `U`, written with each change of it. Bytes are
-//! the lengths of regular files; the directory itself does not count.
+//! A quota's limits are stored in an extended attribute of its directory, so checkpoints include
+//! them. Its usage is stored in row `U` and written with every change. Bytes are the sizes of
+//! regular files; the directory itself is not counted.
 //!
-//! An inode is charged to the quotas above the directory that its row names as
-//! its parent (its *chain*); one without a name to those that it was charged to
-//! when it lost it, which its orphan row lists. A directory, and an inode with
-//! several names, never moves between two chains. So a chain changes only when a
-//! quota is set or removed, and can be cached until then.
+//! An inode is charged to the quotas at and above its recorded parent, called its *chain*. An
+//! orphan stays charged to the chain that it had when it was unlinked, which its orphan row lists.
+//! Directories and hard-linked inodes never move between chains. A directory's chain therefore
+//! changes only when a quota is set or removed, and can be cached until then.
 //!
-//! What is written and not committed is *staged*: held in memory alone, and moved
-//! to what is used by the commit. Limits are compared under one lock, at a
-//! transaction's commit and when growth is staged: writers side by side never
-//! exceed them.
+//! Growth that is written but not committed is *staged*: it is tracked only in memory, and the
+//! commit converts it to usage. Limits are checked under one lock, both at commit and when growth
+//! is staged, so concurrent writers cannot exceed them.
 
 mod charge;
 pub(crate) mod ledger;

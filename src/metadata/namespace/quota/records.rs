@@ -9,15 +9,15 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::records::{Stored, decode, encode};
 use crate::types::Ino;
 
-/// The attribute that holds a directory's limits. Not listed, nor set by name.
+/// The extended attribute that holds a directory's limits. Users cannot list or set it.
 pub(crate) const XATTR: &[u8] = b"system.cairn.quota";
 
-/// Upper bounds; `None` is no bound.
+/// The limits of a quota. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct QuotaLimits {
-    /// Sum of the lengths of regular files.
+    /// Maximum total size of regular files.
     pub bytes: Option<u64>,
-    /// Files, directories and all others.
+    /// Maximum number of inodes of any type.
     pub inodes: Option<u64>,
 }
 
@@ -48,29 +48,29 @@ impl FromStr for QuotaLimits {
     }
 }
 
-/// A quota and what is used of it.
+/// A quota and its current usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuotaUsage {
-    /// Its directory.
+    /// The directory that the quota is set on.
     pub ino: Ino,
-    /// Its limits.
+    /// The configured limits.
     pub limits: QuotaLimits,
-    /// Bytes below it, what is staged included.
+    /// Bytes used, including staged growth.
     pub bytes: u64,
-    /// Inodes below it.
+    /// Inodes used.
     pub inodes: u64,
 }
 
-/// Row `U`: what is used of a quota.
+/// The stored usage of a quota (row `U`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsageRecord {
     pub bytes: u64,
     pub inodes: u64,
-    /// False from the setting of a quota until what was there is counted.
+    /// False until the initial count of a new quota has finished.
     pub counted: bool,
 }
 
-/// Row `O` of an inode without a name that is charged to quotas.
+/// The quotas that an orphan is charged to (row `O`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrphanRecord {
     pub quotas: Vec<Ino>,
@@ -80,7 +80,7 @@ impl Stored for UsageRecord {}
 
 impl Stored for OrphanRecord {}
 
-/// The stored form of row `O`; of an inode that no quota counts, a lone byte 1.
+/// Encodes row `O`. An orphan that is not charged to any quota is stored as the single byte 1.
 pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     match quotas {
         [] => vec![1],

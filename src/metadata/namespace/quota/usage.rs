@@ -11,17 +11,17 @@ use crate::metadata::records::{InodeRecord, decode};
 use crate::types::{FileKind, Ino};
 
 impl Namespace {
-    /// Whether any quota is set: else nothing need be staged.
+    /// Returns whether quotas are in use. If not, growth need not be staged.
     pub fn has_quotas(&self) -> bool {
         self.quotas.generation() > 0
     }
 
-    /// A file is so much longer (or shorter) than its row says, by bytes that are
-    /// not committed. `forced`: it happened already.
+    /// Records that uncommitted writes make a file `growth` bytes longer (or shorter) than its
+    /// stored size. Set `forced` if the growth has already happened and cannot be refused.
     ///
     /// # Errors
-    /// `QuotaExceeded`, then it is as it was; `Damaged` when it hangs in a
-    /// directory that is gone; `Storage`.
+    /// Fails with `QuotaExceeded`, which changes nothing, with `Damaged` if the file's directory is
+    /// missing, or with `Storage`.
     pub fn stage_growth(&self, ino: Ino, growth: i64, forced: bool) -> Result<(), MetadataError> {
         if !self.has_quotas() {
             return Ok(());
@@ -44,19 +44,19 @@ impl Namespace {
             };
             let chain = self.quotas.chain_of(&|key| self.engine.get(key), ino, &inode)?;
             let Some(chain) = chain else {
-                // What moves between the looks is found at the next.
+                // The inode may have moved between the reads. If so, the retry finds it.
                 self.ensure_attached(ino)?;
                 continue;
             };
             let mut table = self.quotas.table();
-            // Else another chain may be its own by now.
+            // If any inode has moved, the chain may be outdated, so retry.
             if table.moves == moves {
                 return table.stage(ino, chain, growth, growth, forced);
             }
         }
     }
 
-    /// Fails for what hangs, at one moment, in a directory that does not exist.
+    /// Fails if, within one snapshot, the inode is linked below a directory that does not exist.
     fn ensure_attached(&self, ino: Ino) -> Result<(), MetadataError> {
         let snapshot = self.engine.snapshot()?;
         let (get, key) = (getter(snapshot.as_ref()), keys::inode(ino));
@@ -68,10 +68,10 @@ impl Namespace {
         Ok(())
     }
 
-    /// The quotas that hold at an inode, the nearest first.
+    /// Returns the quotas that apply to an inode, nearest first.
     ///
     /// # Errors
-    /// `NotFound`, `Storage`.
+    /// Fails with `NotFound` or `Storage`.
     pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
         if !self.has_quotas() {
             return Ok(Vec::new());
@@ -87,10 +87,10 @@ impl Namespace {
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
-    /// All quotas at and below a directory.
+    /// Returns all quotas at and below a directory.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage`.
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>, MetadataError> {
         let mut all: Vec<QuotaUsage> =
             self.quotas.table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();

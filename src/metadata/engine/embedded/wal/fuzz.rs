@@ -17,10 +17,6 @@ use crate::metadata::error::MetadataError;
 ///
 /// # Panics
 /// Panics if an intact commit is lost, or if a second replay differs from the first.
-///
-/// # Errors
-/// Of the file system, and when a log that opened once does not open again. # Panics When an intact
-/// commit is lost, or a second replay differs from the first.
 pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
     let (mut start, mut file) = (0, Vec::new());
     let (mut intact, mut is_damaged) = (Vec::new(), false);
