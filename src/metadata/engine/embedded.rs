@@ -164,7 +164,10 @@ impl EmbeddedEngine {
 impl Drop for EmbeddedEngine {
     fn drop(&mut self) {
         if let Err(error) = self.close() {
-            tracing::warn!(%error, "cannot close the metadata engine cleanly; the next open will replay its log");
+            tracing::warn!(
+                %error,
+                "cannot close the metadata engine cleanly; the next open will replay its log"
+            );
         }
         self.tree.stop();
         if self.flusher.take().is_some_and(|flusher| flusher.join().is_err()) {

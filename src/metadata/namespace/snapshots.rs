@@ -169,7 +169,10 @@ impl Namespace {
         if made.is_err()
             && let Err(error) = self.clear_unfinished()
         {
-            tracing::warn!(%error, "cannot clean up a failed snapshot; retrying before the next one is created");
+            tracing::warn!(
+                %error,
+                "cannot clean up a failed snapshot; retrying before the next one is created"
+            );
         }
         made
     }

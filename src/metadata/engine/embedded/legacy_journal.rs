@@ -15,8 +15,9 @@
 //!
 //! The format is fjall's (`journal/entry.rs`), little-endian. A batch consists of:
 //! - a start entry, `01 count:u32 seqno:u64`;
-//! - `count` items, `02 type:u8 compression:u8 keyspace:u64 key_len:u16 len:u32 stored_len:u32 key
-//!   value`, or clears, `04 keyspace:u64`;
+//! - `count` items,
+//!   `02 type:u8 compression:u8 keyspace:u64 key_len:u16 len:u32 stored_len:u32 key value`,
+//!   or clears, `04 keyspace:u64`;
 //! - an end entry, `03 xxh3:u64 "FJL" 03`, whose hash covers all items and clears.
 //!
 //! Preallocated zeros follow the last batch.

@@ -233,7 +233,10 @@ impl LsmTree {
             if let Err(error) =
                 written.unwrap_or(Err(MetadataError::Invalid("a bug in the engine")))
             {
-                tracing::error!(%error, "cannot flush metadata tables; commits are refused, and the log keeps all data");
+                tracing::error!(
+                    %error,
+                    "cannot flush metadata tables; commits are refused, and the log keeps all data"
+                );
                 self.log.poison(format!("a table was not written: {error}"));
                 return self.stop();
             }

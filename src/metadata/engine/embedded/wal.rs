@@ -332,7 +332,10 @@ impl Wal {
             done.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
         });
         if let Err(error) = removed {
-            tracing::warn!(%error, "cannot remove a flushed metadata log file; retrying after the next flush");
+            tracing::warn!(
+                %error,
+                "cannot remove a flushed metadata log file; retrying after the next flush"
+            );
         }
     }
 }

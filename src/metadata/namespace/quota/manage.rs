@@ -223,7 +223,10 @@ impl Namespace {
             let mut commit_state = self.commit_state.lock();
             let left = self.quotas.table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
             if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
-                tracing::warn!(%error, %ino, "cannot roll back an uncounted quota; it is not enforced");
+                tracing::warn!(
+                    %error, %ino,
+                    "cannot roll back an uncounted quota; it is not enforced"
+                );
             }
         }
         counted
