@@ -8,15 +8,16 @@ use crate::protocol::failure::{Failure, failed};
 use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
 
-/// How long a volume that is closed waits for its last checkpoint to reach the
-/// backends; the next opening goes on with it.
+/// How long `close` waits for the final checkpoint to reach the backends. The next open resumes an
+/// unfinished upload.
 const FINAL_CHECKPOINT_DEADLINE: Duration = Duration::from_secs(5);
 
 impl Volume {
-    /// Commits everything and waits for the queue; false when some is left.
+    /// Commits all changes and waits for the replication queue to drain. Returns `false` if work
+    /// remains.
     ///
     /// # Errors
-    /// Of committing.
+    /// Fails if the commit fails.
     pub fn drain(
         &self,
         deadline: Option<Duration>,
@@ -26,11 +27,11 @@ impl Volume {
         Ok(self.replicator.drain(deadline, progress))
     }
 
-    /// Commits, writes a last checkpoint, and stops. What is pending stays in
-    /// the durable queue; the next opening goes on with it.
+    /// Commits all changes, writes a final checkpoint and shuts down. Pending replication stays in
+    /// the durable queue and resumes on the next open.
     ///
     /// # Errors
-    /// Of the last commit or checkpoint; the volume is closed all the same.
+    /// Fails if the final commit or checkpoint fails. The volume is closed regardless.
     pub fn close(self) -> Result<(), Failure> {
         let committed = self.vfs.close();
         failpoint::reach("daemon.end.committed");
@@ -58,7 +59,7 @@ impl Volume {
         persisted.map_err(failed)
     }
 
-    /// Ends the background threads and closes the files. Commits nothing.
+    /// Stops the background threads and closes the files without committing.
     pub(crate) fn stop(self) {
         self.vfs.stop_commit_timer();
         self.shutdown.trigger();
@@ -81,7 +82,7 @@ impl Volume {
         checkpointer.retire();
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
         drop(paths);
-        // The background threads end; then the engine's files are free again.
+        // Wait for the background threads to exit, so that the engine's files are released.
         let pause = Shutdown::default();
         for _ in 0..200 {
             if Arc::strong_count(&namespace) == 1 || pause.wait(Duration::from_millis(25)) {

@@ -19,10 +19,10 @@ use crate::runtime::{Bridge, Clock, SystemClock};
 use crate::types::VolumeId;
 
 impl Volume {
-    /// Makes a volume: its folder, identity, settings, and its backends' places.
+    /// Creates a volume: its folder, identity and settings. Initializes its backends.
     ///
     /// # Errors
-    /// `Usage` for a folder with other things in it, a bad URL, an overlap.
+    /// `Usage` for a non-empty folder, an invalid URL, or a backend that overlaps the folder.
     pub fn create(dir: &Path, options: &CreateOptions) -> Result<Identity, Failure> {
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
@@ -61,7 +61,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
     let io = |e| failed(format!("{}: {e}", dir.display()));
     std::fs::create_dir_all(dir).map_err(io)?;
     let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
-        // What an earlier try that failed may have left.
+        // A failed earlier attempt may have left these files.
         !matches!(
             entry.file_name().to_str(),
             Some("lock" | "cairn.toml" | "daemon.log" | "lost+found")
@@ -71,7 +71,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
         let text = format!("{} has other files in it: name an empty or new folder", dir.display());
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    // It holds every file's bytes, whatever the modes inside of the mount say.
+    // The folder holds all file data, regardless of the permissions inside the mount.
     let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
     let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
     match restricted {
@@ -85,7 +85,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<(), Failure> {
             return Err(failed(format!("cannot make {} private: {error}", dir.display())));
         }
     }
-    // Commands that open the volume without a mount may still work there.
+    // Only warn: offline commands may still work on this filesystem.
     if let Err(failure) = check_folder(dir) {
         tracing::warn!("this volume will not mount: {failure}");
     }

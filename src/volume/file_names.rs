@@ -1,4 +1,4 @@
-//! Puts file paths beside the CIDs in events and alarms.
+//! Adds file paths next to the CIDs in events and alarms.
 
 use std::collections::HashMap;
 
@@ -6,7 +6,7 @@ use crate::metadata::{EventRecord, PathFinder};
 use crate::replication::{Alarm, AlarmKind};
 use crate::types::Cid;
 
-/// Files that an alarm about many of them names.
+/// Number of example paths in an alarm that concerns many files.
 const EXAMPLES: usize = 3;
 
 fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
@@ -14,7 +14,8 @@ fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
     words.filter(|word| word.len() >= 46).filter_map(|word| word.parse().ok())
 }
 
-/// A message is still useful without paths, so a failed lookup is only logged.
+/// Returns the paths of `roots`. A message is still useful without paths, so a failed lookup is
+/// only logged.
 fn find(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Cid, String> {
     finder.paths(roots).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot find the paths of files");

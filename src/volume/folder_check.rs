@@ -1,5 +1,5 @@
-//! Finds out whether a filesystem can hold a mounted volume's folder, by trying each call that the
-//! daemon needs in a temporary directory.
+//! Checks that a filesystem can hold the folder of a mounted volume, by running each required
+//! system call in a temporary directory.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 
 use crate::protocol::failure::{ErrorCode, Failure};
 
-/// The error for a volume folder whose filesystem lacks `feature`.
+/// Builds the error for a volume folder whose filesystem lacks `feature`.
 pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Failure {
     let text = format!(
         "cannot use {} as a volume folder: its filesystem does not support {feature}: {error}\n\
@@ -23,9 +23,10 @@ pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Di
     Failure::new(ErrorCode::Failed, text)
 }
 
-/// Fails if the filesystem of `volume` lacks a call. The folder need not exist yet.
+/// Fails if the filesystem of `volume` lacks a required feature. The folder need not exist yet.
 ///
-/// A full or unwritable disk passes: that is no missing feature, and the caller reports it better.
+/// A full or unwritable disk passes: it does not indicate a missing feature, and the caller reports
+/// it more precisely.
 pub(crate) fn check_folder(volume: &Path) -> Result<(), Failure> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
     let Ok(scratch) = tempfile::Builder::new().prefix(".cairn-check-").tempdir_in(existing) else {
@@ -40,12 +41,12 @@ pub(crate) fn check_folder(volume: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The error names the feature that failed.
+/// Exercises each required feature in `scratch`. The error names the first one that failed.
 fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     let of = |feature| move |error| (feature, error);
     let (first, second) = (scratch.join("first"), scratch.join("second"));
     let dir = File::open(scratch).map_err(of("opening directories"))?;
-    // As for the control socket: a socket address is too short for many paths.
+    // Bind through `/proc`, as the control socket does: many paths exceed the socket address limit.
     let socket = format!("/proc/self/fd/{}/socket", dir.as_raw_fd());
     UnixListener::bind(socket).map_err(of("Unix sockets"))?;
     let file = File::create_new(&first).map_err(of("creating files"))?;

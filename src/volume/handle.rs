@@ -19,9 +19,9 @@ use crate::vfs::Vfs;
 pub struct Volume {
     pub(crate) dir: PathBuf,
     pub(crate) identity: Identity,
-    /// As it was opened with.
+    /// The configuration at the time the volume was opened.
     pub(crate) config: Config,
-    /// What of it holds at once when it is changed, as it is now.
+    /// Current values of the settings that can change without a remount.
     pub(crate) upkeep: Arc<RwLock<Upkeep>>,
     pub(crate) memory: MemoryPlan,
     pub(crate) bridge: Bridge,
@@ -31,62 +31,63 @@ pub struct Volume {
     pub(crate) registry: Arc<Registry>,
     pub(crate) replicator: Arc<Replicator>,
     pub(crate) checkpointer: Arc<Checkpointer>,
-    /// Collects on backends.
+    /// Garbage collector for the backends.
     pub(crate) collector: Arc<BackendCollector>,
-    /// Makes room in a local store that is a cache.
+    /// Evicts blocks when the local store is a cache.
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) vfs: Arc<Vfs>,
     pub(crate) paths: Arc<PathFinder>,
-    /// Takes what happens.
+    /// Event emitter.
     pub(crate) events: Events,
-    /// Has what happened.
+    /// Log of past events.
     pub(crate) log: Arc<EventLog>,
-    /// Has how it was.
+    /// Metrics history.
     pub(crate) history: Arc<History>,
-    /// As `cairn.toml` has it now.
+    /// The current policy in `cairn.toml`.
     pub(crate) policy: RwLock<Policy>,
-    /// What this opening puts over it.
+    /// Policy options that override `policy` until the volume is closed.
     pub(crate) policy_override: String,
-    /// Ends the background work once everything is written.
+    /// Stops the background work. Triggered after the final writes.
     pub(crate) shutdown: Shutdown,
-    /// Opened for a mount, whose threads do what verbs leave to be done.
+    /// Whether a daemon opened the volume. Its workers then complete the work that commands start.
     pub(super) is_served: bool,
     pub(super) lock: Lock,
 }
 
 impl Volume {
-    /// The filesystem, for programs that use the library without a mount.
+    /// Returns the filesystem, for programs that use the library without a mount.
     #[must_use]
     pub fn vfs(&self) -> &Arc<Vfs> {
         &self.vfs
     }
 
-    /// Whether a daemon's threads run.
+    /// Returns whether a daemon's background workers are running.
     pub(crate) fn is_served(&self) -> bool {
         self.is_served
     }
 
-    /// The mount is gone: who wants the volume waits until it is closed.
+    /// Marks the lock as closing after an unmount, so that other processes wait for it instead of
+    /// failing.
     pub(crate) fn mark_closing(&self) {
         if let Err(error) = self.lock.say_ending() {
-            tracing::warn!(%error, "a mount that follows at once will be refused");
+            tracing::warn!(%error, "cannot mark the volume as closing; an immediate remount will be refused");
         }
     }
 
-    /// The blocks, for exports.
+    /// Returns the replicator, which exports use to read blocks.
     #[must_use]
     pub fn replicator(&self) -> &Arc<Replicator> {
         &self.replicator
     }
 
-    /// The volume's folder.
+    /// Returns the path of the volume folder.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// What somebody did; it is in the tree when this returns.
+/// Records a user action as an event, and flushes it to the metadata before returning.
 pub(crate) fn record_event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
     volume.events.emit(kind, subject, detail);
     volume.events.flush();

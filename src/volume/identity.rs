@@ -15,34 +15,35 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, VolumeId, WriterId};
 
-/// Tries of a lock that is held, and the pause between them.
+/// Number of retries when the lock is held, `LOCK_PAUSE` apart.
 const LOCK_TRIES: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// How long one who wants the lock waits for a holder that is ending.
+/// How long to wait for a lock holder that is shutting down.
 const CLOSING_TIMEOUT: Duration = Duration::from_mins(1);
-/// What a holder that is ending writes after its pid.
+/// Written after the pid in the lock file when the holder is shutting down.
 const CLOSING_MARKER: &str = "ending";
-/// The newest format of a volume's folder. 2: `meta/` has a log that fjall does not know.
+/// The newest volume folder format. Format 2 adds a write-ahead log to `meta/` that fjall does not
+/// manage.
 const FORMAT: u32 = 2;
 
-/// `volume.json`.
+/// The identity of a volume folder, stored in `volume.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Of the folder: 2, or 1 when no version that knows 2 has opened it.
+    /// Folder format: 2, or 1 if no version that supports format 2 has opened the folder.
     pub format: u32,
-    /// The volume, for ever.
+    /// Permanent id of the volume.
     pub id: VolumeId,
-    /// This folder's life of it.
+    /// Id of this folder as a writer of the volume.
     pub writer: WriterId,
-    /// Profile of new contents.
+    /// Name of the content profile for new files.
     pub profile: String,
-    /// When the folder was made.
+    /// Creation time of the folder.
     pub created: Timestamp,
 }
 
 impl Identity {
-    /// A new identity.
+    /// Creates an identity with the newest format and a random writer id.
     #[must_use]
     pub fn new(id: VolumeId, profile: String, created: Timestamp) -> Self {
         Self { format: FORMAT, id, writer: WriterId::random(), profile, created }
@@ -52,16 +53,17 @@ impl Identity {
         volume.join("volume.json")
     }
 
-    /// Whether a folder is a volume.
+    /// Returns whether the folder `volume` contains a volume.
     #[must_use]
     pub fn exists(volume: &Path) -> bool {
         Self::path(volume).exists()
     }
 
-    /// Reads it.
+    /// Reads the identity from the folder `volume`.
     ///
     /// # Errors
-    /// `NotFound` when the folder is no volume; `Failed` for a newer or damaged one.
+    /// `NotFound` if the folder is not a volume; `Damaged` if the file cannot be parsed; `Failed`
+    /// for a newer format or an I/O error.
     pub fn load(volume: &Path) -> Result<Self, Failure> {
         #[derive(Deserialize)]
         struct Head {
@@ -97,11 +99,11 @@ impl Identity {
         serde_json::from_slice(&bytes).map_err(damaged)
     }
 
-    /// Gives the folder the newest format, before anything is written in it that earlier
-    /// versions would pass over. The caller has the volume's lock.
+    /// Upgrades the folder to the newest format. Call this with the volume lock held, before
+    /// writing anything that older versions would silently ignore.
     ///
     /// # Errors
-    /// `Failed`.
+    /// `Failed` if the file cannot be written.
     pub fn upgrade(self, volume: &Path) -> Result<Self, Failure> {
         if self.format == FORMAT {
             return Ok(self);
@@ -110,10 +112,10 @@ impl Identity {
         upgraded.store(volume).map(|()| upgraded)
     }
 
-    /// Writes it, durably.
+    /// Writes the identity atomically and durably.
     ///
     /// # Errors
-    /// `Failed`.
+    /// `Failed` if the file cannot be written.
     pub fn store(&self, volume: &Path) -> Result<(), Failure> {
         let path = Self::path(volume);
         let failed =
@@ -128,7 +130,7 @@ impl Identity {
     }
 }
 
-/// The volume of verbs that name none: `$CAIRN_VOLUME`, else
+/// Returns the volume for commands that specify none: `$CAIRN_VOLUME` if set, otherwise
 /// `$XDG_DATA_HOME/cairn/default`.
 #[must_use]
 pub fn default_volume() -> PathBuf {
@@ -142,18 +144,18 @@ pub fn default_volume() -> PathBuf {
     data.unwrap_or_else(home).join("cairn/default")
 }
 
-/// Holds a volume for one process; ends with it. The file says which process, and
-/// whether it is ending.
+/// An exclusive lock on a volume folder, released on drop or process exit. The lock file holds the
+/// owner's pid and whether it is shutting down.
 #[derive(Debug)]
 pub struct Lock {
     file: File,
 }
 
 impl Lock {
-    /// Takes the lock, or says who holds it.
+    /// Acquires the lock, waiting up to a minute for a holder that is shutting down.
     ///
     /// # Errors
-    /// `Busy` with the holder's pid.
+    /// `Busy`, with the holder's pid, if another process holds the lock.
     pub fn take(volume: &Path) -> Result<Self, Failure> {
         let path = volume.join("lock");
         let failed =
@@ -165,7 +167,7 @@ impl Lock {
             .truncate(false)
             .open(&path)
             .map_err(failed)?;
-        // Somebody who only looks holds it for an instant (see `is_held`).
+        // Retry, because `is_held` in another process takes the lock briefly.
         let pause = Shutdown::default();
         let (start, mut number, mut said) = (Instant::now(), 0, false);
         loop {
@@ -180,7 +182,7 @@ impl Lock {
             let pid = words.next().unwrap_or("?");
             let ending = words.next() == Some(CLOSING_MARKER);
             if ending && !said {
-                tracing::info!(volume = %volume.display(), pid, "the last mount is ending; it is waited for");
+                tracing::info!(volume = %volume.display(), pid, "waiting for the previous mount to shut down");
                 said = true;
             }
             let patient = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
@@ -206,21 +208,22 @@ impl Lock {
         Failure::new(ErrorCode::Busy, text)
     }
 
-    /// Who looks meanwhile finds a pid, the old or the new.
+    /// Overwrites before truncating, so that a concurrent reader always sees the old or the new
+    /// pid.
     fn write(&self, text: &str) -> std::io::Result<()> {
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)
     }
 
-    /// Says that the holder takes no more work: who wants the volume waits.
+    /// Records that the holder is shutting down, so that other processes wait for the lock.
     ///
     /// # Errors
-    /// Of writing the file.
+    /// Fails if the lock file cannot be written.
     pub fn say_ending(&self) -> std::io::Result<()> {
         self.write(&format!("{} {CLOSING_MARKER}\n", std::process::id()))
     }
 
-    /// Whether somebody holds the volume.
+    /// Returns whether any process holds the lock.
     #[must_use]
     pub fn is_held(volume: &Path) -> bool {
         File::open(volume.join("lock")).is_ok_and(|file| {

@@ -17,7 +17,7 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Failure {
     Failure::new(code, format!("{what}: {error}"))
 }
 
-/// A path's names; `what` shows it.
+/// Returns the components of `path` and a printable form for messages.
 pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String), Failure> {
     let what = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
@@ -32,7 +32,7 @@ pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String), Fai
     Ok((ino, what))
 }
 
-/// A backend of this volume.
+/// Parses `id` and checks that the volume has such a backend.
 pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId, Failure> {
     let id: BackendId = id.parse().map_err(|e: crate::types::InvalidBackendId| {
         Failure::new(ErrorCode::Usage, e.to_string())

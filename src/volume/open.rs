@@ -84,7 +84,8 @@ impl Volume {
         let policy = config.policy();
         let mount_policy = policy.overridden_by(&mode.policy_override).map_err(usage)?;
         let engine = Arc::clone(namespace.engine());
-        // The store cuts what the index does not name: that must not come back.
+        // Opening the store truncates unindexed data, so the index must be durable first: a crash
+        // must not bring back entries for that data.
         engine.persist().map_err(failed)?;
         let log = EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?;
         let (log, activity) = (Arc::new(log), registry.activity().clone());
@@ -92,7 +93,7 @@ impl Volume {
             Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity.clone());
         let events = events.map_err(|e| metadata_failure(dir, &e))?;
         let cache = config.store.role == LocalRole::Cache;
-        // While records may still say that all is here, nothing goes.
+        // Do not evict while replica records may still claim a complete local copy.
         let evicts = cache && (!mode.read_only || namespace.is_cache_noted().map_err(failed)?);
         let options = StoreOptions {
             pack_bytes: config.store.pack_bytes.0,
@@ -142,13 +143,13 @@ impl Volume {
             if !cache {
                 record_cached_replicas(&namespace, &store, clock.now())?;
             }
-            // What counts is another number now, and what lacks is queued.
+            // The role change alters the replica counts, so queue the missing replicas.
             replicator.replan().map_err(failed)?;
             namespace.note_cache(cache).map_err(failed)?;
         }
         let fingerprint = policy_fingerprint(&policy, &definitions);
         if !mode.read_only && namespace.noted_policies().map_err(failed)? != Some(fingerprint) {
-            // Changed by hand, or of a version that kept no numbers.
+            // The policies were edited in the file, or an older version stored no fingerprint.
             namespace.request_walk(Ino::ROOT).map_err(failed)?;
             namespace.note_policies(fingerprint).map_err(failed)?;
         }
@@ -259,15 +260,16 @@ impl Volume {
         if !mode.read_only
             && let Err(error) = volume.clear_spool()
         {
-            tracing::warn!(%error, "what an export or import left is still there; the next mount tries again");
+            tracing::warn!(%error, "cannot clean up after an export or import; the next mount retries");
         }
         Ok(volume)
     }
 }
 
-/// Brings the records in line with what the local store is now; true when it was
-/// something else. Before a cache lets go of anything no record says that it is here;
-/// a crash amid this repeats it.
+/// Updates the replica records for the local store's role. Returns `true` if the role changed.
+///
+/// All local replica records are removed before a cache evicts anything. After a crash, the next
+/// open repeats this step.
 fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool, Failure> {
     if namespace.is_cache_noted().map_err(failed)? == cache {
         return Ok(false);
@@ -284,8 +286,10 @@ fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Resu
     Ok(true)
 }
 
-/// After a cache some contents are all here, perhaps nowhere else: each whose root is
-/// here has a copy that is to be looked at before it counts.
+/// Adds an unverified local replica record for each pin whose root block is in the former cache.
+///
+/// The cache may hold a complete copy, possibly the only one. The record counts only after
+/// verification.
 fn record_cached_replicas(
     namespace: &Namespace,
     store: &LocalStore,
@@ -301,7 +305,7 @@ fn record_cached_replicas(
     updated.map(drop).map_err(failed)
 }
 
-/// The local store's failure domain: its device.
+/// Returns the local store's failure domain, which is its device.
 fn local_domain(dir: &Path) -> Result<String, Failure> {
     let device = std::fs::metadata(dir).map_err(failed)?.dev();
     Ok(format!("device:{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))

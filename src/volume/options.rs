@@ -8,31 +8,31 @@ use crate::protocol::failure::{Failure, usage};
 use crate::replication::Policy;
 use crate::types::{AccessTimes, VolumeId};
 
-/// How a volume is opened.
+/// Options for opening a volume.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeMode {
-    /// No changes of files.
+    /// Reject changes to files.
     pub read_only: bool,
-    /// Of what a read moves the time of access.
+    /// When reads update access times.
     pub access_times: AccessTimes,
-    /// Replaces parts of the stored policy, for this opening only.
+    /// Policy options that override the stored policy until the volume is closed.
     pub policy_override: String,
-    /// Where it will be mounted, to refuse overlaps.
+    /// The intended mount point, used to reject backends that overlap it.
     pub mountpoint: Option<PathBuf>,
-    /// A daemon opens it that others ask, mounted or not.
+    /// Whether a daemon opens the volume to serve requests, with or without a mount.
     pub is_served: bool,
 }
 
-/// What a new volume starts with.
+/// Initial settings of a new volume.
 #[derive(Debug, Clone)]
 pub struct CreateOptions {
-    /// URLs of backends.
+    /// Backend URLs.
     pub backends: Vec<String>,
-    /// The policy.
+    /// Default replication policy.
     pub policy: Policy,
-    /// The profile.
+    /// Content profile, which determines how files are encoded as blocks.
     pub profile: Profile,
-    /// What the local store is.
+    /// Role and cache size of the local store.
     pub local: LocalChange,
 }
 
@@ -49,22 +49,22 @@ impl CreateOptions {
     }
 }
 
-/// What a recovery needs.
+/// Options for recovering a volume from its backends.
 #[derive(Debug, Clone)]
 pub struct RecoverOptions {
-    /// URL of the backend that has everything.
+    /// URL of the backend to recover from.
     pub from: String,
-    /// Which volume, when several lie there.
+    /// The volume to recover, if the backend holds several.
     pub volume_id: Option<VolumeId>,
-    /// What the local store is.
+    /// Role and cache size of the local store.
     pub local: LocalChange,
 }
 
-/// Whether the local store may become what is asked for. Without a backend nothing
-/// could ever leave a cache, and no write be acknowledged.
+/// Validates a change to the local store's role. A cache requires a backend: without one, nothing
+/// could be evicted and no write could be acknowledged.
 ///
 /// # Errors
-/// `Usage`, with what to do.
+/// `Usage`, with a suggested fix.
 pub(crate) fn check_local(
     change: &LocalChange,
     now: LocalRole,

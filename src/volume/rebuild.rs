@@ -32,12 +32,13 @@ use crate::types::BackendId;
 use crate::vfs::EngineIndex;
 
 const STAGE: &str = "rebuild";
-/// Holds the name of the folder that keeps the old metadata, or nothing to discard it.
+/// The commit marker. It contains the name of the folder for the old metadata, or is empty to
+/// discard it.
 const READY: &str = "ready";
 
 /// The result of an attempt to fast-forward.
 pub(crate) enum Outcome {
-    /// [`finish`] completes it.
+    /// The new metadata is staged; [`finish`] moves it into place.
     Staged,
     /// The head must be treated as a conflict, for this reason.
     Refused(String),
@@ -77,7 +78,7 @@ pub(crate) fn finish(dir: &Path) -> Result<(), Failure> {
         rename_if_present(&Config::path(&stage), &Config::path(dir))?;
         // The new tree knows none of the staged files, and would delete them.
         rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
-        // Blocks that the old tree condemned get a new grace period.
+        // Blocks that the old tree marked for deletion get a new grace period.
         remove_all(&dir.join("collect"))?;
         File::open(dir)?.sync_all()?;
         fs::remove_file(stage.join(READY))?;
@@ -131,7 +132,7 @@ impl Stage {
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
         let (new, checkpoints) = (&self.namespace, self.dir.join("checkpoints"));
-        // Before the contents, whose counters depend on which copies are trusted.
+        // Copy backend records before pins, whose counters depend on which replicas are trusted.
         for (id, record) in old.backend_records()? {
             new.set_backend_record(&id, Some(&record))?;
         }
@@ -206,7 +207,7 @@ impl Stage {
         note_backends(&self.namespace, &specs, survey, (&recovered.manifest, &markers))
     }
 
-    /// Counts the contents that only this disk has and that the new tree does not use.
+    /// Counts the pins that exist only on this disk and that the new tree does not reference.
     fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
         let (mut stranded, mut failure) = (0, None);
         old.each_content(&mut |root, record| {
@@ -328,14 +329,15 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<String, Failure> {
 
 const ENGINE_CACHE: u64 = 64 << 20;
 
-/// An empty tree in `dir/meta`.
+/// Opens an empty namespace in `dir/meta`.
 pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace, Failure> {
     let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
     Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }
 
-/// Records what each backend looked like when `manifest` was loaded. One that was not surveyed is
-/// expected to have that head, so its copies become suspect if it comes back with an older one.
+/// Records the state of each backend at the time `manifest` was loaded. A backend that was not
+/// surveyed is expected to have that head, so its replicas become suspect if it returns with an
+/// older one.
 pub(crate) fn note_backends(
     namespace: &Namespace,
     specs: &[BackendSpec],

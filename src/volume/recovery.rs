@@ -1,4 +1,4 @@
-//! `cairn recover`: builds a volume folder from what the backends hold, and writes to none of them.
+//! `cairn recover`: builds a volume folder from the backends without writing to them.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,23 +24,24 @@ use crate::replication::{
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use crate::types::{BackendId, Timestamp};
 
-/// How long a backend other than the named one may take to show its checkpoints.
+/// Timeout for listing the checkpoints of each backend other than the one the user named.
 pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
-/// A newer head may name more backends, which may have a newer head still.
+/// Limit on discovery rounds: a newer head may list more backends, which may have a still newer
+/// head.
 const DISCOVERY_ROUNDS: usize = 8;
 
-/// Everything that a recovery found.
+/// The result of a recovery.
 pub(crate) struct Recovery {
     pub recovered: Recovered,
     pub unreadable: Unreadable,
-    /// Backends that could not be asked. They may have a newer checkpoint.
+    /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
-    /// Diverged heads that were not loaded.
+    /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
 }
 
-/// Opens backends read-only, and leaves out those that cannot be reached.
+/// Opens backends read-only, skipping unreachable ones.
 pub(crate) fn open_readers(
     specs: &[BackendSpec],
     dir: &Path,
@@ -58,8 +59,8 @@ pub(crate) fn open_readers(
     in_parallel(specs, open).into_iter().flatten().collect()
 }
 
-/// The volumes that already have checkpoints at these URLs. Backends that do not exist yet or do
-/// not answer have none.
+/// Returns the volumes that already have checkpoints at these URLs. Missing and unreachable
+/// backends are skipped.
 ///
 /// # Errors
 /// `Usage` for an invalid URL.
@@ -83,10 +84,10 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
     Ok(found)
 }
 
-/// Makes a volume in `dir` from the newest complete checkpoint on its backends.
+/// Creates a volume in `dir` from the newest complete checkpoint on its backends.
 ///
 /// # Errors
-/// `Usage` for an occupied folder; `NotFound` if there is no complete checkpoint.
+/// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
 pub(crate) fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovery, Failure> {
     check_local(&options.local, LocalRole::Replica, 1)?;
     prepare_folder(dir)?;
@@ -110,7 +111,7 @@ pub(crate) fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovery, 
     Ok(recovery)
 }
 
-/// Gives a loaded folder its identity, and plans its copies. Returns the number of conflicts.
+/// Writes the identity of a loaded folder and plans its replicas. Returns the number of conflicts.
 pub(crate) fn complete_folder(
     dir: &Path,
     lock: Lock,
@@ -124,11 +125,11 @@ pub(crate) fn complete_folder(
     failpoint::reach("recover.identified");
     drop(lock);
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
-    // Downloading the contents is left to the mount.
+    // File data is downloaded later, by the mount.
     volume.replicator.stop();
     volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
     failpoint::reach("recover.replanned");
-    // What the recovery itself changed is not worth a conflict if the original volume moves on.
+    // The recovery's own changes must not cause a conflict if the original volume advances.
     volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
     let conflicts = volume.checkpointer.conflicts().len();
     volume.close().map(|()| conflicts)
@@ -223,9 +224,9 @@ fn discover(survey: &mut Survey, named: &BackendSpec, dir: &Path) -> Vec<Backend
 /// The backends of a recovered volume.
 struct KnownBackends {
     pub(super) specs: Vec<BackendSpec>,
-    /// The backend that is at another address than the checkpoint says.
+    /// The backend whose address differs from the one in the checkpoint.
     moved: Option<BackendId>,
-    /// Backends that the checkpoint lists at that new address: other names for it.
+    /// Backends that the checkpoint lists at that new address, which are therefore aliases.
     dropped: Vec<BackendId>,
 }
 
@@ -283,12 +284,11 @@ impl KnownBackends {
 }
 
 impl Volume {
-    /// Makes a volume from the newest complete checkpoint on a backend and on the others that it
-    /// names. Writes to none of them, so it does not disturb a running owner.
+    /// Creates a volume from the newest complete checkpoint on a backend and on the other backends
+    /// that it lists. Writes to none of them, so a running owner is not disturbed.
     ///
     /// # Errors
-    /// `Usage` for an occupied folder; `NotFound` when there is no complete
-    /// checkpoint.
+    /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
         recover(dir, options).map(|recovery| recovery.recovered)
     }

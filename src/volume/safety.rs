@@ -1,5 +1,5 @@
-//! Decides whether everything that was acknowledged could be recovered if this machine vanished,
-//! and raises the alarms for what stands in the way.
+//! Assesses whether all acknowledged writes would survive the loss of this machine, and raises an
+//! alarm for each condition that prevents it.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -48,7 +48,7 @@ const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 4] = [
     ),
 ];
 
-/// Queue entries that one `cairn status` reads.
+/// Maximum number of queue entries that one `cairn status` reads.
 const BACKLOG_SAMPLE: usize = 512;
 
 /// Measures the head of the replication queue.
@@ -71,7 +71,7 @@ pub(crate) fn backlog(volume: &Volume) -> Result<Option<Backlog>, MetadataError>
     Ok(Some(backlog))
 }
 
-/// What to do about an alarm.
+/// Returns the recommended action for an alarm.
 pub(crate) fn advice(alarm: &Alarm) -> &'static str {
     let condition = ALARMS
         .iter()
@@ -209,7 +209,7 @@ impl Assessor {
     }
 }
 
-/// Whether a backend is on another device than the volume folder.
+/// Returns whether a backend holds replicas on a different device than the volume folder.
 fn is_remote(backend: &Candidate, places: &Places) -> bool {
     let local = places.get(&BackendId::local());
     backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
@@ -227,7 +227,7 @@ fn is_unreadable(holders: &Holders, places: &Places) -> bool {
     !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
 }
 
-/// Weaknesses of the configuration, as sentences.
+/// Returns a warning for each backend that shares a disk with the volume folder.
 pub(crate) fn warnings(places: &Places) -> Vec<String> {
     let shares_disk =
         |one: &&Candidate| !one.id.is_local() && one.durable && !is_remote(one, places);
@@ -240,7 +240,8 @@ pub(crate) fn warnings(places: &Places) -> Vec<String> {
     places.all.iter().filter(shares_disk).map(warn).collect()
 }
 
-/// The volume folder is created with mode 0700, which is all that protects the files in it.
+/// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the
+/// only protection of the data in it.
 pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
     let is_open = std::fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o011 != 0);
     is_open.then(|| {

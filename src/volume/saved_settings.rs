@@ -1,7 +1,9 @@
-//! The settings that a session publishes with its claim, so that a recovery can restore them.
+//! The settings that a writer session publishes in its ownership record, so that a recovery can
+//! restore them.
 //!
-//! Anybody who can write to a backend can change them, and anybody who can read it sees them. So
-//! hooks and HTTP settings, which run programs, open ports and may hold secrets, are only listed.
+//! Anyone with write access to a backend can change them, and anyone with read access can see them.
+//! Hooks and HTTP settings run programs, open ports and may hold secrets, so they are listed but
+//! not saved.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,14 +30,15 @@ pub(crate) struct SavedSettings {
     pub markers: BTreeMap<BackendId, Uuid>,
 }
 
-/// What a recovery did with the settings.
+/// The settings that a recovery did and did not restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct RestoredSettings {
     pub restored: Vec<String>,
     pub not_restored: Vec<String>,
 }
 
-/// The manifest holds the policy, and the flags of `recover` choose the local store's role.
+/// Returns whether a recovery restores `key`. The policy is taken from the manifest instead, and
+/// the local store's role from the flags of `recover`.
 fn is_restorable(key: &str) -> bool {
     !key.starts_with("http.")
         && !matches!(key, "volume.policy" | "store.role" | "store.cache_bytes")
@@ -88,7 +91,7 @@ impl SavedSettings {
         Ok(saved)
     }
 
-    /// The settings of the latest owner that published any.
+    /// Returns the settings of the latest owner that published any.
     pub fn latest(owners: Vec<OwnerRecord>) -> Option<Self> {
         owners.into_iter().find_map(|owner| serde_json::from_value(owner.settings).ok())
     }

@@ -8,19 +8,20 @@ use crate::replication::Policy;
 use crate::replication::machine::MachineOptions;
 use crate::types::cid::sha256;
 
-/// Largest daily sample of contents.
+/// Maximum number of pins in the daily verification sample.
 const MAX_SAMPLE_CONTENTS: u64 = 4096;
 
-/// After this copies at a place that is away stop counting: never by themselves where the user
-/// asks for that.
+/// Returns how long replicas on an unreachable backend still count. Unlimited if automatic
+/// maintenance is disabled.
 pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
     if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
 }
 
-/// The core's times.
+/// Copies the runtime settings (intervals, verification limits and cost ceiling) into the
+/// replication state machine's options.
 ///
 /// # Errors
-/// What to write.
+/// Returns a message for the user if the cost ceiling is invalid.
 pub(crate) fn apply_to_machine(
     upkeep: &Upkeep,
     options: &mut MachineOptions,
@@ -40,7 +41,7 @@ pub(crate) fn apply_to_machine(
     Ok(())
 }
 
-/// Of the settings that contents follow: another one when they change.
+/// Returns a hash of the default and named policies, used to detect changes to them.
 pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
     let mut text = policy.to_string();
     for (name, definition) in definitions {
@@ -50,7 +51,8 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
     hash.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte))
 }
 
-/// What of a mount's options says how many copies and where.
+/// Returns the mount's policy options that control replica count and placement, omitting those that
+/// control waiting.
 pub(crate) fn mount_rule(options: &str) -> String {
     let waits = ["level", "wait_on", "on_degraded"];
     let parts = options

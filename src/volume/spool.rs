@@ -1,8 +1,8 @@
-//! Folders for what an export or an import needs on its way.
+//! Temporary directories for exports and imports.
 //!
-//! An import makes its tree below a hidden name and renames it when it is whole.
-//! Where that is stands in its folder before the first name is made; what a death
-//! left goes at the next opening, the tree first.
+//! An import builds its tree under a hidden name and renames it when complete. It records that name
+//! in its spool directory before creating anything. After a crash, the next open removes the
+//! partial tree and then the spool directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ use crate::vfs::VfsError;
 /// The newest format of `place.json`.
 const FORMAT: u32 = 1;
 
-/// `place.json`: where an import makes its tree.
+/// The location of an import's temporary tree, stored in `place.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ImportTarget {
@@ -30,7 +30,7 @@ struct ImportTarget {
     name: String,
 }
 
-/// One folder, removed when it is dropped.
+/// A spool directory, removed on drop.
 pub(crate) struct Spool(TempDir);
 
 fn spool_dir(volume: &Path) -> PathBuf {
@@ -56,7 +56,7 @@ impl Spool {
         self.0.path()
     }
 
-    /// Before `name` is made in `parent`.
+    /// Durably records the import's location. Call this before creating `name` in `parent`.
     pub fn record(&self, parent: Ino, name: &str) -> io::Result<()> {
         let target = ImportTarget { format: FORMAT, parent: parent.0, name: name.to_owned() };
         let mut file = File::create_new(self.path().join("place.json"))?;
@@ -66,14 +66,14 @@ impl Spool {
         self.path().parent().map_or(Ok(()), sync_dir)
     }
 
-    /// The next opening looks after it.
+    /// Keeps the directory, so that the next open cleans up the import.
     pub fn leave(self) {
-        tracing::warn!(path = %self.0.keep().display(), "a part of an import is left; the next mount removes it");
+        tracing::warn!(path = %self.0.keep().display(), "a partial import remains; the next mount removes it");
     }
 }
 
 impl Volume {
-    /// Removes what ended exports and imports have left.
+    /// Removes the leftovers of interrupted exports and imports.
     pub(crate) fn clear_spool(&self) -> Result<(), Failure> {
         let entries = match fs::read_dir(spool_dir(&self.dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -84,7 +84,7 @@ impl Volume {
             if let Some(target) = read_target(&path)? {
                 tracing::info!(
                     name = target.name,
-                    "the part of an import that ended early is removed"
+                    "removing the partial tree of an interrupted import"
                 );
                 let name = Name::new(target.name.into_bytes()).map_err(failed)?;
                 self.remove_import(Ino(target.parent), &name)?;
@@ -94,15 +94,15 @@ impl Volume {
         Ok(())
     }
 
-    /// Removes what an import that failed has made. After it, no power cut brings
-    /// a part of it back.
+    /// Durably removes the tree of a failed import, so that no part of it reappears after a power
+    /// failure.
     pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
         self.remove_tree(parent, name)?;
         self.vfs.names_changed_behind(parent);
         self.namespace.engine().persist().map_err(failed)
     }
 
-    /// Removes a file or a directory with all in it, where the kernel knows nothing of it.
+    /// Recursively removes a file or directory that the kernel has never looked up.
     pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<(), Failure> {
         let fs_error = |e| vfs_failure(e, "clean-up of an import");
         let (top, row) = match self.vfs.lookup(parent, name) {
@@ -132,12 +132,13 @@ impl Volume {
     }
 }
 
-/// `None`: no name was made yet. It was synced before, so a cut one says so, too.
+/// Reads `place.json`, or returns `None` if the import created nothing. The file is synced before
+/// the tree is created, so a truncated file also means `None`.
 fn read_target(folder: &Path) -> Result<Option<ImportTarget>, Failure> {
     let path = folder.join("place.json");
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        // Of a folder that is no folder: nothing of ours is in it.
+        // A stray file in the spool folder does not belong to an import.
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
         text => text.map_err(failed)?,
     };
@@ -149,7 +150,7 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>, Failure> {
             target.format
         ))),
         Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "an import ended before it made a name");
+            tracing::warn!(path = %path.display(), %error, "an import was interrupted before it created any file");
             Ok(None)
         }
     }

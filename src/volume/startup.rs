@@ -1,5 +1,5 @@
-//! Everything that must be settled before a volume's background work starts: which backends it
-//! has, whether this session may own it, and whether its metadata must be fast-forwarded.
+//! The steps that precede a volume's background work: opening its backends, acquiring ownership,
+//! and fast-forwarding stale metadata.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,13 +24,13 @@ use crate::replication::{
 use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use crate::types::BackendId;
 
-/// A backend that takes longer is compared in the background.
+/// Timeout of the startup survey. Slower backends are compared in the background.
 const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
-/// Sequences that a new owner skips, so that a manifest which the fenced owner still has in flight
-/// cannot replace one of its own.
+/// Number of checkpoint sequence numbers that a new owner skips, so that an in-flight manifest of
+/// the fenced owner cannot replace one of its own.
 const TAKEOVER_GAP: u64 = 1000;
 
-/// What a session wants from the volume.
+/// The kind of access that a session requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// Own it, unless another owner is running.
@@ -49,7 +49,7 @@ impl Intent {
     }
 }
 
-/// How a session starts.
+/// Options for starting a session.
 #[derive(Clone)]
 pub(crate) struct StartOptions {
     pub intent: Intent,
@@ -60,7 +60,7 @@ pub(crate) struct StartOptions {
 }
 
 impl StartOptions {
-    /// Logs its notices.
+    /// Creates options that write notices to the log.
     pub fn new(intent: Intent) -> Self {
         Self { intent, switch_to: None, notify: Arc::new(|notice| tracing::warn!("{notice}")) }
     }
@@ -86,7 +86,7 @@ pub(crate) struct Started {
     pub slow: bool,
 }
 
-/// The caller holds the folder's lock.
+/// The inputs of the startup sequence. The caller must hold the folder's lock.
 pub(crate) struct Startup<'s> {
     pub dir: &'s Path,
     pub identity: &'s Identity,
@@ -97,7 +97,7 @@ pub(crate) struct Startup<'s> {
 }
 
 impl Startup<'_> {
-    /// May change `cairn.toml`: read it again afterwards.
+    /// Runs the startup sequence. It may change `cairn.toml`, so reload the file afterwards.
     pub fn run(&self, config: &Config, registry: &Arc<Registry>) -> Result<Started, Failure> {
         let mut namespace = self.open_namespace()?;
         let checkpoints = self.dir.join("checkpoints");
@@ -174,7 +174,7 @@ impl Startup<'_> {
         })
     }
 
-    /// Opens the configured backends, and merges those that are one.
+    /// Opens the configured backends and merges aliases.
     fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>, Failure> {
         let (config, _) = Config::load(self.dir).map_err(usage)?;
         let records = || -> Result<BTreeMap<BackendId, BackendRecord>, Failure> {
@@ -196,7 +196,7 @@ impl Startup<'_> {
         };
         let mut all: Vec<(Attached, Option<bool>)> =
             in_parallel(&config.backends, attach).into_iter().collect::<Result<_, Failure>>()?;
-        // Of two aliases, the one that comes first here is kept.
+        // When two backends are aliases, the first in this order is kept.
         all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
         let mut kept: Vec<Attached> = Vec::new();
         for (mut one, as_expected) in all {
@@ -204,7 +204,8 @@ impl Startup<'_> {
                 kept.iter().find_map(|other| {
                     let first = (&other.spec, other.opened.as_ref().ok()?);
                     let same = aliases::is_alias(first, (&one.spec, backend), self.bridge);
-                    // Two that were told apart before are taken to be copies.
+                    // If the probe is inconclusive, backends that were distinct before are treated
+                    // as copies.
                     let apart =
                         same == Some(false) || (same.is_none() && as_expected == Some(true));
                     (!apart).then(|| (other.spec.id.clone(), same))
@@ -309,7 +310,7 @@ impl Startup<'_> {
     }
 }
 
-/// Why the metadata cannot be used.
+/// Converts a metadata error into a failure for the user.
 pub(crate) fn metadata_failure(volume: &Path, error: &MetadataError) -> Failure {
     let text = format!("{}: {error}", volume.join("meta").display());
     match error {

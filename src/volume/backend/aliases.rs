@@ -19,11 +19,11 @@ use crate::types::{BackendId, Timestamp, cid};
 
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
 
-/// A backend that is open.
+/// An open backend and its configuration.
 pub(crate) type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
 
-/// Whether two backends are the same storage; `None` if they share a marker id and neither could
-/// be written to.
+/// Returns whether two backends are the same storage, or `None` if they share a marker id and the
+/// write probe is impossible or fails.
 pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
     let foreign_layout = has_flag(&a.0.url, "as_is") || has_flag(&b.0.url, "as_is");
     if foreign_layout || a.1.id() != b.1.id() {

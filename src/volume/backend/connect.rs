@@ -8,13 +8,14 @@ use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, re
 use crate::protocol::failure::{Failure, failed, usage};
 use crate::runtime::within;
 
-/// A backend that does not open in this time is opened by a probe later.
+/// Timeout for opening a backend. After a timeout, a later health probe opens it.
 const OPEN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Folder of a volume for what is known of places with packs: a cache.
+/// Subdirectory of the volume folder that caches the pack indexes of the backends.
 pub(crate) const PACK_INDEX_DIR: &str = "places";
 
-/// Reads backend URLs; each gets an id of its own.
+/// Parses `urls` and returns `existing` plus the new backends, each with a unique id. Duplicate
+/// URLs are skipped.
 pub(crate) fn parse_backends(
     urls: &[String],
     existing: &[BackendSpec],
@@ -30,12 +31,13 @@ pub(crate) fn parse_backends(
     Ok(specs)
 }
 
-/// Opens a backend that does not overlap the volume. The outer error is that of
-/// an overlap, or of the path; the inner one says that it is not in reach now, as
-/// one whose disk hangs.
+/// Opens a backend after checking that it does not overlap the volume folder or the mount point.
+///
+/// The inner error means that the backend is currently unreachable, for example because its disk
+/// hangs.
 ///
 /// # Errors
-/// `Usage` for an overlap.
+/// `Usage` for an overlap or an invalid path.
 pub(crate) fn open_backend(
     spec: &BackendSpec,
     volume: &Path,
@@ -47,7 +49,7 @@ pub(crate) fn open_backend(
     let work = move || {
         if let Some(path) = wanted.path() {
             match refuse_overlap(&path, &volume, mountpoint.as_deref()) {
-                // A dead disk says nothing, and must not be in the way of the others.
+                // A failed disk is no evidence of an overlap and must not block the other backends.
                 Err(error) if error.kind == ErrorKind::Unavailable && !create => {
                     return Ok(Err(error));
                 }

@@ -11,7 +11,7 @@ use crate::runtime::failpoint;
 use crate::types::BackendId;
 use crate::volume::handle::Volume;
 
-/// What is needed to let a backend go; holds the volume open no longer than itself.
+/// The components needed to remove a backend. They stay open until this value is dropped.
 pub(crate) struct Membership {
     pub(crate) dir: PathBuf,
     pub namespace: Arc<Namespace>,
@@ -29,8 +29,10 @@ impl Membership {
         }
     }
 
-    /// The volume has no such backend any more. A crash may leave rows that name it:
-    /// they count for nothing, and are gone before one of this name comes (`add`).
+    /// Removes a backend from the volume.
+    ///
+    /// A crash may leave rows that refer to the backend. They are ignored, and `add` clears them
+    /// before it reuses the id.
     pub fn forget(&self, id: &BackendId) -> Result<(), Failure> {
         let _alone = self.registry.arrange();
         let mut specs = self.registry.specs();
@@ -45,7 +47,7 @@ impl Membership {
     }
 }
 
-/// Nothing is known of a backend of this name: no copies there, no state.
+/// Durably deletes the replica records and the state of backend `id`.
 pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<(), Failure> {
     namespace.forget_backend(id).map_err(failed)?;
     namespace.set_backend_record(id, None).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! What was read and asked of backends in the running month, kept over restarts.
+//! Persists each backend's read and request usage for the current month across restarts.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use crate::replication::Registry;
 use crate::replication::machine::Spent;
 use crate::types::BackendId;
 
-/// By backend.
+/// The current month's usage, by backend.
 pub(crate) type Spending = BTreeMap<BackendId, Spent>;
 
-/// Goes on with what the last life stored; what cannot be read begins at zero.
+/// Restores the usage that the previous session saved. Unreadable data resets it to zero.
 pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
     let stored = namespace.stored_spending().map_err(|error| error.to_string());
     let spent = stored.and_then(|text| match text {
@@ -18,13 +18,13 @@ pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
         None => Ok(Spending::new()),
     });
     let spent = spent.unwrap_or_else(|error| {
-        tracing::warn!(error, "what the month cost so far cannot be read: it begins at zero");
+        tracing::warn!(error, "cannot read this month's backend usage; starting from zero");
         Spending::new()
     });
     registry.resume_spending(&spent);
 }
 
-/// Stores it when it changed.
+/// Saves the usage if it differs from `saved`, and updates `saved` on success.
 pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved: &mut Spending) {
     registry.settle_spending();
     let spent = registry.fleet().read().spent();
@@ -34,6 +34,6 @@ pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved:
     let stored = serde_json::to_vec(&spent).map_err(|error| error.to_string());
     match stored.and_then(|text| namespace.store_spending(&text).map_err(|e| e.to_string())) {
         Ok(()) => *saved = spent,
-        Err(error) => tracing::warn!(error, "what the month cost so far cannot be stored"),
+        Err(error) => tracing::warn!(error, "cannot save this month's backend usage"),
     }
 }

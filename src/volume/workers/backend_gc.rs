@@ -15,16 +15,17 @@ use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::types::{BackendId, ByteSize};
 use crate::volume::handle::Volume;
 
-/// How often it is asked whether a pass is due.
+/// How often the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After the start, and after a pass that has to come again: others are proven then.
+/// Delay after startup and after an incomplete pass, which allows other replicas to be verified.
 const FOLLOW_UP_DELAY: Duration = Duration::from_mins(10);
 
-/// After a pass that failed.
+/// Delay after a failed pass.
 const RETRY_DELAY: Duration = Duration::from_hours(1);
 
-/// Between two passes, and from a block's death to its end; `None`: only by hand.
+/// Returns the interval between passes and the grace period before an unreferenced block is
+/// deleted, or `None` if automatic collection is disabled.
 pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
     let by_itself = config.automatic && config.collect_interval_s > 0;
     let seconds = Duration::from_secs;
@@ -40,7 +41,7 @@ struct BackendGcWorker {
     upkeep: Arc<RwLock<Upkeep>>,
 }
 
-/// Starts the thread that collects on backends by itself.
+/// Starts the backend garbage collection thread.
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let worker = BackendGcWorker {
         collector: Arc::clone(&volume.collector),
@@ -66,7 +67,7 @@ impl BackendGcWorker {
                 return Next::Continue;
             };
             if interval != before {
-                // What is due by the new one may be so long since.
+                // Reschedule: a pass may already be overdue under the new interval.
                 due.clear();
                 before = interval;
             }
@@ -91,7 +92,7 @@ impl BackendGcWorker {
                     Err(ReplicationError::ShuttingDown) => return Next::Stop,
                     Err(error) => {
                         let why = error.to_string();
-                        tracing::warn!(backend = %id, error = %why, "nothing more is collected");
+                        tracing::warn!(backend = %id, error = %why, "backend garbage collection failed; retrying later");
                         if last_errors.insert(id.clone(), why.clone()).as_ref() != Some(&why) {
                             self.events.emit_at(
                                 EventKind::CollectionAborted,
@@ -109,7 +110,8 @@ impl BackendGcWorker {
         })
     }
 
-    /// Until the first pass by this interval: when it is over since the last one.
+    /// Returns the delay before the first pass: the rest of `interval` since the last pass, but at
+    /// least the follow-up delay.
     fn first_delay(&self, id: &BackendId, interval: Duration) -> Duration {
         let Some(last_s) = self.collector.last_pass_s(id) else {
             return FOLLOW_UP_DELAY.min(interval);
@@ -120,7 +122,7 @@ impl BackendGcWorker {
     }
 }
 
-/// Says what a pass did.
+/// Emits an event and a log message if a pass deleted any blocks.
 pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     if report.deleted_blocks == 0 {
         return;
@@ -128,5 +130,5 @@ pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     let (blocks, bytes) = (report.deleted_blocks, ByteSize(report.deleted_bytes));
     let detail = format!("{blocks} blocks, {bytes}, that nothing needed any more");
     events.emit_at(EventKind::BlockCollected, id, id.as_str(), &detail);
-    tracing::info!(backend = %id, blocks, %bytes, "collected");
+    tracing::info!(backend = %id, blocks, %bytes, "collected garbage on the backend");
 }

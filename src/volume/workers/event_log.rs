@@ -10,16 +10,16 @@ use crate::runtime::{Activity, Clock, Next, Schedule, Shutdown, Worker};
 
 /// Pause between two attempts to upload sealed files.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
-/// Events are in the tree this soon after they happened.
+/// Interval at which events are flushed to the metadata.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Urgent ones are gathered for so long.
+/// How long urgent events are batched before a flush.
 const URGENT_BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// Between two looks at what is to be sealed and what is too old.
+/// Interval between checks for events to seal or expire.
 const RETENTION_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the thread works with.
+/// The components that the event log threads use.
 pub(crate) struct EventLogWorker {
     pub events: Events,
     pub log: Arc<EventLog>,
@@ -31,8 +31,7 @@ pub(crate) struct EventLogWorker {
 }
 
 impl EventLogWorker {
-    /// Starts the thread that writes events, and the one that brings sealed files to
-    /// backends.
+    /// Starts two threads: one flushes events, and one uploads sealed files to the backends.
     pub fn start(self) -> std::io::Result<()> {
         let Self { events, log, files, config, clock, shutdown, activity } = self;
         let upload_log = Arc::clone(&log);
@@ -63,9 +62,9 @@ impl EventLogWorker {
 
 fn seal_and_expire(log: &EventLog, retention: Retention, clock: &dyn Clock) {
     if let Err(error) = log.seal_if_due(clock.now()) {
-        tracing::error!(%error, "events cannot be sealed; it is tried again");
+        tracing::error!(%error, "cannot seal the event log; retrying");
     }
     if let Err(error) = log.retain(retention, clock.now()) {
-        tracing::error!(%error, "old events cannot be removed; it is tried again");
+        tracing::error!(%error, "cannot remove expired events; retrying");
     }
 }

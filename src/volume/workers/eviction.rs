@@ -1,4 +1,5 @@
-//! The thread that keeps a cache within its budget, and what is shown of it.
+//! The eviction thread, which keeps a local cache within its budget, and the cache's status and
+//! metrics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,17 +12,18 @@ use crate::telemetry::metrics;
 use crate::types::ByteSize;
 use crate::volume::handle::Volume;
 
-/// How often it is asked whether there is too much, when nobody says so.
+/// How often the cache size is checked in the absence of a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two passes at least; as long as a pass took, up to the second: who reads waits
-/// for room.
+/// Bounds of the pause between passes, which otherwise equals the duration of the last pass. The
+/// pause is short because readers may be waiting for space.
 const PASS_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
-/// After a pass that found nothing that may go, at least; doubled each time.
+/// Bounds of the exponential backoff after a pass that found nothing to evict.
 const STALL_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
-/// What is shown is looked at this often, and not more than a fifth of the time.
+/// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
+/// most a fifth of the time.
 const STATE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Makes room in a cache until the volume ends.
+/// Evicts blocks from the cache until the volume shuts down.
 pub(crate) struct EvictionWorker {
     evictor: Arc<Evictor>,
     store: Arc<LocalStore>,
@@ -39,7 +41,7 @@ impl EvictionWorker {
         }
     }
 
-    /// Starts the thread; none for a replica.
+    /// Starts the thread, unless the local store has no cache budget.
     pub fn start(self) -> std::io::Result<()> {
         if self.store.budget().is_none() {
             return Ok(());
@@ -61,7 +63,7 @@ impl EvictionWorker {
                     if shown.is_none_or(|shown| due(shown) && !self.activity.is_idle()) {
                         let start = Instant::now();
                         if let Err(error) = self.evictor.look() {
-                            tracing::warn!(%error, "what the cache has is not known");
+                            tracing::warn!(%error, "cannot refresh the cache statistics");
                         }
                         shown = Some((Instant::now(), start.elapsed()));
                     }
@@ -85,13 +87,13 @@ impl EvictionWorker {
                         (stuck / 2).max(start.elapsed() * 4)
                     }
                 }
-                // A hold: an import or an export.
+                // An import or export is blocking eviction.
                 Ok(None) => POLL_INTERVAL,
                 Err(error) => {
                     if self.shutdown.is_triggered() {
                         return;
                     }
-                    tracing::warn!(%error, "the cache lets go of nothing more; it is tried again");
+                    tracing::warn!(%error, "cache eviction failed; retrying");
                     self.store.looked(true);
                     stuck = (stuck * 2).min(STALL_BACKOFF.1);
                     stuck
@@ -104,7 +106,8 @@ impl EvictionWorker {
     }
 }
 
-/// Why a cache is above its budget; `None` when it is not.
+/// Explains why the cache exceeds its budget. Returns `None` if it is within budget or eviction is
+/// making progress.
 pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> Option<String> {
     if used <= budget || !state.stuck {
         return None;
@@ -125,7 +128,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
     Some(format!("the cache takes {used}, its budget is {budget}: {}", why.join(", ")))
 }
 
-/// Sets the gauges.
+/// Updates the cache metrics.
 pub(crate) fn update_gauges(volume: &Volume) {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let Some(budget) = volume.store.budget() else { return };
@@ -135,7 +138,7 @@ pub(crate) fn update_gauges(volume: &Volume) {
     metrics().cache_dirty("proof", number(state.waits_for_proof_bytes));
 }
 
-/// `cairn gc --backend local --run` of a cache also makes room now.
+/// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.
 pub(crate) fn evict_now(volume: &Volume) -> Result<u64, Failure> {
     let done = volume.evictor.pass().map_err(failed)?;
     Ok(done.map_or(0, |done| done.bytes))

@@ -1,9 +1,9 @@
-//! Tells alarms to a command or a webhook.
+//! Delivers alarms to commands and webhooks.
 //!
-//! Each alarm is JSON. A hook's limit decides what is told at once, later, or only
-//! counted; then it runs on its own, with a deadline, and how it ended is in the log,
-//! the metrics and, when it failed, an event. Secrets are read when they are sent,
-//! and are in none of these.
+//! Each alarm is sent as JSON. A per-hook rate limit decides whether it is sent immediately,
+//! deferred or only counted. Each delivery runs as a separate task with a timeout. Its outcome is
+//! logged and counted in the metrics, and a failure also emits an event. Secrets are read at
+//! delivery time and never appear in logs, metrics or events.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -23,23 +23,22 @@ use crate::telemetry::metrics;
 use crate::types::{Timestamp, VolumeId};
 use crate::volume::handle::Volume;
 
-/// Between two looks at what has happened.
+/// Interval between checks for alarm changes and finished deliveries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Hooks that run at a time.
 const MAX_CONCURRENT_HOOKS: usize = 8;
-/// Bytes of a command's output that are kept, of each stream.
+/// Maximum bytes kept from each of a command's stdout and stderr.
 const MAX_OUTPUT_BYTES: usize = 4096;
-/// How long output is waited for when the command has ended.
+/// How long to wait for output after the command exits.
 const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
-/// Variables that a command gets from our own environment.
+/// Environment variables that a command inherits from the daemon.
 const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
 
-/// How a hook ended.
+/// The result of running a hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct HookResult {
     /// `ok`, `failed` or `timeout`.
     pub outcome: &'static str,
-    /// For people: an exit code and output, or a status.
+    /// Human-readable detail: the exit code and output, or the HTTP status.
     pub answer: String,
 }
 
@@ -57,7 +56,7 @@ impl HookResult {
     }
 }
 
-/// What a hook is told.
+/// Builds the JSON payload for a hook.
 fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Value {
     let mut alarms = [notice.fire.alarm.clone()];
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
@@ -72,7 +71,7 @@ fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) 
     })
 }
 
-/// A hook's name in messages: never its secrets.
+/// Returns a hook's name for messages. It never contains secrets.
 #[must_use]
 pub fn hook_name(hook: &HookConfig) -> String {
     match hook.command.first() {
@@ -81,7 +80,7 @@ pub fn hook_name(hook: &HookConfig) -> String {
     }
 }
 
-/// Runs a hook once, and counts how it ended.
+/// Runs a hook once and records the outcome in the metrics.
 async fn run(hook: &HookConfig, message: &Value) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
     let (by, ended) = if hook.command.is_empty() {
@@ -93,7 +92,7 @@ async fn run(hook: &HookConfig, message: &Value) -> HookResult {
     ended
 }
 
-/// The first bytes of a stream; the rest is read and forgotten.
+/// Returns the first `MAX_OUTPUT_BYTES` of a stream, and reads and discards the rest.
 async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let (mut kept, mut buffer) = (Vec::new(), [0u8; 1024]);
@@ -104,7 +103,7 @@ async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
     String::from_utf8_lossy(&kept).trim().to_owned()
 }
 
-/// Ends what a command has started, too.
+/// Kills a command's whole process group on drop.
 struct ProcessGroup(Option<rustix::process::Pid>);
 
 impl ProcessGroup {
@@ -113,7 +112,7 @@ impl ProcessGroup {
         if let Err(error) =
             rustix::process::kill_process_group(group, rustix::process::Signal::KILL)
         {
-            tracing::debug!(%error, "a hook's processes are gone already");
+            tracing::debug!(%error, "cannot kill the hook's process group; it has probably exited");
         }
     }
 }
@@ -145,12 +144,12 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     let mut group = ProcessGroup(pid.and_then(rustix::process::Pid::from_raw));
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let line = format!("{message}\n");
-    // Who does not read its input is told all the same.
+    // A command that does not read its input can still succeed.
     let input = tokio::spawn(async move {
         if let Some(mut stdin) = stdin
             && let Err(error) = stdin.write_all(line.as_bytes()).await
         {
-            tracing::debug!(%error, "a hook has not read its input");
+            tracing::debug!(%error, "the hook did not read its input");
         }
     });
     let output = tokio::spawn(async move { tokio::join!(output_of(stdout), output_of(stderr)) });
@@ -158,13 +157,13 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     let ended = match tokio::time::timeout(deadline, child.wait()).await {
         Err(_) => {
             group.kill();
-            // It is dead: this only clears it away.
+            // Reap the killed process.
             drop(child.wait().await);
             HookResult::timeout(format!("killed after {deadline:?}"))
         }
         Ok(Err(error)) => HookResult::failed(format!("{program}: {error}")),
         Ok(Ok(status)) => {
-            // Its group may have others in it that go on: they are not ours any more.
+            // The command exited, so leave any background processes in its group running.
             group.0 = None;
             if status.success() {
                 HookResult::ok(status.to_string())
@@ -186,14 +185,14 @@ async fn run_command(hook: &HookConfig, message: &Value, deadline: Duration) -> 
     HookResult { answer, ..ended }
 }
 
-/// How a telling ended: which hook's, of what.
+/// The result of delivering one alarm change to one hook.
 struct Delivery {
     hook: usize,
     fire: Fire,
     ended: HookResult,
 }
 
-/// Takes alarms to the hooks of a mounted volume.
+/// Dispatches the alarms of a mounted volume to its hooks.
 pub(crate) struct Hooks {
     all: Vec<(Arc<HookConfig>, RateLimit)>,
     events: Events,
@@ -203,12 +202,12 @@ pub(crate) struct Hooks {
     dir: String,
     paths: Arc<PathFinder>,
     running: Arc<Semaphore>,
-    /// What runs holds nothing of the volume: it says here how it ended.
+    /// Delivery tasks report their results here, so that they hold no reference to the volume.
     deliveries: (Sender<Delivery>, Receiver<Delivery>),
 }
 
 impl Hooks {
-    /// Starts the thread.
+    /// Starts the dispatcher thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
         let limit = |hook: &HookConfig| RateLimit::new(Duration::from_secs(hook.interval_s));
         let hooks = volume.config.hooks.iter();
@@ -233,7 +232,7 @@ impl Hooks {
         })
     }
 
-    /// Takes up the alarms of the last life: what no hook was told is told now.
+    /// Resumes the previous session's alarms, and sends those that were never delivered.
     fn resume_alarms(&mut self) {
         let (told, rest): (Vec<Alarm>, Vec<Alarm>) =
             self.events.alarms().into_iter().partition(|alarm| alarm.told);
@@ -283,16 +282,16 @@ impl Hooks {
         let (hook, running, sender) =
             (Arc::clone(hook), Arc::clone(&self.running), self.deliveries.0.clone());
         self.bridge.spawn(async move {
-            // It is never closed.
+            // The semaphore is never closed.
             let Ok(_one) = running.acquire().await else { return };
             let (start, name) = (Instant::now(), hook_name(&hook));
             let ended = run(&hook, &message).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let (alarm, answer) = (notice.fire.alarm.kind.as_str(), &ended.answer);
             if ended.outcome == "ok" {
-                tracing::info!(hook = name, alarm, took_ms, answer, "an alarm was told");
+                tracing::info!(hook = name, alarm, took_ms, answer, "delivered an alarm");
             } else {
-                tracing::error!(hook = name, alarm, took_ms, answer, "an alarm could not be told");
+                tracing::error!(hook = name, alarm, took_ms, answer, "cannot deliver an alarm");
             }
             // The volume may be closed already.
             drop(sender.send(Delivery { hook: index, fire: notice.fire, ended }));
@@ -300,7 +299,7 @@ impl Hooks {
     }
 }
 
-/// `cairn hooks test`: tells each hook of an alarm that is none, and waits.
+/// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
 pub(crate) fn test(volume: &Volume) -> Value {
     let alarm = Alarm {
         kind: AlarmKind::Test,

@@ -14,7 +14,7 @@ use crate::volume::handle::Volume;
 /// How long a volume must have had no activity to be idle.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
 
-/// Watches the counters that reveal work which nobody has reported.
+/// Detects activity by polling counters, which also reveal work that is not reported explicitly.
 pub(crate) struct IdleDetector {
     timer: IdleTimer,
     clock: Arc<dyn Clock>,

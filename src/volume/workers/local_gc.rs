@@ -1,14 +1,16 @@
-//! Gives the bytes of removed and overwritten files back to the local disk.
+//! Garbage collection of the local store, which reclaims the space of deleted and overwritten
+//! files. Backends are collected by `backend_gc`.
 //!
-//! A collection marks what lives and reclaims the rest of the local store; what lies
-//! on backends is `gc`'s. Order: the store begins (what is committed from here on
-//! is kept by its guard), one snapshot of the contents is marked, a checkpoint
-//! that says the same becomes durable locally, rows without references go,
-//! blocks go. So a content's bytes leave only after the newest checkpoint has
-//! let go of it, and a crash anywhere leaves garbage at worst.
+//! A pass is a mark and sweep, in this order:
 //!
-//! A node that cannot be read ends the collection: what lies below it is not
-//! known, so nothing is known to be dead.
+//! 1. The store begins a collection. Its guard protects every block committed from then on.
+//! 2. The live blocks are marked from one snapshot of the pins.
+//! 3. A checkpoint that reflects this state is made durable locally.
+//! 4. Unreferenced rows are removed, and then unmarked blocks.
+//!
+//! Data is therefore deleted only when the newest checkpoint no longer references it, and a crash
+//! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
+//! unknown, so no block is provably dead.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -27,25 +29,25 @@ use crate::telemetry;
 use crate::types::{BackendId, ByteSize, Cid};
 use crate::volume::handle::Volume;
 
-/// Roots removed in one step.
+/// Number of unreferenced roots removed per batch.
 const REMOVE_BATCH: usize = 1024;
-/// How often it is asked whether a collection is due.
+/// How often the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two collections because of a full disk or of many bytes given up.
+/// Minimum interval between passes triggered by the amount of garbage or by unfinished work.
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two because of a full disk.
+/// Minimum interval between passes triggered by a full disk or cache.
 const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The interval between collections while nothing changes. Each one reads and writes the disk.
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 
-/// Seconds for which contents that nobody has are remembered: two passes over a
-/// backend and their grace period, and a week for one that is away.
+/// Returns how long unreferenced pins are remembered, in seconds: two backend passes with their
+/// grace periods, plus a week for an unreachable backend.
 fn trash_retention_s(config: &ReplicationConfig) -> i64 {
     let passes = config.collect_interval_s.saturating_add(config.collect_grace_s) * 2;
     i64::try_from(passes.saturating_add(7 * 86_400)).unwrap_or(i64::MAX)
 }
 
-/// What a collection works on.
+/// The garbage collector of the local store.
 pub(crate) struct Collector {
     namespace: Arc<Namespace>,
     store: Arc<LocalStore>,
@@ -59,7 +61,7 @@ pub(crate) struct Collector {
     upkeep: Arc<RwLock<Upkeep>>,
 }
 
-/// Why a mark ended early.
+/// The reason that marking stopped early.
 enum Stop {
     Shutdown,
     Failed(Failure),
@@ -94,7 +96,7 @@ impl Collector {
         }
     }
 
-    /// Starts the thread, which ends with the volume.
+    /// Starts the collector thread, which runs until shutdown.
     pub fn start(self) -> std::io::Result<()> {
         let (mut last, mut released, mut more) = (Instant::now(), 0, false);
         let activity = self.replicator.registry().activity().clone();
@@ -128,7 +130,7 @@ impl Collector {
                         freed_bytes = report.bytes_freed,
                         segments = report.segments_removed,
                         moved_bytes = report.bytes_moved,
-                        "collected"
+                        "collected garbage in the local store"
                     );
                     if report.blocks_removed > 0 {
                         let (blocks, bytes) = (report.blocks_removed, ByteSize(report.bytes_freed));
@@ -147,7 +149,7 @@ impl Collector {
                     let local = BackendId::local();
                     let why = failure.to_string();
                     self.events.emit_at(EventKind::CollectionAborted, &local, "store", &why);
-                    tracing::warn!(error = %failure, "nothing more was collected; it is tried again");
+                    tracing::warn!(error = %failure, "local garbage collection failed; retrying later");
                 }
             }
             last = Instant::now();
@@ -155,13 +157,14 @@ impl Collector {
         })
     }
 
-    /// What was given up goes before what a cache could still use.
+    /// Returns whether the cache exceeds its budget. Garbage should be freed before useful blocks
+    /// are evicted.
     fn is_cache_full(&self) -> bool {
         self.store.excess().is_ok_and(|excess| excess > 0)
     }
 
-    /// Less than a tenth, or than 1 GiB of a large disk, is left; or what was
-    /// given up is as much.
+    /// Returns whether free space is below a threshold, or the garbage has reached it. The
+    /// threshold is a tenth of the disk, at most 1 GiB.
     fn is_low_on_space(&self, garbage_bytes: u64) -> bool {
         self.store.usage().is_ok_and(|usage| {
             let little = (usage.capacity_bytes / 10).min(1 << 30);
@@ -169,7 +172,8 @@ impl Collector {
         })
     }
 
-    /// One collection; `None` when long work holds it off or the end has begun.
+    /// Runs one pass. Returns `None` if a long-running operation blocks collection or shutdown has
+    /// begun.
     pub fn collect(&self) -> Result<Option<CollectReport>, Failure> {
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
@@ -184,7 +188,7 @@ impl Collector {
         failpoint::reach("daemon.collect.checkpointed");
         self.remove_rows()?;
         failpoint::reach("daemon.collect.rows_removed");
-        // The end has begun: all lives, so the rest goes quickly.
+        // During shutdown, treat every block as live so that the sweep ends quickly.
         let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
         let mut persist =
             || self.namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
@@ -192,7 +196,7 @@ impl Collector {
         collection.run(&live, &named, &mut persist).map(Some).map_err(failed)
     }
 
-    /// Blocks and bytes of the local store that nothing refers to.
+    /// Returns the number and total size of the unreferenced blocks in the local store.
     pub fn survey(&self) -> Result<(u64, u64), Failure> {
         match self.mark() {
             Ok(marks) => self.store.unreferenced(&|id| marks.contains(id)).map_err(failed),
@@ -201,14 +205,14 @@ impl Collector {
         }
     }
 
-    /// Everything that a content with references leads to.
+    /// Marks every block reachable from a referenced pin or from the base of a staged file.
     fn mark(&self) -> Result<MarkSet, Stop> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
-        // Their base is the inode's content; named all the same, in case it is not.
+        // A staged file's base is normally its inode's content. Mark it anyway in case they differ.
         for (_, staged) in self.namespace.staged().map_err(failed)? {
             if let Some(base) = staged.base {
-                // In a cache a part of it is here, as of any content.
+                // A cache may hold only part of the base, as with any pin.
                 let cached = self.store.budget().is_some();
                 let record = if cached { self.namespace.content(&base) } else { Ok(None) };
                 self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
@@ -227,7 +231,7 @@ impl Collector {
         scanned.map_err(failed)?;
         outcome?;
         if mark.is_full() {
-            tracing::warn!("the mark is full: a part of what is dead stays");
+            tracing::warn!("the mark set is full; some garbage will not be reclaimed");
         }
         Ok(mark.into_marks())
     }
@@ -238,7 +242,7 @@ impl Collector {
         root: &Cid,
         record: Option<&ContentRecord>,
     ) -> Result<(), Stop> {
-        // Where the copy that counts lies elsewhere, what is here is a part of it.
+        // If all good replicas are remote, the local store may hold only part of the DAG.
         let partial = record.is_some_and(|record| {
             let mut good = record.good_copies().peekable();
             good.peek().is_some() && good.all(|copy| !copy.backend.is_local())

@@ -11,22 +11,21 @@ use crate::runtime::Clock;
 use crate::types::BackendId;
 use crate::volume::handle::Volume;
 
-/// Between two measurements.
 const SAMPLE_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Between two writes of the file; a killed daemon forgets no more.
+/// Interval between saves of the history file, which bounds the samples lost in a crash.
 const SAVE_INTERVAL: Duration = Duration::from_mins(10);
 
-/// The same while the volume is idle, so that its disk can sleep.
+/// The save interval while the volume is idle, long enough for its disk to spin down.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 
-/// Measures every minute.
+/// Records a sample of the metrics once a minute.
 pub(crate) struct MetricsSampler {
     history: Arc<History>,
     clock: Arc<dyn Clock>,
     last_sample: Option<Instant>,
     saved: Instant,
-    /// Failed calls that were counted already.
+    /// Each backend's count of failed calls at the previous sample.
     failed: HashMap<BackendId, u64>,
 }
 
@@ -46,7 +45,7 @@ impl MetricsSampler {
         }
     }
 
-    /// Measures when it is time to. `local`: the space of the volume's own store.
+    /// Records a sample if one is due. `local` returns the space usage of the local store.
     pub fn sample_if_due(
         &mut self,
         namespace: &Namespace,
@@ -104,9 +103,9 @@ impl MetricsSampler {
     }
 }
 
-/// Nothing depends on it: what cannot be written is only told.
+/// Saves the history. Nothing depends on it, so a failure is only logged.
 pub(crate) fn save(history: &History) {
     if let Err(error) = history.save() {
-        tracing::warn!(%error, "how the volume was cannot be stored");
+        tracing::warn!(%error, "cannot save the metrics history");
     }
 }

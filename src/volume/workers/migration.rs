@@ -11,10 +11,10 @@ use crate::types::{BackendId, ByteSize};
 use crate::volume::backend::membership::Membership;
 use crate::volume::handle::Volume;
 
-/// Between two steps.
+/// Interval between migration steps.
 pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Carries wishes out while the volume is open.
+/// Runs migration jobs while the volume is open.
 pub(crate) struct MigrationWorker {
     membership: Membership,
     replicator: Arc<Replicator>,
@@ -32,7 +32,7 @@ impl MigrationWorker {
         }
     }
 
-    /// Starts the thread of a mount.
+    /// Starts the migration thread of a daemon.
     pub fn start(self) -> std::io::Result<()> {
         let activity = self.replicator.registry().activity().clone();
         let schedule = Schedule::new(STEP_INTERVAL, self.shutdown.clone(), activity.clone());
@@ -42,14 +42,14 @@ impl MigrationWorker {
             }
             activity.note();
             if let Err(failure) = self.step() {
-                tracing::warn!(error = %failure, "copies cannot be moved now; it is tried again");
+                tracing::warn!(error = %failure, "migration step failed; retrying");
                 return Next::Backoff(STEP_INTERVAL * 20);
             }
             Next::Continue
         })
     }
 
-    /// A step of all wishes; those that are done end.
+    /// Advances every job by one step and finalizes the completed ones.
     pub(crate) fn step(&self) -> Result<(), Failure> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
             if !report.finished {
@@ -66,7 +66,7 @@ impl MigrationWorker {
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
             {
-                // The names of what NEW holds are there before OLD goes.
+                // The new backend must have a complete checkpoint before the old one is removed.
                 if !self.checkpointer.is_complete_at(to) {
                     continue;
                 }
@@ -86,7 +86,7 @@ impl MigrationWorker {
     }
 }
 
-/// In words, as the subject of events.
+/// Returns a job's description, used as the subject of its events.
 pub(crate) fn job_name(record: &MoveRecord) -> String {
     let id = |id: &Option<BackendId>| id.as_ref().map_or_else(String::new, BackendId::to_string);
     match record.kind {

@@ -1,5 +1,5 @@
-//! Looks at a mounted volume once a second: backends that change state are events,
-//! and what must not stay as it is becomes an alarm. Asks no backend.
+//! Monitors a mounted volume: emits an event when a backend changes state, and raises alarms for
+//! conditions that need attention. The monitor makes no backend requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use crate::volume::backend::spending::Spending;
 use crate::volume::handle::Volume;
 use crate::volume::safety::Assessor;
 
-/// Between two looks.
+/// Interval between checks while the volume is active.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// While the volume is idle, only the idle detector runs this often; the rest runs every [`SLOW_CHECK_INTERVAL`].
 const IDLE_POLL: Duration = Duration::from_secs(1);
-/// Between two looks at what costs more: the disk's space, contents with an alarm.
+/// Interval between the more expensive checks: disk space, and pins with a corruption alarm.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Between two writes of what the month cost; a killed daemon forgets no more.
+/// Interval between saves of the monthly usage, which bounds the usage lost in a crash.
 const SPENDING_SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The same while the volume is idle, so that its disk can sleep.
+/// The save interval while the volume is idle, long enough for its disk to spin down.
 const IDLE_SPENDING_SAVE_INTERVAL: Duration = Duration::from_hours(24);
-/// A place that was too full is not any more when this many percent less are used.
+/// Hysteresis of the disk-full alarm, in percentage points below its threshold.
 const FULL_MARGIN: u64 = 5;
 
 pub(crate) struct Monitor {
@@ -52,8 +52,7 @@ pub(crate) struct Monitor {
     assessor: Assessor,
 }
 
-/// The event that a new state of a backend is. At the first look, what is as it
-/// should be is none.
+/// Returns the event for a backend's state transition. A healthy initial state produces none.
 fn event_of(before: Option<BackendState>, now: BackendState) -> Option<EventKind> {
     use BackendState::{Degraded, Down, Full, ReadOnly, Up};
     if before == Some(now) {
@@ -69,7 +68,7 @@ fn event_of(before: Option<BackendState>, now: BackendState) -> Option<EventKind
     }
 }
 
-/// Percent of a place that is used, rounded down; `None` when it is not known.
+/// Returns the percentage of the capacity in use, rounded down, or `None` if unknown.
 fn percent_used(usage: &Usage) -> Option<u64> {
     let capacity = usage.capacity_bytes.filter(|capacity| *capacity > 0)?;
     let used = match (usage.available_bytes, usage.used_bytes) {
@@ -80,7 +79,7 @@ fn percent_used(usage: &Usage) -> Option<u64> {
     u64::try_from(u128::from(used) * 100 / u128::from(capacity)).ok()
 }
 
-/// The space of the volume's own store, where it can be told.
+/// Returns the space usage of the local store, if available.
 fn local_space(store: &LocalStore) -> Option<Usage> {
     let usage = store.usage().ok()?;
     Some(Usage {
@@ -90,16 +89,16 @@ fn local_space(store: &LocalStore) -> Option<Usage> {
     })
 }
 
-/// Whether there is reason for an alarm.
+/// The state of the condition behind an alarm.
 #[derive(Debug, PartialEq, Eq)]
 enum AlarmCondition {
     Present(String),
-    /// Not any more, by so little that it may soon be again.
+    /// Just below the threshold. The alarm keeps its current state to avoid flapping.
     NearLimit,
     Absent,
 }
 
-/// At or above a limit.
+/// Compares `value` with `limit`, with a hysteresis of 5%.
 fn threshold_condition(value: u64, limit: u64, message: impl Fn() -> String) -> AlarmCondition {
     match value {
         n if n >= limit => AlarmCondition::Present(message()),
@@ -108,7 +107,8 @@ fn threshold_condition(value: u64, limit: u64, message: impl Fn() -> String) -> 
     }
 }
 
-/// A place that has too much: by its disk, or by what the user set.
+/// Checks a location's usage against its disk capacity and its configured `(alarm, stop)` byte
+/// limits.
 fn capacity_condition(
     usage: &Usage,
     used: u64,
@@ -139,7 +139,7 @@ fn capacity_condition(
 }
 
 impl Monitor {
-    /// Starts the thread.
+    /// Starts the monitor thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
         let mut monitor = Self {
             events: volume.events.clone(),
@@ -208,7 +208,7 @@ impl Monitor {
             let cause = (status.state == BackendState::Down).then_some(status.last_error.as_str());
             self.events.observe(AlarmKind::BackendDown, status.id.as_str(), cause, after);
         }
-        // Of one that was removed nothing is expected.
+        // Clear the alarms of removed backends.
         let gone: Vec<BackendId> = self
             .states
             .keys()
@@ -230,8 +230,8 @@ impl Monitor {
         self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), after);
     }
 
-    /// An alarm while a cause is there, which ends when it is not any more, and with
-    /// some distance.
+    /// Raises the alarm while its condition holds, and clears it once the value is well below the
+    /// limit.
     fn update_alarm(&self, kind: AlarmKind, subject: &str, cause: &AlarmCondition) {
         match cause {
             AlarmCondition::Present(detail) => self.events.raise(kind, subject, detail),
@@ -287,7 +287,7 @@ impl Monitor {
         self.update_alarm(AlarmKind::Cost, "volume", &cause);
     }
 
-    /// Contents that were without a good copy and have one now, or are gone.
+    /// Clears the corruption alarms of pins that have a good replica again or were deleted.
     fn clear_repaired_alarms(&self) {
         let alarms = self.events.alarms();
         for alarm in alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Corrupt) {
@@ -295,7 +295,7 @@ impl Monitor {
             match self.namespace.content(&root) {
                 Ok(Some(record)) if record.refs > 0 && record.good_copies().next().is_none() => {}
                 Ok(_) => self.events.clear(AlarmKind::Corrupt, &alarm.subject),
-                Err(error) => tracing::warn!(%error, "a content with an alarm cannot be read"),
+                Err(error) => tracing::warn!(%error, "cannot read the record of a pin with a corruption alarm"),
             }
         }
     }

@@ -1,8 +1,8 @@
-//! Posts JSON to a URL.
+//! Posts JSON to a webhook URL, with retries.
 //!
-//! What may be secret (the URL's path and query, headers' values) is in no message:
-//! a hook is named by scheme and host. Redirects are not followed, as they would take
-//! the headers elsewhere.
+//! The URL's path and query and the header values may be secret, so messages identify a hook only
+//! by scheme, host and port. Redirects are not followed, because they would forward the headers to
+//! another server.
 
 use std::time::Duration;
 
@@ -16,24 +16,23 @@ use crate::config::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
-/// Pauses before the second, third and fourth try.
+/// Delays before the second, third and fourth attempts.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(8)];
 
-/// A webhook without what may be secret in it.
+/// Returns the webhook URL without its potentially secret parts.
 pub(crate) fn redacted_url(webhook: &str) -> String {
     match Url::parse(webhook) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => {
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
             format!("{}://{}{port}", url.scheme(), url.host_str().unwrap_or_default())
         }
-        // `env:NAME` and `file:PATH` say where the URL is, not what it is.
+        // `env:NAME` and `file:PATH` only refer to the URL and are safe to show.
         _ => webhook.to_owned(),
     }
 }
 
-/// A value as it is, or from `env:NAME` or `file:PATH`. A file that others can read is
-/// refused.
+/// Resolves a literal value, `env:NAME` or `file:PATH`. Rejects a file that other users can read.
 fn value_of(text: &str) -> Result<Secret, String> {
     match SecretSource::parse(text) {
         Some(source @ (SecretSource::Variable(_) | SecretSource::File(_))) => source.read(),
@@ -41,7 +40,7 @@ fn value_of(text: &str) -> Result<Secret, String> {
     }
 }
 
-/// The request but for its body, and the client that sends it.
+/// Builds the HTTP client, URL and headers for a hook.
 fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap), String> {
     let url = Url::parse(value_of(&hook.webhook)?.expose())
         .map_err(|error| format!("the webhook is no URL: {error}"))?;
@@ -57,7 +56,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
         value.set_sensitive(true);
         headers.insert(key, value);
     }
-    // Set once in a process; who comes second finds the same one.
+    // The provider is process-wide. An error means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let client = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
@@ -68,7 +67,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
     Ok((client, url, headers))
 }
 
-/// The whole chain of causes, without the URL.
+/// Formats an error with its chain of causes, omitting the URL.
 fn describe_error(error: reqwest::Error) -> String {
     let error = error.without_url();
     let (mut text, mut at): (String, Option<&dyn std::error::Error>) =
@@ -80,14 +79,14 @@ fn describe_error(error: reqwest::Error) -> String {
     text
 }
 
-/// Whether another try may bring another answer.
+/// Returns whether a response with this status is worth retrying.
 fn is_temporary(status: StatusCode) -> bool {
     status.is_server_error()
         || status == StatusCode::TOO_MANY_REQUESTS
         || status == StatusCode::REQUEST_TIMEOUT
 }
 
-/// Posts once, and again after what may pass, until the deadline.
+/// Posts `message`, retrying transient failures until the deadline.
 pub(crate) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
     let end = Instant::now() + deadline;
     let (client, url, headers) = match prepare(hook) {
