@@ -139,7 +139,8 @@ impl DaemonState {
                 transfer::import(&volume, &path, input, progress)
             }
             Command::Checkpoint { base, now } => {
-                // Nobody keeps an interval on a volume that is closed again.
+                // An offline command closes the volume right away, so it cannot wait for the
+                // interval.
                 let at_once = now || base || !volume.is_served();
                 checkpoint(&volume, base, at_once, progress)
             }
@@ -148,7 +149,7 @@ impl DaemonState {
             Command::History { metrics, from, to, points } => {
                 history::query(&volume, &metrics, (from, to), points)
             }
-            // A stream.
+            // Handled by `stream`.
             Command::Gateway { .. } | Command::Http { .. } => {
                 Err(failed("what serves is answered by a stream"))
             }

@@ -12,10 +12,10 @@ use crate::admin::status::events::{
 use crate::metadata::EventQuery;
 use crate::protocol::failure::{ErrorCode, Failure};
 
-/// Who follows at a time: each has a thread.
+/// Maximum number of concurrent followers. Each occupies a thread.
 const MAX_FOLLOWERS: usize = 8;
 
-/// One of those who follow.
+/// Decrements a count of occupied slots on drop.
 pub(crate) struct SlotGuard<'c>(pub &'c AtomicUsize);
 
 impl Drop for SlotGuard<'_> {
@@ -25,8 +25,8 @@ impl Drop for SlotGuard<'_> {
 }
 
 impl DaemonState {
-    /// Sends the events of a page, and then each that comes, until nobody listens
-    /// or the volume is unmounted. Holds the volume only while it reads a page.
+    /// Sends the first page of `query` and then each new event, until the client disconnects or the
+    /// volume is unmounted. Holds the volume only while reading a page.
     pub(crate) fn follow(
         &self,
         query: &EventQuery,

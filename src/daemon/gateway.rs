@@ -1,4 +1,4 @@
-//! `cairn gateway`: what a volume has, over HTTP, while somebody waits for it.
+//! `cairn gateway`: serves a volume's files and blocks over HTTP while the command stays connected.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -32,15 +32,15 @@ use crate::types::{Cid, FileKind, Ino, Name};
 use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
 use crate::volume::Volume;
 
-/// Gateways of a volume at a time.
+/// Maximum number of concurrent gateways per volume.
 const MAX_GATEWAYS: usize = 4;
-/// Blocks that are brought from backends at a time.
+/// Maximum number of concurrent block fetches per gateway.
 const MAX_CONCURRENT_FETCHES: usize = 16;
-/// What no place has is not asked for again for so long.
+/// How long a block that no location has is remembered as missing.
 const NEGATIVE_CACHE_TTL: Duration = Duration::from_mins(1);
-/// So many of them.
+/// Capacity of the cache of missing blocks.
 const NEGATIVE_CACHE_ENTRIES: usize = 10_000;
-/// Links of one path.
+/// Maximum number of symbolic links followed in one path.
 const MAX_SYMLINKS: usize = 40;
 
 fn unmounting_error() -> BackendError {
@@ -51,11 +51,12 @@ pub(super) fn upgrade(volume: &Weak<Volume>) -> Result<Arc<Volume>, BackendError
     volume.upgrade().ok_or_else(unmounting_error)
 }
 
-/// Blocks of a volume, from wherever they are good.
+/// Serves a volume's blocks from any location with a good replica.
 struct BlockSource {
     volume: Weak<Volume>,
     fetch_permits: Arc<Semaphore>,
-    /// What was nowhere, and when: whoever makes CIDs up costs no more than that.
+    /// Negative cache of missing blocks and their lookup times. It limits the cost of requests for
+    /// invented CIDs.
     unknown: Arc<Cache<Cid, Instant>>,
 }
 
@@ -104,10 +105,10 @@ impl Source for BlockSource {
     }
 }
 
-/// The tree as it is now.
+/// Serves the live file tree.
 struct FileTree {
     volume: Weak<Volume>,
-    /// For whom.
+    /// The identity used for permission checks.
     access: Access,
 }
 
@@ -147,7 +148,7 @@ impl FileTree {
         if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
-    /// What [`Tree::quick`] answers; any refusal is an error that nobody reads.
+    /// Implements [`Tree::quick`]. The caller discards errors, so every refusal maps to `EAGAIN`.
     fn read_small(
         &self,
         volume: &Volume,
@@ -169,7 +170,7 @@ impl FileTree {
         Ok((found, Some(data.into())))
     }
 
-    /// Follows a path and the links in it.
+    /// Resolves a path, following symbolic links that stay inside the volume.
     fn walk(&self, volume: &Volume, path: &[u8]) -> Result<(Ino, InodeRecord), BackendError> {
         let none = || BackendError::new(ErrorKind::NotFound, "there is no such file");
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
@@ -186,7 +187,7 @@ impl FileTree {
                 return Err(none());
             }
             if part == b".." {
-                // Nothing of this machine is above.
+                // `..` must not escape the volume root.
                 at = above.pop().ok_or_else(none)?;
                 record = volume.vfs.attributes(at).map_err(backend_error)?;
                 continue;
@@ -238,7 +239,7 @@ impl Tree for FileTree {
                 let at = [path, b"/", &entry.name[..]].concat();
                 self.walk(&volume, &at).ok().and_then(|(ino, record)| found(ino, &record))
             } else {
-                // One that is gone meanwhile is no entry.
+                // Skip an entry that was removed concurrently.
                 volume.vfs.attributes(entry.ino).ok().and_then(|record| found(entry.ino, &record))
             };
             Listed { name: entry.name, found, cookie: entry.cookie }
@@ -260,13 +261,13 @@ impl Tree for FileTree {
         if may.map_err(|error| backend_error(error.into()))? {
             return Ok(cid);
         }
-        // Its nodes name what is private by CID, and whoever knows one gets the content.
+        // Directory nodes reveal the CIDs of private files, and a CID is enough to fetch the data.
         let message = "a part of the directory may not be read, and a DAG has all of it";
         Err(BackendError::new(ErrorKind::Denied, message))
     }
 
     fn quick(&self, path: &[u8], max_bytes: usize) -> Option<(Found, Option<Bytes>)> {
-        // Who a user is may be asked of another machine.
+        // Resolving a user name may block on the network.
         if matches!(self.access, Access::User(_)) {
             return None;
         }
@@ -274,7 +275,8 @@ impl Tree for FileTree {
         let step =
             volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
         if let Some(last) = Arc::into_inner(volume) {
-            // It closes meanwhile, which takes long, and may not be done by a runtime's worker.
+            // Dropping the last reference closes the volume, which is slow and must not happen on
+            // an async worker thread.
             drop(Worker::new("cairn-close").run(move || drop(last)));
         }
         match step {
@@ -304,12 +306,12 @@ impl Drop for OpenFile {
         if let Some(volume) = self.volume.upgrade()
             && let Err(error) = volume.vfs.release(self.id)
         {
-            tracing::warn!(%error, "a file that was read over HTTP does not close");
+            tracing::warn!(%error, "cannot close a file opened for an HTTP read");
         }
     }
 }
 
-/// What a volume has: its blocks, and the files that somebody may read.
+/// Returns a gateway to the volume's blocks and to the files that `access` may read.
 pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
     let source = Arc::new(BlockSource {
         volume: Weak::clone(&volume),
@@ -319,13 +321,13 @@ pub(super) fn gateway_of(volume: Weak<Volume>, access: Access) -> Gateway {
     Gateway { source, tree: Some(Arc::new(FileTree { volume, access })) }
 }
 
-/// Admits the CIDs of what anyone may read by path.
+/// Returns a policy that admits only the CIDs of world-readable paths.
 fn public_cids(volume: Weak<Volume>, blocks: Arc<dyn Source>) -> Arc<dyn CidPolicy> {
     let tree = Arc::new(FileTree { volume: Weak::clone(&volume), access: Access::Others });
     Arc::new(PublicCids::new(volume, tree, blocks))
 }
 
-/// How a gateway is asked for.
+/// The options of `cairn gateway`.
 pub(super) struct GatewayRequest<'r> {
     pub listen: &'r str,
     pub tokens: Option<&'r PathBuf>,
@@ -335,8 +337,8 @@ pub(super) struct GatewayRequest<'r> {
 }
 
 impl DaemonState {
-    /// Serves until nobody listens to `item` or the volume is unmounted. Holds the volume
-    /// only while something of it is read.
+    /// Runs a gateway until the client behind `item` disconnects or the volume is unmounted. Holds
+    /// the volume only during reads.
     pub(super) fn gateway(
         &self,
         wanted: &GatewayRequest<'_>,

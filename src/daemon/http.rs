@@ -1,4 +1,4 @@
-//! The HTTP API and the dashboard of a mount, and `cairn token` and `cairn open`.
+//! Runs the HTTP API and the dashboard of a daemon, and implements `cairn token` and `cairn open`.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -23,16 +23,16 @@ use crate::runtime::{Shutdown, User, Worker};
 use crate::types::Timestamp;
 use crate::volume::{Volume, record_event};
 
-/// How long an address that is in use is waited for.
+/// How long to wait for a listen address that is in use.
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a client that may have gone is looked for.
+/// How often to check whether the client has disconnected.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 fn usage(text: impl Into<String>) -> Failure {
     Failure::new(ErrorCode::Usage, text)
 }
 
-/// Refuses to let strangers in, or to send secrets for all to read.
+/// Rejects a non-loopback address unless a token exists and either TLS or `http.insecure` is set.
 fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<(), Failure> {
     if listen.ip().is_loopback() {
         return Ok(());
@@ -47,11 +47,11 @@ fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<(), Failure> 
     Err(usage(format!("{listen} is not this machine alone. {missing}")))
 }
 
-/// The address that a browser of this machine opens.
+/// Returns the dashboard URL for a browser on this machine.
 fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
     let scheme = if serve.tls.is_some() { "https" } else { "http" };
     let port = address.port();
-    // Certificates are for names.
+    // Certificates are issued for host names, not addresses.
     if let Some(host) = hosts.first().filter(|_| serve.tls.is_some()) {
         return format!("{scheme}://{host}:{port}");
     }
@@ -63,7 +63,7 @@ fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
     format!("{scheme}://{}", SocketAddr::new(ip, port))
 }
 
-/// A daemon that ended just now may still listen there for a moment.
+/// Waits briefly for `listen` to become free, since a daemon that just stopped may still hold it.
 fn wait_for_address(listen: SocketAddr) {
     let (start, pause) = (Instant::now(), Shutdown::default());
     while TcpListener::bind(listen).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
@@ -72,10 +72,11 @@ fn wait_for_address(listen: SocketAddr) {
     {}
 }
 
-/// Listens until the volume is being closed. `listen` comes before the settings.
+/// Starts the HTTP server if an address is set, and runs it until the volume closes. `listen`
+/// overrides the configured address.
 ///
 /// # Errors
-/// `Usage` for what would let strangers in; of certificates and the network.
+/// `Usage` for an unsafe configuration; `Failed` for certificate and network errors.
 pub(super) fn start(
     daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
@@ -91,7 +92,8 @@ pub(super) fn start(
     Ok(Some(thread))
 }
 
-/// Answers there until `ended` or the volume is being closed; the address for browsers.
+/// Serves on `listen` until `ended` is triggered or the volume closes. Returns the server thread
+/// and the dashboard URL.
 fn listen_at(
     daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
@@ -124,11 +126,11 @@ fn listen_at(
     let (sender, receiver) = sync_channel(1);
     let (until, ended, options) = (Arc::clone(daemon_state), ended.clone(), serve.clone());
     let serving = move || {
-        // Who asked has gone when the mount was given up meanwhile.
+        // The receiver is gone if the mount was abandoned in the meantime.
         let report = |result| sender.send(result).unwrap_or_default();
         let keep_serving = || !ended.is_triggered() && until.volume.lock().is_some();
         if let Err(error) = serve_routes(app, &options, |at| report(Ok(at)), keep_serving) {
-            tracing::error!(%error, "the API and the dashboard have ended");
+            tracing::error!(%error, "the HTTP server failed; the API and the dashboard are unavailable");
             report(Err(error.message));
         }
     };
@@ -139,7 +141,7 @@ fn listen_at(
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
     let url = url(address, &serve, &config.hosts);
     pin_requests::start(daemon_state).map_err(failed)?;
-    tracing::info!(%url, "the API and the dashboard answer");
+    tracing::info!(%url, "serving the API and the dashboard");
     Ok((thread, url))
 }
 
@@ -155,7 +157,7 @@ fn token_json(token: &Token) -> Value {
 }
 
 impl DaemonState {
-    /// `cairn token`.
+    /// Implements `cairn token`.
     pub(super) fn token(&self, volume: &Volume, command: TokenCommand) -> Result<Value, Failure> {
         match command {
             TokenCommand::Create { name, role, lasts_s, user } => {
@@ -181,8 +183,8 @@ impl DaemonState {
         }
     }
 
-    /// `cairn serve --http` beside a mount: until nobody listens to `item` or the volume is
-    /// unmounted.
+    /// Implements `cairn serve --http` for a mounted volume. Serves until the client behind `item`
+    /// disconnects or the volume is unmounted.
     pub(super) fn http(
         &self,
         listen: SocketAddr,
@@ -207,7 +209,7 @@ impl DaemonState {
         ended.trigger();
         *self.url.lock() = None;
         if thread.join().is_err() {
-            tracing::error!("the thread of the API has panicked");
+            tracing::error!("the HTTP server thread panicked");
         }
         let is_over = self.volume.lock().is_none();
         if ended_itself && !is_over {
@@ -216,7 +218,7 @@ impl DaemonState {
         Ok(json!({ "ended": is_over.then_some("the volume was unmounted") }))
     }
 
-    /// `cairn open`.
+    /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
     pub(super) fn open(&self) -> Result<Value, Failure> {
         let url = self.url.lock().clone().ok_or_else(|| {
             usage("the volume has no dashboard now: `cairn serve --http 127.0.0.1:7182` serves it, as does a mount with --http or with http.listen in cairn.toml (`cairn config path`)")

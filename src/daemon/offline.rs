@@ -11,12 +11,12 @@ use crate::protocol::handler::{Handler, Progress};
 use crate::protocol::released::command::Command;
 use crate::volume::Volume;
 
-/// Commands on a volume that this process has opened itself.
+/// A command handler for a volume that this process has opened itself.
 pub struct Offline {
     daemon_state: Arc<DaemonState>,
 }
 
-/// Carries out commands on a volume that nobody has mounted.
+/// Returns a handler that executes commands on an unmounted volume.
 #[must_use]
 pub fn offline(volume: Volume) -> Offline {
     Offline { daemon_state: DaemonState::new(&Arc::new(volume), None, StopSignal::default()) }
@@ -26,7 +26,7 @@ impl Offline {
     /// Closes the volume.
     ///
     /// # Errors
-    /// Of the last commit or checkpoint.
+    /// Fails if the final commit or checkpoint fails.
     pub fn close(self) -> Result<(), Failure> {
         let volume = self.daemon_state.volume.lock().take();
         match volume.and_then(Arc::into_inner) {

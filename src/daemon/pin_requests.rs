@@ -1,7 +1,10 @@
-//! Requests of others to keep content (`/psa`). A Kubo of the volume gets it from them, and it
-//! becomes a file or directory in `pinned/`, with the copies that the policy asks for.
+//! The request queue of the IPFS Pinning Service API (`/psa`).
 //!
-//! `pin-requests.json` has them. One is carried out at a time; what a crash cuts off begins anew.
+//! A Kubo backend of the volume fetches the requested DAG from its peers. The DAG is then imported
+//! as a file or directory in `pinned/` and replicated according to the policy.
+//!
+//! Requests are stored in `pin-requests.json` and processed one at a time. A request that a crash
+//! interrupts restarts from the beginning.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Seek};
@@ -33,37 +36,37 @@ use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 
-/// The newest format of the file.
+/// The newest format of `pin-requests.json`.
 const FORMAT: u32 = 1;
-/// Requests that are kept: the file is written anew with each change.
+/// Maximum number of stored requests. Every change rewrites the whole file.
 const MAX_REQUESTS: usize = 10_000;
-/// Where what they bring lies.
+/// The directory in the volume that receives pinned data.
 const FOLDER: &str = "pinned";
-/// The longest name of a request, in bytes, as the API has it.
+/// Maximum length of a request name in bytes, as specified by the API.
 const MAX_NAME_BYTES: usize = 255;
-/// For so long the addresses of our Kubo are not asked for again.
+/// How long the Kubo node's addresses are cached.
 const ADDRESS_CACHE_TTL: Duration = Duration::from_mins(5);
-/// To ask for them.
+/// Timeout for querying the Kubo node's addresses.
 const ADDRESS_DEADLINE: Duration = Duration::from_secs(5);
-/// Whoever sends a tree may take so long.
+/// Timeout for fetching one DAG.
 const FETCH_DEADLINE: Duration = Duration::from_hours(24 * 7);
-/// After what failed here, and not at who sends.
+/// Delay after a local failure, as opposed to a failed fetch.
 const RETRY_DELAY: Duration = Duration::from_mins(1);
-/// Between two looks whether a request still holds.
+/// How often to check for new or cancelled requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A request, as it is kept.
+/// A request as stored in `pin-requests.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredRequest {
     id: String,
     state: RequestState,
-    /// Nanoseconds since 1970; no two have the same.
+    /// Creation time in nanoseconds since the Unix epoch. Unique among the requests.
     created: i64,
     pin: WantedPin,
-    /// What it has become, from the volume's root.
+    /// Path of the imported file or directory, relative to the volume root.
     path: Option<String>,
-    /// Why it failed.
+    /// The reason for a failure.
     details: String,
 }
 
@@ -74,13 +77,13 @@ struct RequestFile {
     requests: Vec<StoredRequest>,
 }
 
-/// All of a volume.
+/// The persistent queue of a volume's pin requests.
 pub(crate) struct PinRequestQueue {
     path: PathBuf,
-    /// `None` before it is asked for anything.
+    /// Loaded on first use.
     all: Mutex<Option<Vec<StoredRequest>>>,
     added_signal: Condvar,
-    /// Whether somebody carries them out.
+    /// Whether the worker thread has been started.
     worker_started: AtomicBool,
     addresses: Mutex<Option<(Instant, Vec<String>)>>,
 }
@@ -116,7 +119,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>, Failure> {
     }
     let RequestFile { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
     for request in &mut requests {
-        // Who carried it out has died.
+        // The previous daemon stopped while processing this request.
         if request.state == RequestState::Pinning {
             request.state = RequestState::Queued;
         }
@@ -152,12 +155,12 @@ impl StoredRequest {
             && filter.meta.iter().all(|(key, value)| meta.and_then(|m| m.get(key)) == Some(value))
     }
 
-    /// A name for a directory, of which a request has any.
+    /// Converts the request's arbitrary name into a valid file name, falling back to the CID.
     fn file_name(&self) -> String {
         let name = self.pin.name.as_deref().unwrap_or_default().trim();
         let name: String =
             name.chars().map(|c| if c == '/' || c.is_control() { '_' } else { c }).collect();
-        // Room for what tells two of one name apart.
+        // Leave space for the suffix that distinguishes duplicate names.
         let end = name.floor_char_boundary(200);
         match &name[..end] {
             "" | "." | ".." => self.pin.cid.clone(),
@@ -187,7 +190,7 @@ impl PinRequestQueue {
         Ok(work(all.get_or_insert_default()))
     }
 
-    /// Changes them, here and on the disk, or neither.
+    /// Applies `work` to the requests atomically: both in memory and on disk, or not at all.
     fn change<T>(
         &self,
         work: impl FnOnce(&mut Vec<StoredRequest>) -> Result<T, Failure>,
@@ -215,7 +218,7 @@ impl PinRequestQueue {
         })
     }
 
-    /// The Kubo that fetches.
+    /// Returns a client for the volume's first Kubo backend.
     fn retriever(volume: &Volume) -> Result<Retriever, Failure> {
         for spec in volume.registry.specs() {
             if let Some(kubo) = retriever(&spec).map_err(failed)? {
@@ -227,7 +230,7 @@ impl PinRequestQueue {
         ))
     }
 
-    /// Where who asks finds it.
+    /// Returns the Kubo node's addresses, which clients should connect to.
     fn delegates(&self, volume: &Volume) -> Vec<String> {
         let mut known = self.addresses.lock();
         if let Some((_, all)) =
@@ -241,7 +244,7 @@ impl PinRequestQueue {
         match asked {
             Ok(all) => known.insert((Instant::now(), all)).1.clone(),
             Err(error) => {
-                tracing::debug!(%error, "the Kubo that fetches does not tell its addresses");
+                tracing::debug!(%error, "cannot get the Kubo node's addresses");
                 Vec::new()
             }
         }
@@ -250,7 +253,7 @@ impl PinRequestQueue {
     fn to_response(volume: &Volume, request: &StoredRequest, delegates: &[String]) -> PinRequest {
         let mut state = request.state;
         let mut details = request.details.clone();
-        // What cannot be found out changes nothing.
+        // A failed lookup leaves the reported state unchanged.
         let is_gone = |path: &String| matches!(find_if_unchanged(volume, request, path), Ok(None));
         if state == RequestState::Pinned && request.path.as_ref().is_some_and(is_gone) {
             state = RequestState::Failed;
@@ -269,7 +272,7 @@ impl PinRequestQueue {
         }
     }
 
-    /// All of them, or none.
+    /// Queues all of `pins`, or none on error.
     fn add(&self, volume: &Volume, pins: Vec<WantedPin>) -> Result<Vec<StoredRequest>, Failure> {
         if let Some(pin) = pins.iter().find(|pin| pin.cid.parse::<Cid>().is_err()) {
             return Err(usage(format!("`{}` is no CID", pin.cid.escape_debug())));
@@ -277,7 +280,7 @@ impl PinRequestQueue {
         if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
             return Err(usage(format!("a name has at most {MAX_NAME_BYTES} bytes")));
         }
-        // Said at once, and not by a request that fails.
+        // Report a missing Kubo backend now instead of through a failed request.
         Self::retriever(volume)?;
         let now = volume.clock.now().as_nanos();
         let added = self.change(|all| {
@@ -311,12 +314,12 @@ impl PinRequestQueue {
         })?;
         let Some(path) = &request.path else { return Ok(()) };
         let _guard = name_editor.lock();
-        // What somebody has changed since is theirs.
+        // Keep the entry if a user has modified it since the import.
         let Some((entry, kind)) = find_if_unchanged(volume, &request, path)? else { return Ok(()) };
         name_editor.remove_all(volume, &entry, kind)
     }
 
-    /// Answers what is asked about them.
+    /// Executes a Pinning Service API command.
     pub fn execute(
         &self,
         volume: &Volume,
@@ -350,7 +353,7 @@ impl PinRequestQueue {
                 }
                 let added = self.add(volume, vec![pin])?;
                 if let Some(id) = replaces {
-                    // Blocks that both have are still here: a collection waits for a day.
+                    // Shared blocks remain available: garbage collection waits for a day.
                     self.remove(volume, name_editor, &id)?;
                 }
                 let delegates = self.delegates(volume);
@@ -371,7 +374,7 @@ impl PinRequestQueue {
         }
     }
 
-    /// The oldest that waits, which is now under way.
+    /// Marks the oldest queued request as in progress and returns it.
     fn next(&self) -> Result<Option<StoredRequest>, Failure> {
         let waits = |request: &&StoredRequest| request.state == RequestState::Queued;
         let next =
@@ -387,10 +390,10 @@ impl PinRequestQueue {
     }
 }
 
-/// What stands at a path, if anything does.
+/// Returns the entry at `path`, if there is one.
 fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind)>, Failure> {
     let entry = match resolve_entry(volume, path.as_bytes()) {
-        // Nor is its folder there.
+        // The parent directory is missing too.
         Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
         entry => entry?,
     };
@@ -401,7 +404,7 @@ fn find_entry(volume: &Volume, path: &str) -> Result<Option<(EntryPath, FileKind
     }
 }
 
-/// The same, if it is still what the request asked for.
+/// Returns the entry at `path` if it still has the requested CID.
 fn find_if_unchanged(
     volume: &Volume,
     request: &StoredRequest,
@@ -413,7 +416,7 @@ fn find_if_unchanged(
     Ok(is_it.then_some(found))
 }
 
-/// A path for it that does not exist, in a folder that does.
+/// Returns an unused path for the request, creating `pinned/` if necessary.
 fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure> {
     let folder = Name::new(FOLDER).map_err(failed)?;
     match volume.vfs.lookup(Ino::ROOT, &folder) {
@@ -422,7 +425,7 @@ fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure
             let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
             let made =
                 volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
-            // Another may have been faster meanwhile.
+            // The directory may have been created concurrently.
             if !matches!(made, Err(VfsError::Metadata(MetadataError::Exists))) {
                 made.map_err(|e| vfs_failure(e, FOLDER))?;
             }
@@ -434,9 +437,10 @@ fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String, Failure
     Ok(if find_entry(volume, &path)?.is_none() { path } else { format!("{path} ({})", request.id) })
 }
 
-/// Has the archive come, while the request holds and the volume is mounted.
+/// Downloads the DAG to a temporary CAR file. Returns `None` if the request is removed or the
+/// volume is unmounted first.
 fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<File>, Failure> {
-    // The volume is not held: an unmount waits for no peer.
+    // Release the volume, so that an unmount never waits for a peer.
     let (kubo, dir) = {
         let volume = daemon_state.volume()?;
         (PinRequestQueue::retriever(&volume)?, volume.dir.clone())
@@ -463,7 +467,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
     }
 }
 
-/// Brings what is asked for into the tree; its path. `None`: nobody wants it any more.
+/// Fetches and imports the requested DAG. Returns its path, or `None` if it was cancelled.
 fn fetch_and_import(
     daemon_state: &DaemonState,
     request: &StoredRequest,
@@ -471,7 +475,7 @@ fn fetch_and_import(
     if let Some(path) = &request.path
         && find_if_unchanged(&*daemon_state.volume()?, request, path)?.is_some()
     {
-        // A crash came before that was recorded.
+        // The import finished, but a crash prevented the state update.
         return Ok(Some(path.clone()));
     }
     let Some(mut archive) = fetch(daemon_state, request)? else { return Ok(None) };
@@ -488,19 +492,19 @@ fn fetch_and_import(
         let text = format!("its directories are laid out otherwise than here, where it is {cid}");
         return Err(failed(text));
     }
-    // Fewer copies than the policy asks for are made later, and are no reason to fail.
+    // Missing replicas are created later and do not fail the request.
     if let Err(error) = sync(&volume, path.as_bytes(), &mut |_| {}) {
-        tracing::warn!(path, %error, "what was pinned waits for copies");
+        tracing::warn!(path, %error, "the pinned data is not fully replicated yet");
     }
     Ok(Some(path))
 }
 
 fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Failure> {
     let (requests, imported) = (&daemon_state.requests, fetch_and_import(daemon_state, request));
-    // After an unmount it begins anew with the next mount.
+    // After an unmount, the next mount restarts the request.
     let Ok(volume) = daemon_state.volume() else { return Ok(()) };
     if !requests.contains(&request.id) {
-        // It was ended meanwhile: so is what it brought.
+        // The request was removed in the meantime, so remove its import too.
         if let Ok(Some(path)) = imported
             && let Some((entry, kind)) = find_if_unchanged(&volume, request, &path)?
         {
@@ -514,7 +518,7 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Fa
             stored.path = path;
         }
         Err(failure) => {
-            tracing::warn!(cid = stored.pin.cid, %failure, "a pin that was asked for fails");
+            tracing::warn!(cid = stored.pin.cid, %failure, "pin request failed");
             stored.state = RequestState::Failed;
             stored.path = None;
             stored.details = failure.message;
@@ -522,7 +526,7 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<(), Fa
     })
 }
 
-/// Carries them out until the volume is unmounted. Who comes second finds it begun.
+/// Starts the worker that processes requests until the volume is unmounted. Later calls do nothing.
 pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
     if daemon_state.requests.worker_started.swap(true, Ordering::AcqRel) {
         return Ok(());
@@ -543,8 +547,8 @@ pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
                 Err(error) => Err(error),
             };
             if let Err(error) = done {
-                tracing::error!(%error, "requests to pin wait");
-                // A disk that is full may have room later.
+                tracing::error!(%error, "cannot process pin requests; retrying later");
+                // The failure may be temporary, such as a full disk.
                 let mut all = daemon_state.requests.all.lock();
                 daemon_state.requests.added_signal.wait_for(&mut all, RETRY_DELAY);
             }

@@ -1,8 +1,8 @@
 //! Decides which CIDs the gateway serves to users other than the volume's owner.
 //!
-//! Permissions belong to paths, so a CID is served while a path that anyone may read has it.
-//! No index leads from CIDs to paths: the tree is searched, and the result is cached. Cached
-//! paths are only candidates, which every request verifies.
+//! Permissions apply to paths, so a CID is served only while a world-readable path has it. There is
+//! no index from CIDs to paths: the tree is searched, and the result is cached. Cached paths are
+//! only candidates, which every request verifies.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,11 +23,11 @@ use crate::node::{CidPolicy, Source, Tree};
 use crate::types::{Cid, FileKind, Ino, Name, cid};
 use crate::volume::Volume;
 
-/// Admitted roots, and blocks that served nodes link to.
+/// Capacity of the cache of admitted roots and of the blocks that served nodes link to.
 const ORIGIN_CACHE_ENTRIES: usize = 32_768;
-/// Files that searches passed on their way.
+/// Capacity of the cache of file paths that earlier searches visited.
 const HINT_CACHE_ENTRIES: usize = 65_536;
-/// For one search, and for the wait until it can start.
+/// Timeout for one search, and separately for the wait before it starts.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
 const PAGE: usize = 1024;
 
@@ -39,16 +39,16 @@ struct Origin {
     verified_at: AtomicU64,
 }
 
-/// What a search looks for.
+/// The kind of entry that a search must find.
 enum Wanted {
     File,
-    /// A directory, with one of its names if the node has any.
+    /// A directory, with the name of one of its entries if the node lists any.
     Directory(Option<Name>),
 }
 
 pub(super) struct PublicCids {
     volume: Weak<Volume>,
-    /// The tree as anyone sees it.
+    /// The tree as seen by an unprivileged user.
     tree: Arc<dyn Tree>,
     blocks: Arc<dyn Source>,
     origins: Cache<Cid, Arc<Origin>>,
@@ -58,7 +58,8 @@ pub(super) struct PublicCids {
     searches: Arc<Semaphore>,
 }
 
-/// The same error for private and absent blocks: a difference would confirm a guessed content.
+/// Returns the same error for private and absent blocks. A difference would confirm a guess of a
+/// file's content.
 fn refusal(id: &Cid) -> BackendError {
     let message = format!(
         "no file or directory that every user may read has the CID {id}; only the volume's owner \
@@ -75,7 +76,7 @@ fn metadata_error(error: MetadataError) -> BackendError {
     backend_error(error.into())
 }
 
-/// `None` for what was removed meanwhile or may not be read.
+/// Maps "not found" and "denied" errors to `None`.
 fn if_visible<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
     match result {
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => Ok(None),
@@ -108,7 +109,7 @@ impl PublicCids {
         done.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
     }
 
-    /// Whether the path is still public and still has the origin's CID.
+    /// Returns whether the path is still public and still has the origin's CID.
     fn holds(&self, volume: &Volume, origin: &Origin) -> Result<bool, BackendError> {
         let commits = volume.namespace.commits();
         let Some(found) = if_visible(self.tree.find(&origin.path))? else { return Ok(false) };
@@ -141,7 +142,7 @@ impl PublicCids {
         self.hints.get(&hint_key(&id)).map_or(Ok(None), |path| self.try_path(volume, path, id))
     }
 
-    /// `None` if no path can have this CID.
+    /// Returns the kind of entry that could have this CID, or `None` if no path can.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
         let content =
             self.blocking(move |_, volume| volume.namespace.content(&id).map_err(metadata_error));
@@ -151,7 +152,7 @@ impl PublicCids {
         if id.codec() != cid::DAG_PB {
             return Ok(None);
         }
-        // Why a block cannot be read is not this user's business.
+        // Do not reveal to this user why a block is unreadable.
         let node = self.blocks.whole(&id).await.ok().and_then(|data| parse_node(&id, &data).ok());
         let Some(Node::Directory { entries, .. } | Node::Shard { entries, .. }) = node else {
             return Ok(None);
@@ -231,7 +232,8 @@ impl PublicCids {
 #[async_trait]
 impl CidPolicy for PublicCids {
     async fn admit(self: Arc<Self>, root: Cid) -> Result<Arc<dyn Source>, BackendError> {
-        // These reveal nothing. An inline dag-pb node would: it can link to any block.
+        // Empty and inline raw blocks reveal nothing. An inline dag-pb node could link to any
+        // block.
         let is_empty = cid::verify(&root, b"") == cid::Verdict::Match;
         if root.codec() == cid::RAW && (is_empty || inline_block(&root).is_some()) {
             return Ok(Arc::clone(&self.blocks));

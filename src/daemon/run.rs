@@ -27,39 +27,40 @@ use crate::volume::workers::migration::MigrationWorker;
 use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::{backend_gc, eviction};
 
-/// How long a daemon that was told to stop waits for its queue; the rest goes
-/// on at the next mount.
+/// How long a stopping daemon waits for the replication queue to drain. The next mount resumes the
+/// remaining work.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a mount needs.
+/// The parameters of a mount.
 #[derive(Debug, Clone)]
 pub struct MountRequest {
-    /// The volume's folder.
+    /// Path of the volume folder.
     pub volume: PathBuf,
-    /// Where.
+    /// Directory to mount the volume on.
     pub mountpoint: PathBuf,
-    /// How the volume is opened.
+    /// Options for opening the volume.
     pub mode: VolumeMode,
-    /// How the kernel mounts.
+    /// FUSE mount options.
     pub options: MountOptions,
-    /// Told when the mount answers: a path that is written to.
+    /// A pipe that receives `ok` once the mount is ready.
     pub ready: Option<PathBuf>,
-    /// Where the API and the dashboard listen, whatever the settings say.
+    /// Listen address of the API and the dashboard. Overrides the configured address.
     pub http: Option<SocketAddr>,
 }
 
-/// A volume with all that works on it while it is served.
+/// An open volume and the services that run on it.
 struct Daemon {
     volume: Arc<Volume>,
     state: Arc<DaemonState>,
     http: Option<JoinHandle<()>>,
     stop_signal: StopSignal,
-    /// Where it is served, as events name it.
+    /// The mount point or URL, used as the subject of mount and unmount events.
     at: String,
 }
 
 impl Daemon {
-    /// Opens it and answers over HTTP. What is wrong with that is said before there is a mount.
+    /// Opens the volume and starts the HTTP server, so that their errors are reported before
+    /// mounting.
     fn open(
         dir: &Path,
         mode: &VolumeMode,
@@ -96,7 +97,7 @@ impl Daemon {
         Ok(Self { volume, state, http, stop_signal, at })
     }
 
-    /// Answers other processes, and begins what goes on by itself.
+    /// Starts the control socket and the background workers.
     fn start(&self, read_only: bool) -> Result<(), Failure> {
         let volume = &self.volume;
         let handler = Arc::clone(&self.state) as Arc<dyn api::Handler>;
@@ -108,7 +109,7 @@ impl Daemon {
         let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
         Monitor::start(volume).map_err(no_thread)?;
         Hooks::start(volume).map_err(no_thread)?;
-        // Also where nothing is written: what is read is kept.
+        // Read-only mounts need eviction too, because reads fill the cache.
         eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
         if !read_only {
             Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
@@ -118,8 +119,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Closes the volume after `failure` has stopped the start, so that its next owner need not
-    /// wait for this one.
+    /// Closes the volume after a failed start, so that its next owner need not wait. Returns
+    /// `failure`.
     fn abandon(self, failure: Failure) -> Failure {
         self.volume.mark_closing();
         drop(self.state.volume.lock().take());
@@ -129,29 +130,29 @@ impl Daemon {
         failure
     }
 
-    /// Gives copies a moment, and closes the volume.
+    /// Drains the replication queue for a short time, then closes the volume.
     fn end(self) -> Result<(), Failure> {
         let Self { volume, state, http, at, .. } = self;
         failpoint::reach("daemon.end.unmounted");
         volume.mark_closing();
         volume.registry.activity().end();
-        // Who comes now finds no daemon to ask, and waits for the lock.
+        // New clients now find no daemon and wait for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
-        // No command begins after this; one that runs is waited for.
+        // Reject new commands, then wait for the running ones.
         drop(state.volume.lock().take());
         let volume = wait_for_sole_owner(volume);
         let drained = volume.drain(Some(STOP_DRAIN_TIMEOUT), &mut |_| {});
         failpoint::reach("daemon.end.drained");
         if let Ok(false) = drained {
             let pending = volume.replicator.progress().pending;
-            tracing::warn!(pending, "contents wait for copies; the next mount goes on with them");
+            tracing::warn!(pending, "replication is incomplete; the next mount resumes it");
         }
         volume.events.emit(EventKind::Unmount, &at, "");
         let closed = volume.close();
         failpoint::reach("daemon.end.closed");
-        // What was being answered is answered to its end, within the server's own deadline.
+        // Let in-flight HTTP requests finish, within the server's own timeout.
         if http.is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread of the API has panicked");
+            tracing::error!("the HTTP server thread panicked");
         }
         drained?;
         closed
@@ -161,7 +162,7 @@ impl Daemon {
 /// Mounts a volume and serves it until it is unmounted.
 ///
 /// # Errors
-/// Of opening, mounting and closing.
+/// Fails if the volume cannot be opened, mounted or closed.
 pub fn run_mount(request: &MountRequest) -> Result<(), Failure> {
     run_mount_with(request, &StartOptions::of(&request.mode))
 }
@@ -187,7 +188,7 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
     let (stop_signal, mountpoint) = (daemon.stop_signal.clone(), request.mountpoint.clone());
     on_signals(volume, move || {
         stop_signal.begin();
-        // Busy mounts are detached: open files end with their programs.
+        // Detach a busy mount. Its open files remain until their processes close them.
         let unmounted =
             fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));
         if let Err(error) = unmounted {
@@ -203,26 +204,26 @@ pub(crate) fn run_mount_with(request: &MountRequest, start: &StartOptions) -> Re
         return Err(daemon.abandon(failure));
     }
     if let Some(ready) = &request.ready {
-        // The parent has closed its end when it was killed: the mount stays.
+        // The pipe is closed if the parent was killed. The mount continues.
         if let Err(error) = tell(ready, "ok\n") {
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
     if wait_for_end(session, &daemon.stop_signal)? {
-        tracing::info!("unmounted; committing what is left");
+        tracing::info!("unmounted; committing the remaining changes");
     } else {
         tracing::warn!(
             waited_s = BUSY_MOUNT_TIMEOUT.as_secs(),
-            "programs still have files open; what they wrote so far is committed, and they are cut off"
+            "programs still have files open; committing their writes and disconnecting them"
         );
     }
     daemon.end()
 }
 
-/// Serves a volume over HTTP without a mount until it is told to end. `ready` gets the address.
+/// Serves a volume over HTTP without mounting it, until it is stopped. Calls `ready` with the URL.
 ///
 /// # Errors
-/// Of opening, listening and closing.
+/// Fails if the volume cannot be opened or closed, or the server cannot listen.
 pub fn run_serve(
     volume: &Path,
     listen: SocketAddr,
@@ -240,8 +241,8 @@ pub fn run_serve(
     daemon.end()
 }
 
-/// Waits until the mount is gone: true; or false when it was told to end and
-/// programs keep it busy for too long.
+/// Waits for the FUSE session to end. Returns `false` if open files keep it busy for too long after
+/// the stop signal.
 fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool, Failure> {
     let gone = Shutdown::default();
     let (signal, woken) = (gone.clone(), stop_signal.triggered.clone());
@@ -255,8 +256,8 @@ fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool
     Ok(gone.wait(stop_signal.time_left()))
 }
 
-/// Commands hold the volume while they run. One that waits for backends (`sync`)
-/// is cut off after a while.
+/// Waits for running commands to release the volume. After a timeout it stops the replicator, which
+/// aborts commands that wait for backends, such as `sync`.
 fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
     let pause = Shutdown::default();
     let start = Instant::now();
@@ -274,28 +275,28 @@ fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
     }
 }
 
-/// Writes to the pipe of the process that waits for us.
+/// Writes `text` to the readiness pipe of the parent process.
 pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
     // A blocking open would wait forever if that process was killed.
     let mut options = std::fs::File::options();
     options.write(true).custom_flags(libc::O_NONBLOCK).open(ready)?.write_all(text.as_bytes())
 }
 
-/// Has `stop` run when the process is told to end.
+/// Runs `stop` on the first SIGTERM or SIGINT.
 fn on_signals(volume: &Volume, stop: impl FnOnce() + Send + 'static) {
     volume.bridge.spawn(async move {
         use tokio::signal::unix::{SignalKind, signal};
         let (Ok(mut terminate), Ok(mut interrupt)) =
             (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
         else {
-            tracing::error!("signals cannot be watched; use `cairn umount`");
+            tracing::error!("cannot install signal handlers; use `cairn umount`");
             return;
         };
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("told to stop");
+        tracing::info!("received a stop signal");
         if let Err(error) = tokio::task::spawn_blocking(stop).await {
             tracing::error!(%error, "cannot stop");
         }

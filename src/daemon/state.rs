@@ -16,36 +16,36 @@ use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 
-/// Carries out commands on an open volume, mounted or not.
+/// Executes commands on an open volume, whether or not it is mounted.
 pub(crate) struct DaemonState {
-    /// For who answers while the volume is open.
+    /// Lets a `&self` method hand this state to a server thread.
     pub weak_self: Weak<Self>,
-    /// Gone once the volume is being closed.
+    /// `None` once the volume is closing.
     pub volume: Mutex<Option<Arc<Volume>>>,
-    /// Where it is mounted.
+    /// `None` if the volume is not mounted.
     pub mountpoint: Option<PathBuf>,
-    /// Begins with an unmount.
+    /// Triggered by an unmount.
     pub stop_signal: StopSignal,
-    /// Who follows events.
+    /// Number of clients following the event log.
     pub followers: AtomicUsize,
-    /// Who serves over HTTP.
+    /// Number of running gateways.
     pub gateways: AtomicUsize,
-    /// Who may ask over HTTP.
+    /// Authentication for the HTTP API.
     pub auth: Arc<Auth>,
-    /// Where the dashboard is, when it is.
+    /// URL of the dashboard, while it is being served.
     pub url: Mutex<Option<String>>,
-    /// Changes names that the kernel knows.
+    /// Changes directory entries that the kernel may have cached.
     pub name_editor: Arc<NameEditor>,
-    /// What others ask to be kept.
+    /// Requests of the Pinning Service API.
     pub requests: PinRequestQueue,
-    /// Who asks the tables.
+    /// Runs SQL queries on the metadata.
     pub sql: SqlRunner,
-    /// Commands that were carried out.
+    /// Number of completed commands other than `Status`.
     pub completed_commands: AtomicU64,
 }
 
 impl DaemonState {
-    /// On an open volume.
+    /// Creates the state for an open volume.
     pub fn new(
         volume: &Arc<Volume>,
         mountpoint: Option<PathBuf>,
@@ -67,10 +67,10 @@ impl DaemonState {
         })
     }
 
-    /// The volume, while it is mounted.
+    /// Returns the open volume.
     ///
     /// # Errors
-    /// `Busy` from an unmount on.
+    /// `Busy` once an unmount has begun.
     pub fn volume(&self) -> Result<Arc<Volume>, Failure> {
         self.volume.lock().clone().ok_or_else(|| Failure::new(ErrorCode::Busy, UNMOUNTING))
     }

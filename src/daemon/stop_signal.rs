@@ -1,4 +1,4 @@
-//! The signal that tells a daemon to stop, and the time it has left to do so.
+//! The stop signal of a daemon, and the time remaining for its shutdown.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,12 +7,11 @@ use parking_lot::Mutex;
 
 use crate::runtime::Shutdown;
 
-/// How long a mount that was told to end waits for programs that have files
-/// open there; then their files end with ENOTCONN. Well below the 90 s that
-/// systemd gives a service.
+/// How long a stopping mount waits for programs to close their files, after which those files fail
+/// with `ENOTCONN`. Well below systemd's stop timeout of 90 s.
 pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Since when a daemon has been told to end.
+/// Records whether and when the daemon was asked to stop.
 #[derive(Clone, Default)]
 pub(super) struct StopSignal {
     since: Arc<Mutex<Option<Instant>>>,

@@ -14,26 +14,26 @@ use crate::replication::BackendState;
 use crate::types::{AccessTimes, Cid, FileKind, Ino, printable};
 use crate::volume::Volume;
 
-/// Without movement for so long, the caller is told what it waits for.
+/// After this long without progress, the progress report includes the cause.
 const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long `--force` waits for the last checkpoint to reach the backends.
 const FORCED_CHECKPOINT: Duration = Duration::from_secs(5);
-/// Files named; the others are counted by their contents.
+/// Maximum number of paths in a report. The remaining pins are only counted.
 const MAX_LISTED_FILES: usize = 20;
-/// Pending contents that names are looked for.
+/// Maximum number of queued pins whose paths are searched for.
 const MAX_SEARCHED_ROOTS: usize = 4096;
-/// The search for names ends after so many entries or so long.
+/// The path search stops after this many entries or after `SEARCH_DEADLINE`.
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
 const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What waits for copies.
+/// A summary of the pins that still need replicas.
 struct Pending {
     contents: u64,
-    /// Places that do not take them, and why.
+    /// Unavailable backends, each with its state and last error.
     places: Vec<String>,
-    /// Why the first of them wait.
+    /// Errors of the first queue entries.
     why: Vec<String>,
-    /// Some files that have them.
+    /// A sample of the affected paths.
     files: Vec<String>,
 }
 
@@ -58,7 +58,7 @@ impl Pending {
     }
 }
 
-/// What the rows of the queue say, each reason once.
+/// Returns up to three distinct errors from the head of the queue.
 fn queue_errors(volume: &Volume) -> Result<Vec<String>, Failure> {
     let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
     let mut why: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
@@ -79,7 +79,7 @@ fn reasons(places: &[String], why: &[String]) -> String {
     }
 }
 
-/// Backends that take no writes, or failed lately.
+/// Describes the backends that accept no writes or failed recently.
 fn unavailable_backends(volume: &Volume) -> Vec<String> {
     if let Some(refusal) = volume.registry.write_refusal() {
         return vec![refusal];
@@ -96,8 +96,8 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     .collect()
 }
 
-/// Paths of some files whose contents are in the queue. Contents do not know
-/// their files, so the tree is searched, for a bounded time.
+/// Returns the paths of some queued files. Pins have no back references to files, so this searches
+/// the tree for a bounded time.
 fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
@@ -121,7 +121,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
                 match dentry.kind {
                     FileKind::Directory => stack.push((dentry.ino, path)),
                     FileKind::File => {
-                        // Removed meanwhile: it waits for nothing.
+                        // Ignore a file that was removed concurrently.
                         let content =
                             volume.namespace.inode(dentry.ino).ok().and_then(|i| i.content);
                         if content.is_some_and(|root| roots.contains(&root)) {
@@ -139,7 +139,8 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>, Failure> {
     Ok(found)
 }
 
-/// Drains, and unmounts what is mounted. Without `force` what cannot be copied stops it.
+/// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
+/// if replication cannot complete.
 pub(super) fn umount(
     volume: &Volume,
     mountpoint: Option<&Path>,
@@ -149,7 +150,7 @@ pub(super) fn umount(
 ) -> Result<Value, Failure> {
     let start = volume.replicator.progress().pending;
     let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
-    // Begins with the first report: files that were open are committed before.
+    // The stall timer starts at the first report, after open files have been committed.
     let mut last = None;
     let mut waiting = None;
     let drained = volume.drain(deadline, &mut |now| {
@@ -176,7 +177,7 @@ pub(super) fn umount(
     let mut given_up = None;
     match drained {
         Ok(true) => {}
-        // A session without ownership cannot send anything, however long it waits.
+        // A session without ownership cannot upload, however long it waits.
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         Ok(false) => {
             let text = format!(
@@ -199,14 +200,14 @@ pub(super) fn umount(
             given_up = Some(format!("{files} files could not be committed: {}. ", failure.message));
         }
     }
-    // Without it the next mount writes one: the metadata itself is durable.
+    // A failure is tolerable: the metadata is durable, and the next mount writes a checkpoint.
     let written = if force {
         volume.checkpointer.checkpoint_within(false, FORCED_CHECKPOINT)
     } else {
         volume.checkpointer.checkpoint(false)
     };
     if let Err(error) = &written {
-        tracing::warn!(%error, "no last checkpoint; the next mount writes one");
+        tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
     }
     if let Some(mountpoint) = mountpoint {
         let busy = |e: fuse::MountError| Failure::new(ErrorCode::Busy, e.to_string());
@@ -231,7 +232,7 @@ pub(super) fn umount(
     }))
 }
 
-/// What the kernel does not keep for us at a remount.
+/// Applies the remount options that the kernel does not enforce itself.
 pub(super) fn remount(
     volume: &Volume,
     mounted: bool,

@@ -54,7 +54,7 @@ const ACTIONS: [(u32, Action); 17] = [
 struct Folder {
     dir: PathBuf,
     volume: Option<Volume>,
-    /// No backend was changed behind its back since it last probed them.
+    /// Whether the backends are unchanged since this folder last probed them.
     informed: bool,
     /// Another folder has claimed every backend since this one was mounted.
     replaced: bool,
@@ -85,12 +85,12 @@ pub struct Model {
     written: u64,
     drills: u64,
     trace: Vec<String>,
-    /// Found during an action.
+    /// An invariant violation detected during an action.
     violation: Option<String>,
 }
 
 impl Model {
-    /// One mounted volume with a file, and a backup of everything.
+    /// Creates a model with one mounted volume that holds a file, and a backup of everything.
     pub fn new(seed: u64) -> Self {
         let (mut site, mut random) = (Site::new(), fastrand::Rng::with_seed(seed));
         let options = CreateOptions {
@@ -130,12 +130,12 @@ impl Model {
         self.trace.join("\n")
     }
 
-    /// How many recoveries were checked.
+    /// Returns the number of recoveries checked.
     pub fn drills(&self) -> u64 {
         self.drills
     }
 
-    /// Takes one action, and returns the invariant that is violated after it.
+    /// Performs one random action. The error describes the invariant that it violated.
     pub fn step(&mut self) -> Result<(), String> {
         let mut point = self.random.u32(..ACTIONS.iter().map(|(weight, _)| weight).sum::<u32>());
         let is_chosen = |(weight, _): &&(u32, Action)| {
@@ -149,7 +149,8 @@ impl Model {
         self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
         self.violation.take().map_or(Ok(()), Err)?;
         for folder in 0..self.folders.len() {
-            // Otherwise the next action meets a mount that has not noticed anything yet.
+            // Probe only sometimes, so that the next action may run on a mount with stale
+            // knowledge.
             if self.random.bool() {
                 self.probe(folder);
             }
@@ -160,7 +161,7 @@ impl Model {
         (0..self.folders.len()).try_for_each(|folder| self.check_status(folder))
     }
 
-    /// What a mount's timers do within one probe interval.
+    /// Runs the work that a mount's timers would do within one probe interval.
     fn probe(&mut self, folder: usize) {
         let Some(volume) = &self.folders[folder].volume else { return };
         volume.replicator.look_at_space();
@@ -261,7 +262,7 @@ impl Model {
         self.start(folder, Intent::TakeOver)
     }
 
-    /// Does something with a folder, which is mounted first if it can be. A fenced one may be remounted.
+    /// Runs `action` on a folder, mounting it first if possible. A fenced folder may be remounted.
     fn with_volume(
         &mut self,
         folder: usize,
@@ -380,12 +381,12 @@ impl Model {
         let backend = self.random.usize(..BACKENDS);
         let (backup, step) = self.backend_backups[&backend].clone();
         self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
-        // Only a scrub notices the loss of what came after a backend's newest checkpoint.
+        // Only a scrub would detect the loss of data written after a backend's newest checkpoint.
         if site::newest_manifest(&backup) == site::newest_manifest(&self.site.location(backend)) {
             return format!("b{backend} has no checkpoint after its backup");
         }
         self.site.restore(backend, &backup);
-        // The backup has an old claim.
+        // The backup contains an old ownership record.
         self.folders.iter_mut().for_each(|folder| folder.replaced = false);
         self.ledger.roll_back(&self.site, backend, step);
         self.change_backends();
@@ -401,7 +402,7 @@ impl Model {
         format!("revoked backends: {:?}", self.site.revoked)
     }
 
-    /// Two folders write in turn, and reach different backends.
+    /// Simulates a network partition: two folders write in turn, each to different backends.
     fn partition(&mut self, folder: usize) -> String {
         let alone = self.random.usize(..BACKENDS);
         self.set_reachable(|backend| backend == alone);
@@ -444,7 +445,7 @@ impl Model {
         format!("alias of b{backend} configured")
     }
 
-    /// Resolves the first conflict, and gives up the files that only the losing side has.
+    /// Resolves the first conflict, and stops protecting the files that only the losing side has.
     fn resolve(&mut self, folder: usize) -> String {
         let Some(volume) = &self.folders[folder].volume else { return self.mount(folder) };
         let Some(conflict) = volume.checkpointer.conflicts().into_iter().next() else {

@@ -33,21 +33,21 @@ impl Ledger {
         self.files.entry(file).and_modify(|entry| entry.given_up = true);
     }
 
-    /// `backend` has a checkpoint of `tree`.
+    /// Records that `backend` has a checkpoint of `tree`.
     pub fn witness(&mut self, tree: &BTreeSet<u64>, backend: usize, step: usize) {
         for (_, entry) in self.files.iter_mut().filter(|(file, _)| tree.contains(file)) {
             entry.witnesses.entry(backend).or_insert(step);
         }
     }
 
-    /// A recovery has returned `tree`, so whatever a rollback took is back.
+    /// Records that a recovery returned `tree`, so its files are protected again after a rollback.
     pub fn confirm(&mut self, tree: &BTreeSet<u64>) {
         for (_, entry) in self.files.iter_mut().filter(|(file, _)| tree.contains(file)) {
             entry.rolled_back = false;
         }
     }
 
-    /// `backend` was restored from a backup that was made in `step`.
+    /// Records that `backend` was restored from a backup made in `step`.
     pub fn roll_back(&mut self, site: &Site, backend: usize, step: usize) {
         for (file, entry) in &mut self.files {
             entry.witnesses.retain(|witness, since| *witness != backend || *since < step);
@@ -55,7 +55,7 @@ impl Ledger {
         }
     }
 
-    /// The files that the backends must have.
+    /// Returns the files that the backends must have.
     pub fn protected(&self) -> impl Iterator<Item = u64> + '_ {
         let is_protected = |entry: &Entry| !entry.given_up && !entry.rolled_back;
         self.files.iter().filter(move |(_, entry)| is_protected(entry)).map(|(file, _)| *file)

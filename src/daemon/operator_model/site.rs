@@ -26,7 +26,7 @@ impl Site {
         Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0 }
     }
 
-    /// A path that does not exist yet.
+    /// Returns a path that does not exist yet.
     pub fn new_folder(&mut self) -> PathBuf {
         self.folders += 1;
         self.root.path().join(format!("folder{}", self.folders))
@@ -36,18 +36,19 @@ impl Site {
         self.root.path().join(format!("b{backend}"))
     }
 
-    /// Where the backend's files are now.
+    /// Returns the backend's current directory, which is renamed while access is revoked.
     pub fn location(&self, backend: usize) -> PathBuf {
         let extension = if self.revoked.contains(&backend) { "revoked" } else { "" };
         self.address(backend).with_extension(extension)
     }
 
-    /// Without packs, each block is a file that the model can find.
+    /// Returns the backend's URL. Packs are disabled so that the model can find each block as a
+    /// file.
     pub fn url(&self, backend: usize) -> String {
         format!("file://{}?domain=b{backend}&packs=0", self.address(backend).display())
     }
 
-    /// The URL of a new symbolic link to the backend.
+    /// Creates a symbolic link to the backend and returns its URL.
     pub fn alias_url(&mut self, backend: usize) -> String {
         let link = self.new_folder();
         std::os::unix::fs::symlink(self.address(backend), &link).unwrap();
@@ -74,7 +75,7 @@ impl Site {
         fs::rename(copy, location).unwrap();
     }
 
-    /// Whether any backend has the file's block. Reads the directories, and asks no volume.
+    /// Returns whether any backend has the file's block, by reading the directories directly.
     pub fn has_block_of(&self, file: u64) -> bool {
         let wanted = content(file);
         let is_block = |path: &PathBuf| {
@@ -86,7 +87,7 @@ impl Site {
     }
 }
 
-/// The file name of the newest manifest in a backend's directory.
+/// Returns the file name of the newest manifest in a backend's directory.
 pub fn newest_manifest(dir: &Path) -> Option<String> {
     let names = files_below(&dir.join("names"));
     let names = names.iter().filter_map(|path| path.file_name()?.to_str());
@@ -98,7 +99,7 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
 }
 
-/// Like a backup program, skips files that vanish meanwhile.
+/// Copies a tree. Like a backup program, it skips files that vanish during the copy.
 fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
@@ -148,7 +149,7 @@ pub fn remove(volume: &Volume, file: u64) -> Result<(), VfsError> {
     volume.vfs().sync_directory(Ino::ROOT)
 }
 
-/// Whether the volume returns the file's bytes.
+/// Returns whether the file reads back with the expected bytes.
 pub fn reads_back(volume: &Volume, file: u64) -> Result<bool, VfsError> {
     let vfs = volume.vfs();
     let handle = vfs.open_file(vfs.lookup(Ino::ROOT, &name(file))?.0, OpenOptions::default())?;
@@ -158,7 +159,7 @@ pub fn reads_back(volume: &Volume, file: u64) -> Result<bool, VfsError> {
     Ok(bytes[..read?] == content(file))
 }
 
-/// The files in the volume.
+/// Returns the numbers of the files in the volume.
 pub fn tree(volume: &Volume) -> BTreeSet<u64> {
     let page = volume.namespace.read_directory(Ino::ROOT, 0, 1000).unwrap();
     let number = |name: &Name| String::from_utf8_lossy(name.as_bytes()).parse().unwrap();
