@@ -1,5 +1,5 @@
-//! Answers commands for a token that stands for a local user, with only the names and CIDs that
-//! the user could find in the mount. A command that is not listed here is refused.
+//! Executes commands for a token that is bound to a local user. Responses contain only the names
+//! and CIDs that the user could find in the mount. Commands not listed here are refused.
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
@@ -17,7 +17,7 @@ use crate::volume::lookup::split_path;
 
 const LIST: u32 = Principal::READ | Principal::SEARCH;
 
-/// `run` executes a command with the owner's rights.
+/// Executes a command on behalf of a user. `run` executes it with the owner's permissions.
 pub(crate) fn execute(
     volume: &Volume,
     AsUser { as_user, command }: AsUser,
@@ -66,7 +66,7 @@ pub(crate) fn execute(
     run(command)
 }
 
-/// A path's CID depends on everything below it.
+/// Requires read access to the whole subtree, because a path's CID depends on everything below it.
 fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<(), Failure> {
     let (names, what) = split_path(path)?;
     let ino = find_as(volume, who, (Ino::ROOT, &names), Principal::SEARCH, &what)?;
@@ -99,7 +99,7 @@ fn filter_entry(
     Ok(Some(entry))
 }
 
-/// Alarms name files, and the CID of a checkpoint leads to every name.
+/// Redacts alarm details, which name files, and checkpoint CIDs, which give access to every name.
 fn redact_status(mut status: Value) -> Value {
     let backends = status["backends"].as_array().into_iter().flatten();
     let ids: Vec<Value> = backends.map(|backend| backend["id"].clone()).collect();

@@ -24,7 +24,7 @@ pub(crate) fn fetch_all(volume: &Volume, progress: Progress<'_>) -> Result<Value
         after = Some(*last);
         let used = page.iter().filter(|(_, record)| record.refs > 0);
         let roots: Vec<Cid> = used.map(|(root, _)| *root).collect();
-        // Progress is told after each part.
+        // Fetch in chunks to report progress.
         for roots in roots.chunks(32) {
             blocks += volume.replicator.fetch_all(roots).map_err(failed)?;
             contents += roots.len() as u64;
@@ -36,7 +36,7 @@ pub(crate) fn fetch_all(volume: &Volume, progress: Progress<'_>) -> Result<Value
     Ok(json!({ "contents": contents, "blocks": blocks }))
 }
 
-/// Writes a checkpoint now, or waits for the interval's.
+/// Writes a checkpoint immediately if `at_once` is set, or waits for the next periodic one.
 pub(crate) fn checkpoint(
     volume: &Volume,
     base: bool,

@@ -1,4 +1,4 @@
-//! `cairn fsck`.
+//! `cairn fsck`: checks the consistency of a volume, and optionally repairs it.
 
 use std::fs::File;
 
@@ -14,7 +14,7 @@ use crate::store::IndexChange;
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
 
-/// Problems that are listed; the others are counted.
+/// Maximum number of problems listed. Further ones are only counted.
 const MAX_LISTED_PROBLEMS: usize = 1000;
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ impl Report {
         }
     }
 
-    /// Of a problem that is counted already.
+    /// Adds detail about a problem that is already counted.
     fn note(&mut self, text: String) {
         if self.listed.len() < MAX_LISTED_PROBLEMS {
             self.listed.push(text);
@@ -40,7 +40,7 @@ impl Report {
     }
 }
 
-/// Checks metadata, blocks, contents, checkpoints and event files.
+/// Checks the metadata, blocks, pins, checkpoints and event files.
 pub(crate) fn fsck(
     volume: &Volume,
     repair: bool,
@@ -66,7 +66,7 @@ pub(crate) fn fsck(
     let answer = json!({
         "problems": report.found, "repaired": report.repaired, "remaining": remaining,
         "deep": deep, "details": report.listed,
-        // Damage may hide what is referred to: then it is not known.
+        // Null if damage prevents determining which blocks are referenced.
         "reclaimable_bytes": reclaimable(volume),
     });
     if remaining > 0 {
@@ -81,12 +81,12 @@ pub(crate) fn fsck(
     Ok(answer)
 }
 
-/// Bytes of local blocks that nothing refers to; the mount gives them back.
+/// Returns the size of the unreferenced local blocks, which a mount's garbage collector reclaims.
 fn reclaimable(volume: &Volume) -> Option<u64> {
     match Collector::new(volume, volume.shutdown.clone()).survey() {
         Ok((_, bytes)) => Some(bytes),
         Err(error) => {
-            tracing::warn!(%error, "what can be reclaimed is not known");
+            tracing::warn!(%error, "cannot determine the reclaimable space");
             None
         }
     }
@@ -113,7 +113,8 @@ fn check_blocks(
         .map_err(failed)?;
     if repair {
         for id in bad {
-            // Without an entry it is read from another copy, and kept.
+            // Without an index entry, the fetch downloads the block from another replica and stores
+            // it.
             volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
             match volume.replicator.fetch(&id) {
                 Ok(_) => report.repaired += 1,
@@ -124,12 +125,12 @@ fn check_blocks(
     Ok(())
 }
 
-/// It may lie in a cache in part: its blocks that are here were looked at.
+/// Returns whether the pin may be only partly cached. `check_blocks` has covered its local blocks.
 fn is_cached(volume: &Volume, record: &ContentRecord) -> bool {
     volume.store.budget().is_some() && record.good_copies().next().is_some()
 }
 
-/// Every content must be readable from somewhere.
+/// Checks that every referenced pin is in the local store or has another replica.
 fn check_contents(
     volume: &Volume,
     deep: bool,
@@ -171,13 +172,13 @@ fn check_contents(
     }
 }
 
-/// Every event file must be whole.
+/// Checks that every event file is intact.
 fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
     let dir = volume.log.dir();
     for file in volume.log.files() {
         let error = match check_event_file(&dir.join(file.name())) {
             Ok(_) => continue,
-            // Its time was over just now.
+            // The file has just expired.
             Err(MetadataError::Io(e)) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => error,
         };
@@ -188,7 +189,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
         let (registry, id) = (&volume.registry, &volume.identity.id);
         match repair_event_file(registry, &volume.bridge, id, (dir, &file)) {
             Ok(from) => {
-                tracing::info!(file = file.name(), backend = %from, "an event file was brought back");
+                tracing::info!(file = file.name(), backend = %from, "restored an event file from a backend");
                 report.repaired += 1;
             }
             Err(error) => report.note(format!("events: {} stays damaged: {error}", file.name())),
@@ -196,7 +197,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
     }
 }
 
-/// The newest local checkpoint must match its CIDs, and load.
+/// Checks that the newest local checkpoint matches its CIDs and can be loaded.
 fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<(), Failure> {
     let dir = volume.dir.join("checkpoints");
     let mut manifests: Vec<_> = std::fs::read_dir(&dir)
@@ -236,7 +237,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
             report.repaired += 1;
         }
     } else if let Some(path) = volume.checkpointer.mended() {
-        // Who brings it to the backends was faster.
+        // The checkpoint uploader found and repaired the damage first.
         report.add(format!("checkpoint: {} was damaged; there is a new one", path.display()));
         report.repaired += 1;
     }

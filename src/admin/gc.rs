@@ -1,4 +1,5 @@
-//! Collection on backends: its schedule, `cairn gc` and `cairn trash`.
+//! `cairn gc` and `cairn trash`: on-demand garbage collection, and the restoration of deleted
+//! files.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, split_path, vfs_failure};
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
-/// Rows of the metadata that one page of the trash looks at.
+/// Maximum number of metadata rows scanned for one page of the trash.
 const MAX_SCANNED_ROWS: usize = 10_000;
 
-/// `cairn gc`.
+/// Implements `cairn gc` for one location, or for all if `id` is `None`.
 pub(crate) fn gc(
     volume: &Volume,
     id: Option<String>,
@@ -93,7 +94,7 @@ fn collect_backend(
     let mode = if run { CollectMode::Delete(grace) } else { CollectMode::Look(grace) };
     let mut report = volume.collector.collect(id, mode).map_err(failed)?;
     if no_grace && report.dead_blocks > report.due_blocks {
-        // What this mark found dead for the first time goes by a second one.
+        // Blocks that this pass found dead for the first time need a second pass to be deleted.
         let first = report;
         report = volume.collector.collect(id, mode).map_err(failed)?;
         report.deleted_blocks += first.deleted_blocks;
@@ -116,7 +117,7 @@ pub(crate) fn entry(cid: &Cid, record: &ContentRecord) -> Value {
     })
 }
 
-/// `cairn trash ls`: a page, in the order of CIDs.
+/// Implements `cairn trash ls`: returns a page of unreferenced pins in CID order.
 pub(crate) fn trash_list(
     volume: &Volume,
     after: Option<String>,
@@ -153,7 +154,7 @@ fn parse(text: &str) -> Result<Cid, Failure> {
     })
 }
 
-/// `cairn trash restore`: a file with a content that nobody has any more.
+/// Implements `cairn trash restore`: creates a file from an unreferenced pin.
 pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<Value, Failure> {
     let root = parse(cid)?;
     let record = volume.namespace.content(&root).map_err(failed)?;
@@ -171,7 +172,7 @@ pub(crate) fn trash_restore(volume: &Volume, cid: &str, path: &[u8]) -> Result<V
         let text = format!("{what} exists already: name a path that does not");
         return Err(Failure::new(ErrorCode::Usage, text));
     }
-    // Nothing of it goes while it has no name yet, and all of it is here then.
+    // Block garbage collection until the pin has a file, and download all of its blocks first.
     let _hold = volume.store.hold();
     volume.replicator.fetch_all(&[root]).map_err(|error| {
         Failure::new(ErrorCode::Damaged, format!("{root} is not whole any more: {error}"))

@@ -43,7 +43,7 @@ impl World {
     }
 }
 
-/// Bytes on the disk below `dir`, and how many files.
+/// Returns the disk usage in bytes and the number of files below `dir`.
 fn used(dir: &Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;
     let (mut bytes, mut files) = (0, 0);
@@ -94,7 +94,7 @@ fn ino_of(volume: &Volume, file: &str) -> Ino {
     volume.vfs.create(Ino::ROOT, &name(file), &node).unwrap().ino
 }
 
-/// Writes at `offset`; to nothing but that when `truncate`.
+/// Writes `data` at `offset`, emptying the file first if `truncate` is set.
 fn write(volume: &Volume, file: &str, offset: u64, data: &[u8], truncate: bool) {
     let options = OpenOptions { write: true, truncate, ..OpenOptions::default() };
     let handle = volume.vfs.open_file(ino_of(volume, file), options).unwrap();
@@ -148,11 +148,11 @@ fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs(
     assert!(waiting > 16 << 20, "{waiting}");
     while collector(&volume).collect().unwrap().unwrap().more {}
     let after = used(&store).0;
-    // 8 MiB of `large`, 2 of `changed` (which came again), 20 of the small files,
-    // less 8 that are reserved for the open pack.
+    // 8 MiB of `large`, 2 of `changed` (offset by its new data) and 20 of the small files, less the
+    // 8 reserved for the open pack.
     assert!(after + (21 << 20) <= before, "{before} to {after}");
     assert_eq!(is_clean(&volume)["reclaimable_bytes"], 0);
-    // Every block that was there is there still.
+    // The backend has lost no blocks.
     let now = used(&world.path("b"));
     assert!(now.0 >= backend_bytes && now.1 >= backend_files, "{now:?}");
     let mut changed = random(2, 8 << 20);
@@ -172,7 +172,7 @@ fn removed_and_overwritten_files_give_their_bytes_back_and_backends_keep_theirs(
 fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
     let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
-    // No other copy could hide a loss.
+    // Without backends, no other replica can mask a loss.
     let world = World::new(&[], "min=1,target=1,max=1");
     let mut expected: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     for life in 0..2 {
@@ -220,7 +220,7 @@ fn nothing_that_lives_goes_whatever_happens_beside_a_collection() {
     }
 }
 
-/// Random work on files of one's own; what they hold then.
+/// Performs random operations on the files with `prefix`. Returns their expected final data.
 fn churn(
     volume: &Volume,
     prefix: &str,
@@ -230,7 +230,7 @@ fn churn(
     let mut rng = fastrand::Rng::with_seed(seed);
     for _ in 0..150 {
         let file = format!("{prefix}{}", rng.u8(0..8));
-        // Few contents, so that they come again after they were given up.
+        // Use few distinct values, so that deleted data is written again.
         let size = *rng.choice(&[3000, 70_000, 200_000, 2_500_000]).unwrap();
         let data = random(rng.u64(0..6), size);
         match rng.u8(0..10) {
@@ -251,7 +251,7 @@ fn churn(
                 }
             }
             8 => {
-                // A copy that shares its content, of a file that then goes.
+                // Make a copy that shares its blocks with a file that is then removed.
                 let Some(old) = files.get(&file).cloned() else { continue };
                 let to = format!("{prefix}copy-{}", rng.u8(0..4));
                 write(volume, &to, 0, b"", true);
@@ -348,7 +348,7 @@ fn a_damaged_event_file_is_found_and_brought_back_from_a_backend() {
     let whole = std::fs::read(&path).unwrap();
     let harm = || std::fs::write(&path, &whole[..whole.len() / 2]).unwrap();
     harm();
-    // No backend has it yet: it is told, and what is left of it stays.
+    // No backend has the file yet, so the damage is reported and the remainder is kept.
     let failure = check(true).unwrap_err();
     for words in ["events: ", "stays damaged", "no backend in reach"] {
         assert!(failure.message.contains(words), "{failure:?}");

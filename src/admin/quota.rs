@@ -1,4 +1,4 @@
-//! Quotas, as commands set and show them.
+//! `cairn quota`: sets, shows and removes directory quotas.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};
 
-/// Part of a limit in percent, rounded up: 100 is reached at the limit only.
+/// Returns usage as a percentage of `limit`, rounded up but below 100 until the limit is reached.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     let (used, limit) = (u128::from(used), u128::from(limit?));
     let percent = if limit == 0 { 100 } else { (used * 100).div_ceil(limit) };
@@ -28,7 +28,7 @@ fn show_one(volume: &Volume, quota: &QuotaUsage) -> Result<Value, Failure> {
     }))
 }
 
-/// Sets limits of a directory: those that are given; 0 lifts one.
+/// Sets a directory's limits. `None` keeps a limit and 0 removes it.
 pub(crate) fn set(
     volume: &Volume,
     path: &[u8],
@@ -53,7 +53,7 @@ pub(crate) fn set(
     show_one(volume, &set)
 }
 
-/// The quotas that hold at a path, the nearest first.
+/// Returns the quotas that apply to a path, nearest first.
 pub(crate) fn show(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
     let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &what))?;
@@ -61,7 +61,7 @@ pub(crate) fn show(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     Ok(json!({ "path": what, "quotas": quotas? }))
 }
 
-/// The quotas at and below a path.
+/// Returns the quotas at and below a path.
 pub(crate) fn list(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
     let all = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &what))?;

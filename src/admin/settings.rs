@@ -1,4 +1,4 @@
-//! `cairn config set`, and what the settings are to those who work by them.
+//! `cairn config set`: shows and changes settings, and applies them to the running volume.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::protocol::handler::ProgressReport;
 use crate::volume::settings::{apply_to_machine, offline_grace};
 use crate::volume::{Volume, record_event};
 
-/// The volume's policy, and how copies are kept.
+/// Returns the volume's policy and its replication and capacity settings.
 pub(crate) fn show(volume: &Volume) -> Value {
     let (policy, upkeep) = (volume.policy.read().clone(), volume.upkeep.read().clone());
     json!({
@@ -21,7 +21,8 @@ pub(crate) fn show(volume: &Volume) -> Value {
     })
 }
 
-/// Changes values of `cairn.toml` and parts of the volume's policy; what can holds at once.
+/// Changes values in `cairn.toml` and options of the volume's policy. Runtime settings take effect
+/// immediately, and the others at the next mount.
 pub(crate) fn set(
     volume: &Volume,
     values: &BTreeMap<String, String>,
@@ -29,7 +30,7 @@ pub(crate) fn set(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
     if !policy.is_empty() {
-        // Refused before anything is changed.
+        // Validate the policy before changing anything.
         rules::changed_policy(volume, policy)?;
     }
     let later: Vec<&String> = values.keys().filter(|key| !Upkeep::has(key)).collect();
@@ -53,7 +54,8 @@ pub(crate) fn set(
 }
 
 fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>, Failure> {
-    // Held until it is told: what is in the file is what holds, in whatever order two come.
+    // Hold the lock until the change is applied, so that concurrent changes leave the file and the
+    // running values in agreement.
     let mut now = volume.upkeep.write();
     let (config, changed) = Config::set(&volume.dir, values).map_err(|error| match error {
         ConfigError::Io { .. } => failed(error),

@@ -1,4 +1,4 @@
-//! `cairn snapshot`.
+//! `cairn snapshot`: creates, lists, removes and restores snapshots.
 
 use std::ops::ControlFlow;
 
@@ -17,7 +17,7 @@ use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 use crate::volume::{Volume, record_event};
 
-/// Carries out a command about snapshots.
+/// Executes a `cairn snapshot` command.
 pub(crate) fn execute(
     volume: &Volume,
     command: &SnapshotCommand,
@@ -58,7 +58,7 @@ fn name_of(text: &str) -> Result<Name, Failure> {
     })
 }
 
-/// Tells how many files are done, and ends with the volume.
+/// Returns a callback that reports the file count, and fails once the volume is shutting down.
 fn progress_reporter<'c>(
     volume: &'c Volume,
     progress: Progress<'c>,
@@ -115,7 +115,8 @@ fn show(volume: &Volume, text: &str) -> Result<Value, Failure> {
     let mut alone = 0;
     each_file(volume, top, &mut |_, root| {
         let record = volume.namespace.content(&root).map_err(failed)?;
-        // What it has twice would go, too, and is not counted.
+        // This is a lower bound: data that only the snapshot references, but more than once, is not
+        // counted.
         alone += record.filter(|record| record.refs == 1).map_or(0, |record| record.size);
         Ok(ControlFlow::Continue(()))
     })?;

@@ -1,4 +1,4 @@
-//! `cairn query`.
+//! `cairn query`: runs SQL queries on the metadata.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,20 +12,21 @@ use crate::metadata::checkpoint::{IsOver, SqlError, answer};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::Volume;
 
-/// How often who waits for its turn is looked after.
+/// How often a waiting query checks for a timeout or an exited client.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Whether there is no such process any more. 0: one that we cannot see.
+/// Returns whether process `pid` has exited. Pid 0 stands for an invisible process and returns
+/// `false`.
 fn has_exited(pid: i32) -> bool {
     Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
-/// Answers one question after the other: each reads whole tables, and has a database of its own.
+/// Runs queries one at a time, because each reads whole tables into its own database.
 #[derive(Default)]
 pub(crate) struct SqlRunner(Mutex<()>);
 
 impl SqlRunner {
-    /// `client_pid`: the process that waits; the question ends with it.
+    /// Runs a query. It is aborted after `seconds` or when the process `client_pid` exits.
     pub fn query(
         &self,
         volume: &Volume,

@@ -1,4 +1,4 @@
-//! `cairn backend drain`.
+//! `cairn backend drain`: moves all replicas off a backend.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use crate::types::{BackendId, ByteSize};
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
-/// Between two looks at what is left.
+/// Interval between checks of the remaining replica count.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// With nothing moved for so long, and nothing under way, nothing will.
+/// The wait fails after this long with no progress and no work in flight.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Begins or ends to move all copies away from a backend, and waits when asked to.
+/// Starts or stops draining a backend, and optionally waits until it is empty.
 pub(crate) fn drain(
     volume: &Volume,
     id: &str,
@@ -75,7 +75,7 @@ fn wait_until_empty(
     }
 }
 
-/// Why the first of the contents that wait, and have a copy there, do.
+/// Returns the first queue error that mentions the backend, formatted as a message suffix.
 fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String, Failure> {
     let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
     let mut said = rows.into_iter().map(|(_, row)| row.last_error);

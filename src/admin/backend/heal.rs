@@ -1,4 +1,5 @@
-//! `cairn heal`, `cairn backend recover` and `cairn backend read-only`.
+//! `cairn heal`, `cairn backend recover`, `cairn backend read-only`, and the release of surplus
+//! replicas.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -17,24 +18,26 @@ use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::{Volume, record_event};
 
-/// Contents that are looked at together.
+/// Number of pins processed per batch.
 const PAGE: usize = 512;
-/// Contents below a path that are not counted twice; beyond, some may be.
+/// Maximum number of pins remembered for deduplication below a path. Beyond it, a pin may be
+/// counted twice.
 const MAX_DEDUPLICATED: usize = 1 << 18;
-/// Between two looks at least, and ten times as long as a look took.
+/// Minimum interval between progress scans. After a slow scan, a heal pauses for ten times its
+/// duration.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// With nothing moved for so long, and nothing under way, nothing will.
+/// The wait ends after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// A backend that answers and proves nothing for so long does not.
+/// The wait fails if a reachable backend verifies nothing for this long.
 const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Which contents.
+/// The set of pins that an operation covers.
 enum Scope {
     All,
     At(BackendId),
     /// The files below a path; with a backend, only those that have a copy there.
     Below(Ino, String, Option<BackendId>),
-    /// With more copies than their policy lets stay.
+    /// Pins with more replicas than their policy's maximum.
     Surplus,
 }
 
@@ -48,7 +51,7 @@ impl Scope {
         }
     }
 
-    /// Its contents, page by page.
+    /// Calls `visit` with the pins in this scope, one page at a time.
     fn each(
         &self,
         volume: &Volume,
@@ -102,7 +105,7 @@ impl Scope {
     }
 }
 
-/// Plans at once what lacks copies, and waits for it when asked to.
+/// Immediately schedules the missing replicas, and optionally waits for them.
 pub(crate) fn heal(
     volume: &Volume,
     backend: Option<&str>,
@@ -124,7 +127,8 @@ pub(crate) fn heal(
     volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
     let upkeep = volume.upkeep.read().replication.clone();
     if !upkeep.automatic {
-        // Nothing else does.
+        // With automatic maintenance off, nothing else writes off the replicas on long-unreachable
+        // backends.
         let grace = Duration::from_secs(upkeep.grace_s);
         volume.replicator.machine().give_up(grace);
     }
@@ -132,7 +136,7 @@ pub(crate) fn heal(
     heal_scope(volume, &scope, wait, progress)
 }
 
-/// Gives up what is more than the policies let stay, as far as enough others are proven.
+/// Releases replicas above the policy's maximum, provided that enough others are verified.
 pub(crate) fn trim(volume: &Volume, wait: bool, progress: Progress<'_>) -> Result<Value, Failure> {
     heal_scope(volume, &Scope::Surplus, wait, progress)
 }
@@ -228,7 +232,7 @@ fn wait_until_healed(
     }
 }
 
-/// Opens a backend anew, forgets its past, and has its copies proven again.
+/// Reopens a backend, resets its health history, and verifies its replicas again.
 pub(crate) fn recover(
     volume: &Volume,
     id: &str,
@@ -287,7 +291,7 @@ pub(crate) fn recover(
     }))
 }
 
-/// Lets nothing be written or deleted at a backend, or ends that.
+/// Makes a backend read-only, which blocks writes and deletes, or writable again if `off` is set.
 pub(crate) fn read_only(volume: &Volume, id: &str, off: bool) -> Result<Value, Failure> {
     let id = known_backend(volume, id)?;
     volume.replicator.set_read_only(&id, !off).map_err(failed)?;

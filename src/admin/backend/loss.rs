@@ -1,4 +1,4 @@
-//! `cairn simulate-loss`.
+//! `cairn simulate-loss`: reports the effect of losing one or more backends.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -15,14 +15,14 @@ use crate::types::{BackendId, Cid, Ino};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
-/// Contents of a page.
+/// Number of pins read per page.
 const PAGE: usize = 1024;
-/// Paths that are named.
+/// Maximum number of paths in the report.
 const MAX_LISTED_PATHS: usize = 20;
-/// Files that are looked at for them.
+/// Maximum number of files searched for those paths.
 const MAX_SEARCHED_FILES: u64 = 2_000_000;
 
-/// What the loss of all these places at once would mean. Changes nothing.
+/// Reports the effect of losing all the locations in `ids` at once. Changes nothing.
 pub(crate) fn simulate(
     volume: &Volume,
     ids: &[String],
@@ -69,7 +69,8 @@ fn harm_name(harm: Harm) -> &'static str {
     }
 }
 
-/// Paths of what is affected, the worst first; and whether all files were looked at.
+/// Returns the paths of affected files, worst first, and whether the search stayed within its
+/// limit.
 pub(crate) fn paths(
     volume: &Volume,
     wanted: &HashMap<Cid, Harm>,
@@ -93,7 +94,7 @@ pub(crate) fn paths(
     })?;
     let mut paths = Vec::new();
     for (harm, ino) in found {
-        // It may have gone meanwhile.
+        // The file may have been removed concurrently.
         if let Ok(Some(path)) = volume.namespace.path_of(ino) {
             paths.push((harm, String::from_utf8_lossy(&path).into_owned()));
         }

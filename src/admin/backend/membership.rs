@@ -1,4 +1,4 @@
-//! Backends come and go.
+//! Adds, reconfigures and removes backends, and adopts data that a backend already holds.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
@@ -27,14 +27,14 @@ use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::startup::StartOptions;
 use crate::volume::{Volume, record_event};
 
-/// Contents that are named when they lose their last copy.
+/// Maximum number of pins reported as losing their last replica.
 const MAX_LISTED_CONTENTS: usize = 4096;
 
 /// The result of adding a backend URL.
 enum Addition {
     /// The response to the user.
     Done(Value),
-    /// The URL leads to this backend of the volume.
+    /// The URL refers to this existing backend of the volume.
     Known(BackendId),
 }
 
@@ -75,7 +75,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     if let Some(same) = known.iter().find(|spec| spec.is_same_backend(&wanted)) {
         return Ok(Addition::Known(same.id.clone()));
     }
-    // The id may be taken by the very backend that the URL leads to, so it is checked later.
+    // The id may belong to the same backend that the URL refers to, so a clash is reported later.
     let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
     let as_opened = spec.clone().unwrap_or_else(|_| wanted.clone());
@@ -113,8 +113,8 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
             return Err(Failure::new(ErrorCode::Busy, text));
         }
         specs.push(spec.clone());
-        // Of another that had this name: a removal that a crash cut off, or work that ended
-        // late.
+        // An earlier backend with this id may have left rows, through an interrupted removal or a
+        // job that finished late.
         clear_backend_records(&volume.namespace, &spec.id)?;
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         let opened = wrap_backend(volume, opened, &spec);
@@ -132,7 +132,7 @@ fn try_add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<Addi
     })))
 }
 
-/// Gives an unreachable backend the address at which its marker was found.
+/// Moves an unreachable backend to the new address at which its marker was found.
 fn relocate(
     volume: &Volume,
     spec: &BackendSpec,
@@ -168,9 +168,11 @@ fn wrap_backend(volume: &Volume, opened: Arc<dyn Backend>, spec: &BackendSpec) -
     wrap::standard(opened, deadline, &spec.settings())
 }
 
-/// Changes what the URL of a backend says of it: prices, limits, its tier, how it is reached.
-/// An empty value takes a setting away. One that answers no more with them is left as it was,
-/// unless it did not answer before.
+/// Changes the settings in a backend's URL, such as prices, limits, tier and connection options. An
+/// empty value removes a setting.
+///
+/// If the backend cannot be opened with the new settings, nothing changes, unless it was already
+/// unreachable.
 pub(crate) fn set(
     volume: &Volume,
     id: &str,
@@ -188,7 +190,7 @@ pub(crate) fn set(
     if changed == *spec {
         return Ok(json!({ "id": id, "url": spec.url, "changed": [] }));
     }
-    // Nothing is written by opening it where the user lets nothing be written.
+    // Opening must not write to a backend that the user made read-only.
     let closed = volume.registry.statuses().iter().any(|one| one.id == id && one.read_only);
     let closed = closed || volume.registry.write_refusal().is_some();
     let wanted = if closed { changed.read_only() } else { changed.clone() };
@@ -204,14 +206,15 @@ pub(crate) fn set(
     volume.registry.change(changed.clone(), opened);
     let keys: Vec<&String> = values.keys().collect();
     for key in &keys {
-        // A value may name a file with a secret: only where it is, and events are kept long.
+        // Record only the key: a value may reveal where a secret is stored, and events are kept for
+        // a long time.
         record_event(volume, EventKind::SettingChanged, id.as_str(), key);
     }
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(json!({ "id": id, "url": changed.url, "changed": keys, "contents_considered": contents }))
 }
 
-/// The backend of this URL; added when the volume does not have it.
+/// Returns the id of the backend at `url`, adding it if necessary.
 pub(crate) fn add_or_known(
     volume: &Volume,
     url: &str,
@@ -223,7 +226,7 @@ pub(crate) fn add_or_known(
     }
 }
 
-/// Another place in the same failure domain: copies on both count as one.
+/// Returns another location in the same failure domain, if any. Replicas on both count as one.
 fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     let domain = volume.registry.domain_of(id)?;
     let mut others: Vec<BackendId> =
@@ -250,7 +253,7 @@ pub(crate) fn remove(volume: &Volume, id: &str, force: bool) -> Result<Value, Fa
         );
         return Err(Failure::new(ErrorCode::Busy, text));
     }
-    // Contents of which no proven copy can be read elsewhere.
+    // Find the pins that have no verified, readable replica elsewhere.
     let places = volume.replicator.machine().places();
     let proven = |copy: &CopyRecord| match places.standing(copy) {
         Some((number, Standing::Good)) => copy.is_proven() && places.all[number].readable,
@@ -293,7 +296,7 @@ pub(crate) fn remove(volume: &Volume, id: &str, force: bool) -> Result<Value, Fa
     }))
 }
 
-/// Adopts what lies at a backend already.
+/// Adopts data that a backend already holds as replicas, uploading blocks from `folder` if given.
 pub(crate) fn import(
     volume: &Volume,
     id: &str,

@@ -1,5 +1,7 @@
-//! `cairn backend replace`, `cairn backend rebalance` and `cairn migrate`: the wish is a
-//! row, the replication core carries it out, and here it is begun, watched and ended.
+//! `cairn backend replace`, `cairn backend rebalance` and `cairn migrate`.
+//!
+//! A migration job is a metadata row that the replication state machine executes. This module
+//! starts, monitors and stops jobs.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -16,10 +18,10 @@ use crate::types::{BackendId, ByteSize};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
 use crate::volume::{Volume, record_event};
-/// With nothing moved for so long, nothing will.
+/// The wait fails after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is asked of a wish.
+/// The flags shared by the migration commands.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MigrationOptions {
     pub wait: bool,
@@ -27,7 +29,7 @@ pub(crate) struct MigrationOptions {
     pub stop: bool,
 }
 
-/// The wishes of `cairn status`.
+/// Returns the active jobs for `cairn status`.
 pub(crate) fn moves_json(volume: &Volume) -> Value {
     let moves = volume.replicator.machine().moves();
     moves.iter().map(|(_, record, report)| move_json(record, report)).collect()
@@ -43,7 +45,7 @@ fn move_json(record: &MoveRecord, report: &MoveReport) -> Value {
     })
 }
 
-/// `cairn migrate FROM TO`.
+/// Implements `cairn migrate FROM TO`.
 pub(crate) fn migrate(
     volume: &Volume,
     (from, to): (&str, &str),
@@ -69,7 +71,7 @@ pub(crate) fn migrate(
     execute(volume, wish, options, progress)
 }
 
-/// `cairn backend rebalance`.
+/// Implements `cairn backend rebalance`.
 pub(crate) fn rebalance(
     volume: &Volume,
     options: MigrationOptions,
@@ -93,7 +95,7 @@ pub(crate) fn rebalance(
     Ok(answer)
 }
 
-/// `cairn backend replace OLD NEW_URL`.
+/// Implements `cairn backend replace OLD NEW_URL`.
 pub(crate) fn replace(
     volume: &Volume,
     (old, url): (&str, Option<&str>),
@@ -137,7 +139,7 @@ pub(crate) fn replace(
     execute(volume, wish, options, progress)
 }
 
-/// Two wishes for the same places could go in circles.
+/// Fails if another job involves these backends. Two such jobs could move replicas back and forth.
 fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<(), Failure> {
     let moves = volume.replicator.machine().moves();
     let other = moves.iter().find(|(_, record, _)| {
@@ -215,7 +217,7 @@ fn wait_until_moved(
     wish: &MoveRecord,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
-    // A mount has a thread for it; else this is the only one.
+    // A daemon has a migration thread. An offline command must run the steps itself.
     let own = (!volume.is_served()).then(|| MigrationWorker::new(volume));
     let (mut last, mut moved, mut most) = (None, Instant::now(), 0);
     let mut known = (wish.clone(), MoveReport::default());

@@ -1,4 +1,4 @@
-//! `cairn backend test`: whether a place does what is asked of a backend.
+//! `cairn backend test`: checks that a storage location supports the backend operations.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::runtime::Bridge;
 use crate::types::{Block, cid};
 
-/// One step of a test, with its time.
+/// Runs the steps of a test and records their durations.
 struct Steps {
     bridge: Bridge,
     rows: Vec<Value>,
@@ -37,11 +37,11 @@ impl Steps {
     }
 }
 
-/// Writes, reads, lists and deletes at a place, each with its time; `make`: where there is
-/// none yet, one is made, as adding it would. Blocks.
+/// Writes, reads, lists and deletes at `url`, timing each step. With `make`, initializes a missing
+/// backend as adding it would. Blocks the calling thread.
 ///
 /// # Errors
-/// `Usage` for a bad URL; the first step that failed; `Damaged` for wrong bytes.
+/// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
 pub fn test_backend(url: &str, make: bool) -> Result<Value, Failure> {
     let spec = BackendSpec::parse(url, &[])
         .map_err(|error| Failure::new(ErrorCode::Usage, error.to_string()))?;
@@ -89,12 +89,12 @@ fn run_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A place that takes no writes is read, as far as it has anything.
+/// Tests a read-only backend by reading one block, if it has any.
 fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<(), Failure> {
     steps.step("probe", backend.probe())?;
     let list = async {
         let mut page = backend.list(None, 1).await?;
-        // Others' files are looked through before any is listed.
+        // Pages that contain only foreign files are empty, so continue until a block appears.
         while let (true, Some(next)) = (page.blocks.is_empty(), page.next.take()) {
             page = backend.list(Some(&next), 1).await?;
         }

@@ -1,4 +1,4 @@
-//! Tells a running import that its client is gone or that the volume is being closed.
+//! Detects that the client of a running import has exited or that the volume is closing.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 
 use crate::volume::Volume;
 
-/// The least time between two probes.
+/// Minimum interval between probes.
 const INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Interruption {
-    /// The volume's lock file, in which the daemon announces its end before it waits for the
-    /// commands that are still running.
+    /// The volume's lock file, in which the daemon announces its shutdown before it waits for
+    /// running commands.
     lock: PathBuf,
     /// A path that exists as long as the client does.
     client: Option<PathBuf>,

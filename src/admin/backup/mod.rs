@@ -1,4 +1,4 @@
-//! Export and import of CAR archives.
+//! Backup and restore through CAR archives.
 
 mod interruption;
 pub(crate) mod transfer;

@@ -24,19 +24,19 @@ use crate::volume::Volume;
 use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
-/// Blocks appended to the store at a time while importing, in bytes.
+/// Size in bytes of each batch of blocks that an import appends to the store.
 const IMPORT_BATCH: usize = 4 << 20;
-/// Names between two progress reports.
+/// Number of directory entries between progress reports.
 const PROGRESS_EVERY: u64 = 256;
-/// Rows of a page.
+/// Number of rows read per page.
 const PAGE: usize = 1024;
-/// Contents of a folder, where a backend has more than these.
+/// Maximum number of pins per directory in a backend export.
 const FOLDER: usize = 10_000;
 
 /// The file that an archive is read from or written to.
 pub(crate) struct ArchiveFile {
     file: File,
-    /// The client's descriptor in /proc. It disappears when the client ends.
+    /// The client's file descriptor in `/proc`. It disappears when the client exits.
     client: Option<PathBuf>,
 }
 
@@ -46,8 +46,8 @@ impl From<File> for ArchiveFile {
     }
 }
 
-/// A file that the asking process has open. The daemon belongs to the same
-/// user (the socket is for its owner only), so /proc lets it in.
+/// Opens a file descriptor of the client process through `/proc`. This is permitted because the
+/// control socket admits only the daemon's own user.
 pub(crate) fn client_file(pid: i32, fd: i32, write: bool) -> Result<ArchiveFile, Failure> {
     let path = PathBuf::from(format!("/proc/{pid}/fd/{fd}"));
     // An import that waits for a pipe must still notice an interruption.
@@ -63,7 +63,7 @@ fn archive_failure(error: ArchiveError) -> Failure {
     Failure::new(code, error.to_string())
 }
 
-/// Writes a tree into a CAR.
+/// Exports the tree at `path` as a CAR archive.
 pub(crate) fn export(
     volume: &Volume,
     path: &[u8],
@@ -73,7 +73,7 @@ pub(crate) fn export(
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
-    // The tree as it is now stays readable, whatever is removed meanwhile.
+    // Block garbage collection, so that the tree stays readable even if files are removed.
     let _hold = volume.store.hold();
     volume.vfs.forget_directory_cids();
     let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &what))?;
@@ -93,8 +93,10 @@ pub(crate) fn export(
     }))
 }
 
-/// Writes what a backend has into a CAR: a directory of the contents by their CIDs, or of
-/// folders of [`FOLDER`] of them. Each block comes from the place that gives it soonest.
+/// Exports every pin with a good replica on a backend as a CAR archive.
+///
+/// The root is a directory of files named by CID, split into subdirectories of [`FOLDER`] entries
+/// if necessary. Each block is read from the fastest location.
 pub(crate) fn export_backend(
     volume: &Volume,
     id: &str,
@@ -143,7 +145,7 @@ pub(crate) fn export_backend(
     }))
 }
 
-/// Its nodes lie in the local store, until a collection takes them.
+/// Builds a directory DAG. Its nodes stay in the local store until garbage collection removes them.
 fn directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link, Failure> {
     let profile: Profile = volume.identity.profile.parse().map_err(failed)?;
     let mut blocks = Vec::new();
@@ -166,7 +168,7 @@ fn write(
     let mut out = BufWriter::with_capacity(1 << 20, Streamed::new(&file));
     let replicator = &volume.replicator;
     let mut soon = |id: &Cid, len: Option<u64>| {
-        // What fails here fails where it is needed.
+        // Ignore prefetch errors; the actual read reports them.
         if !replicator.is_here(id).unwrap_or(true) {
             let wanted = Wanted::new(*id);
             let bytes = len.unwrap_or(wanted.bytes);
@@ -184,7 +186,7 @@ fn write(
     )
     .map_err(archive_failure)?;
     out.flush().map_err(failed)?;
-    // A pipe cannot be synced; a file is.
+    // Sync a regular file, and ignore the `EINVAL` that a pipe returns.
     match file.sync_all() {
         Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
             Err(failed(e))
@@ -193,7 +195,7 @@ fn write(
     }
 }
 
-/// The metadata rows of a subtree; its top is the inode that is exported.
+/// Returns the metadata rows of the subtree rooted at `top`.
 fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Failure> {
     let mut rows = Vec::new();
     let mut seen = std::collections::HashSet::new();
@@ -233,7 +235,7 @@ fn subtree_rows(volume: &Volume, top: Ino) -> Result<Vec<Change>, Failure> {
     Ok(rows)
 }
 
-/// Where something new is to be: its directory, its name, and the path for people.
+/// Resolves a path that must not exist yet. Returns its parent, its name and a printable path.
 pub(crate) fn resolve_new_entry(
     volume: &Volume,
     path: &[u8],
@@ -250,9 +252,10 @@ pub(crate) fn resolve_new_entry(
     Ok((parent, name, what))
 }
 
-/// Makes a tree at a path that does not exist: under a hidden name until it is whole, and
-/// gone if it does not become so, also after a crash. `make` gets the directory and that
-/// name.
+/// Atomically creates a tree at a path that does not exist.
+///
+/// `make` receives the parent directory and a hidden name, under which it builds the tree. The tree
+/// is renamed on success, and removed after a failure or crash.
 pub(crate) fn create_atomically<T>(
     volume: &Volume,
     path: &[u8],
@@ -272,28 +275,27 @@ pub(crate) fn create_atomically<T>(
         rename.map_err(|e| vfs_failure(e, &what))?;
         drop(making);
         failpoint::reach("daemon.import.named");
-        // Who is told that it is there finds it after a loss of power.
+        // The tree must survive a power failure once success is reported.
         volume.namespace.engine().persist().map_err(failed)?;
         Ok(made)
     });
     if finished.is_err()
         && let Err(left) = volume.remove_import(parent, &hidden)
     {
-        tracing::error!(%left, "a part of what was made cannot be removed now");
+        tracing::error!(%left, "cannot remove the partially created tree");
         spool.leave();
     }
     finished.map(|made| (made, what))
 }
 
-/// Reads a CAR into a new place in the tree; nothing is seen of it before it
-/// is whole.
+/// Imports a CAR archive at a new path. The tree becomes visible only when it is complete.
 pub(crate) fn import(
     volume: &Volume,
     path: &[u8],
     input: impl Into<ArchiveFile>,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<Value, Failure> {
-    // Before all of it is read.
+    // Fail early, before reading the whole archive.
     resolve_new_entry(volume, path)?;
     let ArchiveFile { file, client } = input.into();
     let interruption = Interruption::new(volume, client);
@@ -305,10 +307,10 @@ pub(crate) fn import(
     .map_err(archive_failure)?;
     let tree = Tree::of(&read).map_err(archive_failure)?;
     let names = validate_tree(&tree, progress)?;
-    // No row refers to its blocks until all of it is grafted.
+    // Block garbage collection: the blocks are unreferenced until the tree is grafted.
     let _hold = volume.store.hold();
     store_blocks(volume, &read, progress)?;
-    // The closure owns the tree, whose files must go before the spool does.
+    // The closure owns the tree, whose files must be dropped before the spool.
     let (files, what) = create_atomically(volume, path, spool, move |making, place| {
         create_tree(volume, place, making, (&tree, names), progress)
     })?;
@@ -316,8 +318,8 @@ pub(crate) fn import(
     Ok(json!({ "path": what, "cid": root, "nodes": files, "blocks": read.blocks() }))
 }
 
-/// Walks the tree without making it, so that a bad entry is found before anything is stored.
-/// Returns the number of names.
+/// Walks the tree without creating it, to find invalid entries before anything is stored. Returns
+/// the number of entries.
 fn validate_tree(
     tree: &Tree<'_>,
     progress: &mut dyn FnMut(ProgressReport),
@@ -363,7 +365,7 @@ fn store_blocks(
     volume.store.sync(last).map_err(failed)
 }
 
-/// Makes the tree, which has `names` names. Returns the number of nodes.
+/// Creates the tree, which has `names` entries. Returns the number of inodes created.
 fn create_tree(
     volume: &Volume,
     (parent, hidden): (Ino, &Name),
@@ -425,7 +427,7 @@ fn create_tree(
             }
         };
         made.map_err(|error| {
-            // Only ends the walk; `failure` is what is reported.
+            // This error only stops the walk; `failure` is the one reported.
             failure = Some(vfs_failure(error, "import"));
             ArchiveError::Io(std::io::ErrorKind::Other.into())
         })

@@ -1,5 +1,5 @@
-//! Who may read and write files over HTTP: judged by their modes and access lists, as the kernel
-//! judges the programs of the mount.
+//! Permission checks for file access over HTTP. They apply modes and ACLs as the kernel does for
+//! processes that use the mount.
 
 use super::names::EntryPath;
 use crate::metadata::{InodeRecord, MetadataError, Principal};
@@ -11,10 +11,10 @@ use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::{split_path, vfs_failure};
 
-/// Only who owns a file, or its directory, removes it there.
+/// The sticky bit: only the owner of a file or of its directory may remove the file.
 const STICKY: u32 = 0o1000;
 
-/// The identity behind an [`Access`], with the user's current groups.
+/// Returns the identity behind an [`Access`], with the user's current groups.
 ///
 /// # Errors
 /// `Denied` if the user no longer exists.
@@ -57,10 +57,10 @@ pub(crate) fn find_as(
     })
 }
 
-/// Refuses a path that leads through a directory that the token's user cannot search.
+/// Refuses a path that passes through a directory that the token's user cannot search.
 ///
 /// # Errors
-/// `Denied`. Other faults of the path are left to the operation, which explains them better.
+/// `Denied`. Other path errors are left to the operation, which reports them more precisely.
 pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<(), Failure> {
     if !matches!(access, Access::User(_)) {
         return Ok(());
@@ -72,11 +72,12 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
     }
 }
 
-/// Lets somebody replace what stands there. The new file has its owner and mode: with those of
-/// others, anybody who may write into a directory would make programs that run as they.
+/// Checks that the caller may replace an existing file. The replacement inherits its owner and
+/// mode, so without this check anyone with write access to the directory could create programs that
+/// run as another user.
 ///
 /// # Errors
-/// `Denied`.
+/// `Denied` unless the caller is the file's owner or root.
 pub(crate) fn may_replace(
     owner: Option<(u32, u32)>,
     existing: Option<&InodeRecord>,
@@ -91,11 +92,11 @@ pub(crate) fn may_replace(
     }
 }
 
-/// Lets somebody make, replace or remove a name; whom a new file belongs to, unless to the
-/// daemon's own user.
+/// Checks that the caller may create, replace or remove an entry. Returns the uid and gid for a new
+/// file, or `None` for the daemon's own user.
 ///
 /// # Errors
-/// `Denied`; of the metadata.
+/// `Denied`, or `Failed` if the metadata cannot be read.
 pub(crate) fn may_change(
     volume: &Volume,
     access: &Access,

@@ -49,7 +49,7 @@ pub(crate) fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Resu
         let local_counts = !volume.registry.is_local_cache();
         let wanted = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
         if wanted > usize::from(local_counts) {
-            // The one who asks makes an error of it.
+            // The client turns this message into an error.
             let text = format!(
                 "{what}: the level {} is not reached yet; everything is durable locally and queued (`cairn status` shows which backend is missing)",
                 policy.level.as_str()

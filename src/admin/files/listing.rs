@@ -1,4 +1,4 @@
-//! What a directory has: each entry with all that a row of a list shows.
+//! Lists directories and searches by name, with the attributes and replication state of each entry.
 
 use serde_json::{Value, json};
 
@@ -14,10 +14,11 @@ use crate::vfs::HIDDEN;
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
-/// An entry, by its path.
+/// An entry's path and inode.
 type Row = (Vec<u8>, Ino);
 
-/// A page of a directory, or of all below it that is called so.
+/// Returns a page of a directory or, if `name` is given, of the entries below it whose names
+/// contain `name`.
 pub(crate) fn list(
     volume: &Volume,
     path: &[u8],
@@ -65,7 +66,7 @@ fn entries(
     Ok((rows.collect(), next))
 }
 
-/// Looks at a bounded number of entries: a page may be empty although more follow.
+/// Searches a bounded number of entries, so a page may be empty although more follow.
 fn search(
     volume: &Volume,
     (ino, path): (Ino, &[u8]),
@@ -104,7 +105,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failu
     let (mut entries, mut contents) = (Vec::new(), Vec::new());
     for (path, ino) in rows {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        // Gone meanwhile: it is no entry.
+        // Skip an entry that was removed concurrently.
         let Ok(inode) = volume.vfs.attributes(ino) else { continue };
         if name.starts_with(HIDDEN.as_bytes()) {
             continue;
@@ -119,7 +120,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<Value>, Failu
         });
         entries.push((entry, has_pin));
     }
-    // Those of a page are planned together.
+    // Plan all pins of the page in one batch.
     let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
     let mut all = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {

@@ -1,6 +1,9 @@
-//! Changes of names that the kernel may know already: made through the mount, where there is
-//! one, as any program makes them. It keeps names for an hour, and a word to it from here would
-//! wait for a directory's lock, which a program may hold that waits for us (`vfs::KernelCache`).
+//! Renames and removes directory entries that the kernel may have cached.
+//!
+//! If the volume is mounted, changes are made through the mount with ordinary system calls. The
+//! kernel caches entries for an hour, and invalidating one from here could deadlock: invalidation
+//! needs the directory's lock, which a process may hold while it waits for the daemon (see
+//! `vfs::KernelCache`).
 
 use std::ffi::OsStr;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -20,20 +23,20 @@ use crate::vfs::VfsError;
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 
-/// The mount, for who changes names of it over HTTP.
+/// Changes directory entries for HTTP requests, through the mount if there is one.
 pub(crate) struct NameEditor {
     mountpoint: Option<PathBuf>,
-    /// Of two that change one file at a time, one comes second and sees what it has become.
+    /// Serializes changes, so that each one sees the result of the previous one.
     lock: Mutex<()>,
 }
 
-/// A name and the directories above it.
+/// A directory entry and the names of its ancestors.
 pub(crate) struct EntryPath {
     pub parents: Vec<Name>,
-    /// The number of the last of them.
+    /// Inode of the parent directory.
     pub parent: Ino,
     pub name: Name,
-    /// The path, as it is shown.
+    /// The printable path, for messages.
     pub what: String,
 }
 
@@ -52,10 +55,10 @@ fn refused(errno: Errno, what: &str) -> Failure {
 }
 
 impl EntryPath {
-    /// What stands there, if it is what is `expected`.
+    /// Checks the entry against `expected`, and returns it if it exists.
     ///
     /// # Errors
-    /// `Busy` when nothing was to be there, `Changed` for anything else.
+    /// `Busy` if it exists but must not; `Changed` for any other mismatch.
     pub fn check(
         &self,
         volume: &Volume,
@@ -93,13 +96,13 @@ impl NameEditor {
         Self { mountpoint, lock: Mutex::default() }
     }
 
-    /// To be held from the look at what is there to its change.
+    /// Returns a guard that must be held from checking an entry until changing it.
     pub fn lock(&self) -> MutexGuard<'_, ()> {
         self.lock.lock()
     }
 
-    /// The directory of a place in the mount, by no link, and by nothing that is mounted on the
-    /// way. `None`: no kernel knows a name.
+    /// Opens the entry's parent directory in the mount, without following symbolic links or
+    /// crossing mount points. Returns `None` if the volume is not mounted.
     fn directory(&self, entry: &EntryPath) -> Result<Option<OwnedFd>, Failure> {
         let Some(mountpoint) = &self.mountpoint else { return Ok(None) };
         let refused = |errno| refused(errno, &entry.what);
@@ -119,7 +122,7 @@ impl NameEditor {
         Err(failed(format!("{}: something else is mounted over the volume", entry.what)))
     }
 
-    /// Puts what has another name in the same directory there.
+    /// Renames `from`, which is in the same directory, over `entry`.
     pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<(), Failure> {
         let renamed = if let Some(at) = self.directory(entry)? {
             rustix::fs::renameat(&at, from.as_bytes(), &at, entry.name.as_bytes())
@@ -130,7 +133,7 @@ impl NameEditor {
         renamed.map_err(|errno| refused(errno, &entry.what))
     }
 
-    /// Removes a file or a directory with all in it. Links in it are removed and not followed.
+    /// Recursively removes a file or directory. Symbolic links are removed, not followed.
     pub fn remove_all(
         &self,
         volume: &Volume,

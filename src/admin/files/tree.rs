@@ -1,4 +1,4 @@
-//! Walks of the tree by its rows, for verbs.
+//! Visits the files of a tree by reading the metadata directly.
 
 use std::ops::ControlFlow;
 
@@ -6,7 +6,7 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::types::{Cid, Ino};
 use crate::volume::Volume;
 
-/// Visits the files at or below an inode that have a content.
+/// Visits the non-empty files at or below `top`.
 pub(crate) fn each_file(
     volume: &Volume,
     top: Ino,
@@ -15,7 +15,7 @@ pub(crate) fn each_file(
     each_file_until(volume, top, visit).map(drop)
 }
 
-/// The same of everything that has one: the living tree, then the snapshots.
+/// Visits all non-empty files: first the live tree, then the snapshots.
 pub(crate) fn each_file_of_all(
     volume: &Volume,
     visit: &mut dyn FnMut(Ino, Cid) -> Result<ControlFlow<()>, Failure>,
@@ -26,7 +26,7 @@ pub(crate) fn each_file_of_all(
     Ok(())
 }
 
-/// False when `visit` ended it.
+/// Like `each_file`, but returns `false` if `visit` stopped the walk.
 fn each_file_until(
     volume: &Volume,
     top: Ino,

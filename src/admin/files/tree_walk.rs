@@ -1,35 +1,37 @@
-//! A walk of the tree in bounded steps, which a later call can go on with.
+//! A resumable depth-first walk of the directory tree.
 
 use std::collections::VecDeque;
 
 use crate::metadata::{DentryRecord, MetadataError, Namespace};
 use crate::types::{FileKind, Ino, Name};
 
-/// Entries that are read at a time.
+/// Number of entries read per batch.
 const ENTRIES: usize = 64;
 
 struct Level {
     directory: Ino,
     path: Vec<u8>,
-    /// Of the last entry that was passed.
+    /// Cookie of the last visited entry.
     cookie: u64,
     ahead: VecDeque<(Name, DentryRecord)>,
 }
 
-/// Where a walk is: in each directory on the way, the cookie of the last entry that was
-/// passed. Cookies stay while their entries live and never come twice, so what stays is
-/// met once, whatever comes and goes.
+/// The position of a walk: the cookie of the last visited entry in each directory on the current
+/// path.
+///
+/// Cookies are stable and never reused, so an entry that exists throughout the walk is visited
+/// exactly once, despite concurrent changes.
 pub(crate) struct TreeWalk {
     levels: Vec<Level>,
 }
 
 impl TreeWalk {
-    /// Of all below a directory.
+    /// Starts a walk of everything below `directory`.
     pub fn below(directory: Ino, path: Vec<u8>) -> Self {
         Self { levels: vec![Level::at(directory, path, 0)] }
     }
 
-    /// Goes on where [`TreeWalk::position`] was; a directory that is gone is passed.
+    /// Resumes a walk at a [`TreeWalk::position`], skipping directories that have been removed.
     pub fn resume(
         namespace: &Namespace,
         directory: Ino,
@@ -55,13 +57,12 @@ impl TreeWalk {
         Ok(walk)
     }
 
-    /// To go on from.
+    /// Returns the position to pass to `resume`.
     pub fn position(&self) -> Vec<u64> {
         self.levels.iter().map(|level| level.cookie).collect()
     }
 
-    /// The next entry with its path; directories come before what is in them. `None`
-    /// at the end.
+    /// Returns the next entry and its path, or `None` at the end. A directory precedes its entries.
     pub fn next(
         &mut self,
         namespace: &Namespace,
@@ -140,7 +141,7 @@ mod tests {
         let whole = all(&tree, TreeWalk::below(Ino::ROOT, Vec::new()));
         assert_eq!(whole.len(), 155);
         assert_eq!(whole[151..], ["a/deep", "a/deep/x", "a/deep/y", "z"]);
-        // From every place.
+        // Resume from every possible position.
         for passed in 0..whole.len() {
             let mut walk = TreeWalk::below(Ino::ROOT, Vec::new());
             for _ in 0..passed {
@@ -149,7 +150,7 @@ mod tests {
             let again = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &walk.position()).unwrap();
             assert_eq!(all(&tree, again), whole[passed..], "{passed}");
         }
-        // A position in a directory that is removed: what follows it.
+        // Resuming inside a removed directory continues after it.
         let mut walk = TreeWalk::below(Ino::ROOT, Vec::new());
         for _ in 0..153 {
             walk.next(&tree).unwrap();

@@ -1,8 +1,7 @@
-//! Files that are sent over HTTP.
+//! File and archive uploads over HTTP.
 //!
-//! A file is written below a hidden name, as an import is, and named when it is whole: a
-//! connection that breaks leaves nothing. What it replaces goes through the mount
-//! (`name_editor.rs`).
+//! Like an import, a file is written under a hidden name and renamed when complete, so a broken
+//! connection leaves nothing behind. An existing file is replaced through the mount (see `names`).
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -24,25 +23,25 @@ use crate::volume::Volume;
 use crate::volume::lookup::{resolve, split_path, vfs_failure};
 use crate::volume::spool::Spool;
 
-/// A file that is being sent.
+/// A file upload in progress.
 pub(crate) struct FileUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
-    /// Who sends it.
+    /// The uploader's identity.
     access: Access,
     entry: EntryPath,
-    /// What may stand there when it is whole, and how that is replaced.
+    /// Precondition on the target, checked again when the upload completes.
     expected: Expected,
     name_editor: Arc<NameEditor>,
     hidden: Name,
     handle: Option<HandleId>,
     at: u64,
     making: Option<Making>,
-    /// Says to the next opening what is to be removed, should this one die.
+    /// Records the hidden file, so that the next open removes it after a crash.
     spool: Option<Spool>,
 }
 
-/// Where a path leads, which may be nothing yet.
+/// Resolves the parent directory of `path`. The entry itself need not exist.
 pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath, Failure> {
     let (mut parents, what) = split_path(path)?;
     let name = parents
@@ -57,7 +56,7 @@ pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath, F
 }
 
 impl FileUpload {
-    /// Begins a file, in place of what is `expected` there.
+    /// Starts an upload to `path`, whose current state must match `expected`.
     pub fn begin(
         volume: Arc<Volume>,
         name_editor: Arc<NameEditor>,
@@ -108,15 +107,15 @@ impl FileUpload {
         self.handle.ok_or_else(|| failed("the file is closed already"))
     }
 
-    /// Closes it: then it has the copies that the policy waits for. True when it is the first
-    /// of its name.
+    /// Closes the file, which waits for the replicas that its policy requires, and renames it into
+    /// place. Returns `true` if it replaced no file.
     fn close_and_rename(&mut self) -> Result<bool, Failure> {
         let (vfs, handle, entry) = (Arc::clone(&self.volume.vfs), self.handle()?, &self.entry);
         vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         self.handle = None;
         vfs.release(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         let lock = self.name_editor.lock();
-        // It may be another file by now.
+        // The target may have changed during the upload.
         let owner = may_change(&self.volume, &self.access, entry)?;
         let existing = entry.check(&self.volume, &self.expected)?;
         may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
@@ -124,7 +123,7 @@ impl FileUpload {
         if is_new {
             let (from, to) = ((entry.parent, &self.hidden), (entry.parent, &entry.name));
             if let Err(error) = vfs.rename(from, to, RenameMode::NoReplace) {
-                // A program of the mount was faster.
+                // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;
                 return Err(vfs_failure(error, &entry.what));
             }
@@ -134,13 +133,13 @@ impl FileUpload {
         drop(lock);
         self.making = None;
         self.spool = None;
-        // Who is told that it is there finds it after a loss of power.
+        // The file must survive a power failure once success is reported.
         self.volume.namespace.engine().persist().map_err(failed)?;
         Ok(is_new)
     }
 }
 
-/// Removes a file or an empty directory that is what is `expected`.
+/// Removes a file or an empty directory if it matches `expected`.
 pub(crate) fn remove(
     volume: &Volume,
     name_editor: &NameEditor,
@@ -155,11 +154,11 @@ pub(crate) fn remove(
     let (_, row) = existing.ok_or_else(none)?;
     name_editor.remove(volume, &entry, row.kind)?;
     drop(lock);
-    // Who is told that it is gone does not find it after a loss of power.
+    // The removal must survive a power failure once success is reported.
     volume.namespace.engine().persist().map_err(failed)
 }
 
-/// What is there now, when it has the copies that its policy waits for.
+/// Waits for the replicas that the policy requires, then describes the uploaded path.
 fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written, Failure> {
     let reached = sync(volume, path, &mut |_| {})?;
     let mut info = info(volume, path)?;
@@ -170,16 +169,16 @@ fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Writte
     Ok(Written { info, tag, is_new })
 }
 
-/// A CAR archive that is being sent. All of it is on the disk before any of it is in the tree.
+/// A CAR archive upload in progress. The whole archive is spooled to disk before it is imported.
 pub(crate) struct ArchiveUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
-    /// Has no name: it is gone when it is closed.
+    /// An anonymous temporary file, deleted on close.
     file: File,
 }
 
 impl ArchiveUpload {
-    /// Begins a tree at a path that does not exist.
+    /// Starts an archive upload to a path that does not exist.
     pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
         resolve_new_entry(&volume, path)?;
         let file = tempfile::tempfile_in(&volume.dir).map_err(failed)?;
@@ -196,7 +195,7 @@ impl Upload for ArchiveUpload {
         self.file.rewind().map_err(failed)?;
         let Self { volume, path, file } = *self;
         import(&volume, &path, file, &mut |_| {}).map_err(|failure| match failure.code {
-            // What came is damaged, and not what is here.
+            // The damage is in the client's archive, not in the volume.
             ErrorCode::Damaged => Failure { code: ErrorCode::Usage, ..failure },
             _ => failure,
         })?;
@@ -227,10 +226,10 @@ impl Drop for FileUpload {
         if let Some(handle) = self.handle.take()
             && let Err(error) = self.volume.vfs.release(handle)
         {
-            tracing::warn!(%error, "a file that was sent in part does not close");
+            tracing::warn!(%error, "cannot close a partially uploaded file");
         }
         if let Err(left) = self.volume.remove_import(self.entry.parent, &self.hidden) {
-            tracing::error!(%left, "a part of a file that was sent cannot be removed now");
+            tracing::error!(%left, "cannot remove a partially uploaded file");
             spool.leave();
         }
     }

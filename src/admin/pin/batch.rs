@@ -5,16 +5,16 @@ use std::time::Duration;
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::volume::Volume;
 
-/// Contents that are in hand at a time.
+/// Maximum number of pins processed concurrently.
 pub(crate) const MAX_IN_FLIGHT: usize = 256;
 
-/// Between two looks at what is in hand.
+/// Interval between checks of the in-flight pins.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Failures that a message names.
+/// Maximum number of failures named in a message.
 const MAX_LISTED_FAILURES: usize = 4;
 
-/// What could not be done, with the first few by name.
+/// A count of failures, with descriptions of the first few.
 #[derive(Default)]
 pub(crate) struct Failures {
     pub count: u64,

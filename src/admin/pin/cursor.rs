@@ -7,12 +7,12 @@ pub(crate) fn cursor_error() -> Failure {
     usage("--after is no cursor of this list: leave it out to begin anew")
 }
 
-/// The text of a cursor in an index.
+/// Encodes an index key as a cursor.
 pub(crate) fn cursor_of_key(key: &[u8]) -> String {
     format!("k{}", hex(key))
 }
 
-/// The key that a cursor stands for.
+/// Decodes a cursor into its index key.
 pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>, Failure> {
     let digits = text.strip_prefix('k').filter(|hex| hex.is_ascii() && hex.len().is_multiple_of(2));
     let digits = digits.ok_or_else(cursor_error)?;

@@ -14,13 +14,13 @@ use crate::protocol::handler::Progress;
 use crate::protocol::released::pins::PinCommand;
 use crate::volume::Volume;
 
-/// Carries out a command about pins.
+/// Executes a `cairn pin` command.
 pub(crate) fn execute(
     volume: &Volume,
     command: &PinCommand,
     progress: Progress<'_>,
 ) -> Result<Value, Failure> {
-    // Nobody would go on with it on a volume that is closed again.
+    // An offline command always waits, because no daemon would continue the work.
     let waits = |wait: &bool| *wait || !volume.is_served();
     match command {
         PinCommand::List { .. } => with_paths(volume, list(volume, command)?),

@@ -7,7 +7,7 @@ use crate::replication::ShownPin;
 use crate::types::{Cid, printable_path};
 use crate::volume::Volume;
 
-/// Gives each pin that was not asked for by path the path of one of its files.
+/// Fills in the path of one file for each pin that was not requested by path.
 pub(super) fn with_paths(volume: &Volume, mut answer: Value) -> Result<Value, Failure> {
     let pins = answer["pins"].as_array_mut().into_iter().flatten();
     let root = |pin: &Value| pin["cid"].as_str()?.parse::<Cid>().ok();
@@ -35,7 +35,7 @@ pub(crate) fn pin_json(path: Option<&[u8]>, pin: &ShownPin) -> Result<Value, Fai
     Ok(value)
 }
 
-/// Times as RFC 3339.
+/// Rewrites the timestamps in `fields` as RFC 3339 strings.
 pub(crate) fn format_timestamps(value: &mut Value, fields: &[&str]) {
     for field in fields {
         let Some(seconds) = value[*field]["seconds"].as_i64() else { continue };

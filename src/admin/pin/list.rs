@@ -15,14 +15,14 @@ use super::cursor::{cursor_error, cursor_of_key, key_of_cursor};
 use super::format::pin_json;
 use super::select::{content_of, stored_cid_version};
 
-/// Entries of the tree that one page looks at.
+/// Maximum number of directory entries examined for one page.
 pub(crate) const MAX_EXAMINED: usize = 4096;
-/// Pins of files that are planned at a time.
+/// Number of pins planned per batch.
 const PLAN_BATCH: usize = 64;
-/// Of CIDs in text (multibase `b`).
+/// The alphabet of base32 CIDs (multibase prefix `b`).
 const BASE_32: &[u8] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-/// The bytes of CIDs that begin with a text: from, and up to.
+/// Returns the start and end of the range of binary CIDs whose text form begins with `text`.
 fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     if let Ok(cid) = Cid::try_from(text) {
         let bytes = stored_cid_version(volume, cid)?.to_bytes();
@@ -38,7 +38,7 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> 
         let text = printable(text);
         usage(format!("`{text}` is neither a path in the mount nor the beginning of a CID (b...)"))
     })?;
-    // Five bits a letter; what is left of the last byte is anything.
+    // Each digit is five bits. The rest of the last byte is 0s for the start and 1s for the end.
     let bytes = |rest: usize| {
         let mut bits: Vec<bool> =
             digits.iter().flat_map(|d| (0..5).rev().map(move |n| d >> n & 1 == 1)).collect();
@@ -98,7 +98,7 @@ pub(super) fn list(volume: &Volume, command: &PinCommand) -> Result<Value, Failu
     }))
 }
 
-/// Files below a path, in the tree's order.
+/// Lists the pins of the files below `path`, in tree order.
 fn list_below(
     volume: &Volume,
     path: &[u8],
@@ -134,7 +134,7 @@ fn list_below(
     let moment = replicator.machine().moment(&places);
     let (mut examined, limit) = (0, query.limit.max(1));
     let next = loop {
-        // Those that may be wanted are planned together.
+        // Collect the candidates and plan them in one batch.
         let (mut paths, mut found, mut ended) = (Vec::new(), Vec::new(), false);
         while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {

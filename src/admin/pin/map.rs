@@ -1,4 +1,4 @@
-//! `cairn pin map`: how safe files are, by directory and by the age of what proves it.
+//! `cairn pin map`: counts files by directory, replication state and age of verification.
 
 use serde_json::{Value, json};
 
@@ -13,14 +13,14 @@ use crate::types::{FileKind, Timestamp, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
-/// What a file is counted as. Ages are those of the oldest proof that the policy's minimum of
-/// copies rests on.
+/// The categories of files. The age is that of the oldest verification needed to meet the policy's
+/// minimum replica count.
 const COLUMNS: [&str; 6] = ["below_min", "below_target", "day", "week", "month", "older"];
-/// The longest ages of the columns after the first two but the last, in seconds.
+/// Upper age limits of the `day`, `week` and `month` columns, in seconds.
 const AGES: [u64; 3] = [86_400, 7 * 86_400, 30 * 86_400];
-/// Rows; what follows them is counted together.
+/// Maximum number of named rows. Further entries share one row.
 const MAX_ROWS: usize = 200;
-/// Entries between two words of how far it is.
+/// Number of entries between progress reports.
 const PROGRESS_EVERY: u64 = 4096;
 
 struct Row {
@@ -44,7 +44,7 @@ fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
     2 + AGES.iter().position(|most| age <= *most).unwrap_or(AGES.len())
 }
 
-/// Counts the files below a directory, by what stands directly in it.
+/// Counts the files below a directory, with one row per direct child.
 pub(crate) fn map(
     volume: &Volume,
     path: &[u8],
@@ -60,7 +60,7 @@ pub(crate) fn map(
             progress(ProgressReport { what: "entries".into(), done: seen, total: None });
         }
         let first = at.split(|byte| *byte == b'/').next().unwrap_or_default();
-        // All below one entry follows it.
+        // The walk is depth-first, so each child's subtree is contiguous.
         if last.as_deref() != Some(first) {
             last = Some(first.to_vec());
             if rows.len() <= MAX_ROWS {
@@ -76,7 +76,7 @@ pub(crate) fn map(
             continue;
         }
         row.files += 1;
-        // An empty file has nothing to lose.
+        // An empty file has no replicas to classify.
         if let Some((_, record)) = content_of(volume, dentry.ino)? {
             row.counts[column(volume, &record, now)] += 1;
         }

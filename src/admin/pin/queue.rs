@@ -1,4 +1,4 @@
-//! `cairn queue`.
+//! `cairn queue`: lists, pauses, resumes, retries and cancels replication work.
 
 use serde_json::{Value, json};
 
@@ -14,10 +14,10 @@ use crate::types::Cid;
 use crate::volume::lookup::known_backend;
 use crate::volume::{Volume, record_event};
 
-/// Rows that are read at a time.
+/// Number of rows processed per batch.
 const PAGE: usize = 512;
 
-/// Carries out a command about the queue.
+/// Executes a `cairn queue` command.
 pub(crate) fn execute(
     volume: &Volume,
     command: &QueueCommand,
@@ -32,7 +32,7 @@ pub(crate) fn execute(
     }
 }
 
-/// What is held.
+/// Returns the pause state of the queue and of each backend.
 fn paused(volume: &Volume) -> Value {
     let ids: Vec<String> = {
         let fleet = volume.registry.fleet().read();

@@ -79,8 +79,8 @@ pub(super) fn replicate(
     Ok(json!({ "contents": contents, "complete": if wait { Some(complete) } else { None } }))
 }
 
-/// Empty when a content has its target's copies; the reason when it gets no more now;
-/// `None` while work is under way.
+/// Returns an empty string if the pin has reached its target, the reason if it cannot get more
+/// replicas now, or `None` while work is in progress.
 fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>, Failure> {
     let Some(record) = volume.namespace.content(root).map_err(failed)? else {
         return Ok(Some(String::new()));

@@ -1,7 +1,7 @@
-//! `cairn pin replicate --to`: a copy at a place that the user chooses.
+//! `cairn pin replicate --to`: creates a replica on a backend that the user chooses.
 //!
-//! It is sent as those that the policy asks for, and from then on a copy like any other: it
-//! stays while the policy's max has room for it.
+//! The replica is uploaded and managed like any other. It is kept as long as the policy's maximum
+//! allows.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,7 @@ use crate::types::{BackendId, Cid};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
-/// Why there can be no copy there now.
+/// Returns the reason that backend `id` cannot accept this replica now, if any.
 fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
     let places = volume.registry.fleet().read().places();
     let Some(place) = places.get(id) else { return Some("it is no backend any more".into()) };
@@ -38,7 +38,7 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
     (!place.takes(record.stored_bytes())).then(|| "it takes no writes now, or has no room".into())
 }
 
-/// What is under way, and what came of the rest.
+/// The in-flight uploads and the results of the finished ones.
 struct Placement<'v> {
     volume: &'v Volume,
     id: BackendId,
@@ -48,7 +48,7 @@ struct Placement<'v> {
 }
 
 impl Placement<'_> {
-    /// Takes out what is over.
+    /// Removes finished uploads from the window and counts their results.
     fn reap_finished(&mut self) -> Result<(), Failure> {
         for _ in 0..self.window.len() {
             let Some((what, root)) = self.window.pop_front() else { break };
@@ -68,7 +68,7 @@ impl Placement<'_> {
     }
 }
 
-/// Makes a copy of each content there. One that is there already is enough.
+/// Replicates each selected pin to backend `to`, skipping those that it already has.
 pub(crate) fn replicate_to(
     volume: &Volume,
     of: &[What],
@@ -92,7 +92,8 @@ pub(crate) fn replicate_to(
             there += 1;
             return Ok(());
         }
-        // In hand already, or no room: what is asked for before comes first.
+        // Retry while the pin is in flight or the backend's queue is full; earlier requests run
+        // first.
         loop {
             if let Some(why) = refusal(volume, &id, &record) {
                 placement.short.add(what, &why);

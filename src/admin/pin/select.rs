@@ -1,4 +1,4 @@
-//! Resolves the paths and CIDs in a request to the contents that they name.
+//! Resolves the paths and CIDs in a request to pins.
 
 use super::format::display_path;
 use crate::admin::files::tree_walk::TreeWalk;
@@ -9,19 +9,19 @@ use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;
 
-/// What a file has now, as it was last committed.
+/// Returns the pin of a file's last committed content.
 pub(crate) fn content_of(
     volume: &Volume,
     ino: Ino,
 ) -> Result<Option<(Cid, ContentRecord)>, Failure> {
-    // Gone meanwhile: it has nothing.
+    // The file was removed concurrently.
     let Ok(inode) = volume.namespace.inode(ino) else { return Ok(None) };
     let Some(root) = inode.content else { return Ok(None) };
     let record = volume.namespace.content(&root).map_err(failed)?;
     Ok(record.map(|record| (root, record)))
 }
 
-/// A content that is named by its CID and has a file.
+/// Looks up a pin by CID. Fails unless a file references it.
 pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord), Failure> {
     let root = Cid::try_from(text).map_err(|_| usage(format!("`{text}` is no CID")))?;
     let root = stored_cid_version(volume, root)?;
@@ -37,7 +37,8 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
     }
 }
 
-/// A CID of version 0 names what one of version 1 does.
+/// Returns the CID version under which `root` is stored, since `CIDv0` and `CIDv1` can name the
+/// same DAG.
 pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Failure> {
     if volume.namespace.content(&root).map_err(failed)?.is_some() {
         return Ok(root);
@@ -53,7 +54,7 @@ pub(super) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid, Fail
     }
 }
 
-/// Calls `each` for every content that is named, once for each of its files.
+/// Calls `each` for every selected pin: once per CID, and once per file at or below a path.
 pub(crate) fn each_content(
     volume: &Volume,
     of: &[What],

@@ -10,7 +10,7 @@ use crate::types::FileKind;
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};
 
-/// Counters; no pin is looked at.
+/// Returns the volume's pin totals from counters, without reading any pin.
 pub(super) fn totals(volume: &Volume) -> Value {
     let stats = volume.namespace.stats();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
@@ -41,7 +41,7 @@ pub(super) fn status(volume: &Volume, of: &[What]) -> Result<Value, Failure> {
             What::Cid(text) => (None, Some(find_pin(volume, text)?)),
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
-                // Seals what is written.
+                // This commits the file's pending writes.
                 let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &text))?;
                 if info.inode.kind == FileKind::Directory {
                     return Err(usage(format!(
@@ -52,7 +52,7 @@ pub(super) fn status(volume: &Volume, of: &[What]) -> Result<Value, Failure> {
             }
         };
         let Some(content) = content else {
-            // Empty files and what is no file have no blocks to copy.
+            // Empty and special files have no blocks to replicate.
             let path = path.map(|path| display_path(path));
             pins.push(json!({ "path": path, "cid": null, "copies": [], "missing": "" }));
             continue;

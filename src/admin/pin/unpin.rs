@@ -1,4 +1,4 @@
-//! `cairn pin unpin`.
+//! `cairn pin unpin`: reduces files to a single replica by setting their policy.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -17,15 +17,15 @@ use crate::types::{Cid, Ino};
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};
 
-/// What holds at a path that is unpinned: one proven copy.
+/// The policy of an unpinned path: one verified replica.
 const UNPINNED_POLICY: &str = "min=1,target=1,max=1,tiers=";
-/// Files that CIDs stand for at most: each gets a policy of its own.
+/// Maximum number of files selected by CID. Each one gets its own policy.
 const MAX_FILES: usize = 1000;
-/// Paths that a refusal names.
+/// Maximum number of paths named in an error.
 const MAX_LISTED_PATHS: usize = 4;
 
-/// Ends the wish for copies elsewhere, of paths, and with `files` of all files that have
-/// these CIDs. Nothing is done before all were looked at.
+/// Unpins the given paths and, with `files`, all files that have the given CIDs. All arguments are
+/// validated before anything changes.
 pub(crate) fn unpin(
     volume: &Volume,
     of: &[What],
@@ -59,7 +59,7 @@ pub(crate) fn unpin(
     for root in &roots {
         let before = found.len();
         for ino in having.get(root).into_iter().flatten() {
-            // What is open without a name goes when it is closed.
+            // An unlinked open file has no path and disappears on close.
             let path = volume.namespace.path_of(*ino).map_err(failed)?;
             found.extend(path.map(|path| (root, path)));
         }
@@ -78,8 +78,8 @@ pub(crate) fn unpin(
         done.push(unpin_path(volume, path, Some(root), dry_run, progress)?);
     }
     if shared {
-        // Below one path alone, a content keeps what others asked for: who knows all files
-        // of it is a look from the root.
+        // A walk below one path keeps the policies that a pin has from other files. Only a walk
+        // from the root sees all of its files.
         volume
             .vfs
             .converge(Ino::ROOT, &mut |done| {
@@ -91,7 +91,7 @@ pub(crate) fn unpin(
     Ok(json!({ "dry_run": dry_run, "unpinned": done }))
 }
 
-/// Files that have these contents, by content: at most so many in all.
+/// Returns the files that reference each of `roots`, at most `most` in total.
 fn files_of(
     volume: &Volume,
     roots: &[Cid],
@@ -102,7 +102,7 @@ fn files_of(
     if roots.is_empty() {
         return Ok(found);
     }
-    // A file that is being written may have had one of them.
+    // Commit first: a file with pending writes may no longer have its recorded CID.
     volume.vfs.commit_all().map_err(failed)?;
     let (mut count, mut searched) = (0, 0u64);
     each_file_of_all(volume, &mut |ino, root| {
@@ -113,7 +113,7 @@ fn files_of(
         }
         if roots.binary_search(&root).is_ok() {
             let inos = found.entry(root).or_default();
-            // Once, whatever its hard links.
+            // Count a file with hard links once.
             if !inos.contains(&ino) {
                 inos.push(ino);
                 count += 1;
@@ -124,7 +124,7 @@ fn files_of(
     Ok(found)
 }
 
-/// Of a CID that files have.
+/// Builds the error for a CID that files still reference.
 fn refusal(
     volume: &Volume,
     root: &Cid,
@@ -152,7 +152,7 @@ fn refusal(
     )))
 }
 
-/// Unpins one path; of a file that was found by its content, while it still has that.
+/// Unpins one path. If it was found by CID, fails unless it still has that CID.
 fn unpin_path(
     volume: &Volume,
     path: &[u8],

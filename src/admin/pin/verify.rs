@@ -18,10 +18,11 @@ use crate::types::{BackendId, Cid};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
-/// Contents that are only asked for, at most: lanes hold some thousand.
+/// Maximum number of pins without `--wait`, because the per-backend queues hold only a few thousand
+/// jobs.
 const MAX_WITHOUT_WAIT: u64 = 4096;
 
-/// Copies that are read back.
+/// A pin whose replicas are being verified.
 struct PendingVerification {
     pub(super) what: String,
     pub(super) root: Cid,
@@ -38,10 +39,10 @@ impl Drop for PendingVerification {
 #[derive(Default)]
 struct VerificationTally {
     verified: u64,
-    /// Sound as far as they were read.
+    /// Replicas that passed a partial read (audit).
     audited: u64,
     repaired: u64,
-    /// Left out: found good not long ago.
+    /// Replicas skipped because they were verified recently.
     recent: u64,
     bad: Failures,
     unread: Failures,
@@ -98,7 +99,7 @@ pub(super) fn verify(
             return Ok(());
         }
         while !machine.ask_for_proofs(&asked, job, (&root, &record), wait) {
-            // In hand already, or no room: what is asked for before comes first.
+            // The pin is in flight or a backend's queue is full; earlier requests run first.
             reap_finished(volume, &mut window, &mut tally)?;
             sleep_unless_closing(volume)?;
             let done = tally.contents;
@@ -158,13 +159,13 @@ pub(super) fn verify(
     }))
 }
 
-/// The whole volume.
+/// Returns whether `what` is the root path.
 fn is_whole_volume(what: &What) -> bool {
     matches!(what, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
 }
 
-/// Reads back the newest checkpoint at each backend, or at one; blocks that were bad there and
-/// were brought again.
+/// Verifies the newest checkpoint on each backend, or on `only`. Returns the number of blocks
+/// repaired.
 fn verify_metadata(
     volume: &Volume,
     only: Option<&BackendId>,
@@ -187,7 +188,7 @@ fn verify_metadata(
     Ok(repaired)
 }
 
-/// Looks at what is in hand, and takes out what is over.
+/// Removes finished verifications from the window and counts their results.
 fn reap_finished(
     volume: &Volume,
     window: &mut VecDeque<PendingVerification>,
@@ -203,7 +204,7 @@ fn reap_finished(
     Ok(())
 }
 
-/// Counts what became of the copies; false when some are to be repaired yet.
+/// Counts the results for one pin. Returns `false` while a repair is still pending.
 fn tally_if_finished(
     volume: &Volume,
     pending: &PendingVerification,
@@ -214,7 +215,7 @@ fn tally_if_finished(
     };
     let row = volume.namespace.queue_row(&pending.root).map_err(failed)?;
     let seen = volume.replicator.machine().seen_of(&pending.root);
-    // It is tried again later, or not at all: the verb does not wait for that.
+    // Do not wait for a repair that is deferred or stuck.
     let over = row.as_ref().is_none_or(|row| row.not_before > volume.clock.now())
         || volume.replicator.machine().is_stuck(&pending.root, &record);
     let good = |id: &BackendId| record.good_copies().any(|copy| copy.backend == *id);
@@ -228,7 +229,7 @@ fn tally_if_finished(
     for id in &pending.places {
         let at = format!("{} at {id}", pending.what);
         match seen.iter().find(|(place, _)| place == id).map(|(_, outcome)| outcome) {
-            // One that was known to be bad is stored again.
+            // A replica already known to be bad is uploaded again instead of verified.
             Some(Outcome::Bad(_) | Outcome::Stored(..)) if good(id) => tally.repaired += 1,
             Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&at, &why),
             Some(Outcome::Failed(reason)) => tally.unread.add(&at, reason),

@@ -1,4 +1,4 @@
-//! `cairn policy set --dry-run`: what another policy of the volume would mean.
+//! `cairn policy set --dry-run`: previews the effect of changing the volume's policy.
 
 use serde_json::{Value, json};
 
@@ -8,10 +8,10 @@ use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
 use crate::volume::Volume;
 
-/// Contents of a page.
+/// Number of pins read per page.
 const PAGE: usize = 1024;
 
-/// Contents by where they stand.
+/// Number of pins in each `PinState`.
 #[derive(Default)]
 struct Counts([u64; 4]);
 
@@ -33,7 +33,7 @@ fn copies(record: &ContentRecord) -> u64 {
     record.good_copies().count() as u64
 }
 
-/// Looks at all contents as if the policy held. Changes nothing.
+/// Evaluates every pin against the proposed policy. Changes nothing.
 pub(crate) fn preview(
     volume: &Volume,
     text: &str,

@@ -1,4 +1,4 @@
-//! Policies, as commands set, show and explain them.
+//! `cairn policy`: sets, lists, removes and explains replication policies.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::settings::policy_fingerprint;
 use crate::volume::{Volume, record_event};
 
-/// Paths that a refusal names.
+/// Maximum number of paths named in an error.
 const MAX_LISTED_PATHS: usize = 10;
 
 fn usage(error: impl std::fmt::Display) -> Failure {
@@ -39,7 +39,7 @@ fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
     known.into_iter().map(|(name, definition)| (name, definition.text)).collect()
 }
 
-/// The settings are these from now on, for new and for old contents; how many.
+/// Installs the default and named policies in the replicator and the checkpointer.
 pub(crate) fn apply_policies(
     volume: &Volume,
     policy: &Policy,
@@ -50,7 +50,7 @@ pub(crate) fn apply_policies(
     Ok(())
 }
 
-/// All contents have what the settings say.
+/// Records that every pin has been planned with the current policies.
 fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
     volume
         .namespace
@@ -58,7 +58,8 @@ fn record_applied(volume: &Volume, policy: &Policy) -> Result<(), Failure> {
         .map_err(failed)
 }
 
-/// The volume's policy with these parts, when it holds below what is set above it.
+/// Returns the volume's policy with the options in `text` applied, and the named policies. Fails if
+/// a named policy would be invalid on top of it.
 pub(crate) fn changed_policy(
     volume: &Volume,
     text: &str,
@@ -79,7 +80,7 @@ pub(crate) fn changed_policy(
     Ok((policy, definitions))
 }
 
-/// Sets parts of the volume's policy.
+/// Changes options of the volume's policy.
 pub(crate) fn set_volume(
     volume: &Volume,
     text: &str,
@@ -93,14 +94,14 @@ pub(crate) fn set_volume(
     volume.vfs.set_policy(mounted);
     let contents =
         volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress)).map_err(failed)?;
-    // Of what no file refers to any more, too.
+    // Replan unreferenced pins too.
     volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
     Ok(json!({ "policy": policy.to_string(), "contents": contents }))
 }
 
-/// Sets the policy of a file or of all below a directory; empty inherits again.
+/// Sets the policy of a file or directory tree. An empty `text` restores inheritance.
 pub(crate) fn set_path(
     volume: &Volume,
     path: &[u8],
@@ -120,7 +121,7 @@ pub(crate) fn set_path(
     }))
 }
 
-/// Backends that a policy names and the volume does not have.
+/// Returns the backends that `policy` names but the volume does not have.
 fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
     let known = volume.registry.specs();
     let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
@@ -128,7 +129,7 @@ fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
     unknown.map(ToString::to_string).collect()
 }
 
-/// Makes or changes a named policy; what uses it follows.
+/// Creates or changes a named policy, and replans the pins that use it.
 pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<Value, Failure> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
@@ -146,7 +147,7 @@ pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<Value, F
     }))
 }
 
-/// The named policies.
+/// Lists the named policies.
 pub(crate) fn list(volume: &Volume) -> Value {
     let known = volume.replicator.policies().definitions();
     let rows = known.into_iter().map(|(name, definition)| {
@@ -158,7 +159,7 @@ pub(crate) fn list(volume: &Volume) -> Value {
     })
 }
 
-/// One of them.
+/// Returns one named policy.
 pub(crate) fn show(volume: &Volume, name: &str) -> Result<Value, Failure> {
     let known = volume.replicator.policies().definitions();
     let definition = known.get(name).ok_or_else(|| not_defined(name, known.keys()))?;
@@ -174,13 +175,13 @@ fn not_defined<'n>(name: &str, known: impl Iterator<Item = &'n String>) -> Failu
     Failure::new(ErrorCode::NotFound, format!("policy `{name}` is not defined; {known}"))
 }
 
-/// Removes a named policy that nothing uses.
+/// Removes a named policy. Fails if any path uses it.
 pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
     let policy = volume.policy.read().clone();
     let before = definitions_of(volume);
     let mut definitions = before.clone();
     definitions.remove(name).ok_or_else(|| not_defined(name, before.keys()))?;
-    // First of all, so that nobody begins to use it.
+    // Withdraw the definition first, so that no path starts using it during the check.
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     let removed = (|| {
         let used = users(volume, name)?;
@@ -203,7 +204,7 @@ pub(crate) fn remove(volume: &Volume, name: &str) -> Result<Value, Failure> {
     Ok(json!({ "name": name }))
 }
 
-/// Where a name is set: some paths, and how many more there are.
+/// Returns some paths that use a named policy, followed by the number of further ones.
 fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
     let (mut inos, mut more) = (Vec::new(), 0u64);
     let seen = volume.namespace.each_policy(&mut |ino, text| {
@@ -225,7 +226,7 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>, Failure> {
     Ok(used)
 }
 
-/// Which rule comes from where, and what became of them.
+/// Explains a path's policy: the source of each rule, and the resulting placement.
 pub(crate) fn explain(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     let (ino, what) = resolve(volume, path)?;
     let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &what))?;
@@ -280,7 +281,7 @@ pub(crate) fn explain(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
     Ok(value)
 }
 
-/// For each part of a policy, the last rule that made it what it is.
+/// Returns the last rule that set each policy option.
 fn origins(steps: &[(Value, Policy)]) -> Vec<Value> {
     let mut before =
         Policy::default().parts().map(|(key, value)| (key, value, "built in".to_owned()));

@@ -1,4 +1,4 @@
-//! `cairn events`, and the thread that writes, seals and forgets events.
+//! `cairn events`: queries the event log, and formats events and alarms.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use crate::metadata::{EventKind, EventLog, EventPage, EventQuery, NumberedEvent,
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::replication::Alarm;
 use crate::volume::Volume;
-/// Between two looks whether somebody still follows.
+/// How often to check whether a follower is still connected.
 pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Events that a follower is sent at a time.
+/// Maximum number of events sent to a follower per batch.
 pub(crate) const PAGE: usize = 256;
 
-/// An event as `--json` prints it.
+/// Formats an event for `--json` output.
 pub(crate) fn event_json(NumberedEvent { number, event }: &NumberedEvent) -> Value {
     json!({
         "number": number,
@@ -24,7 +24,7 @@ pub(crate) fn event_json(NumberedEvent { number, event }: &NumberedEvent) -> Val
     })
 }
 
-/// An alarm as `status` shows it.
+/// Formats an alarm for `cairn status`.
 pub(crate) fn alarm_json(alarm: &Alarm) -> Value {
     json!({
         "alarm": alarm.kind, "subject": alarm.subject, "detail": alarm.detail,
@@ -44,7 +44,7 @@ pub(crate) fn validate_query(query: &EventQuery) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A page of events.
+/// Returns the page of events that matches `query`.
 pub(crate) fn page(volume: &Volume, query: &EventQuery) -> Result<Value, Failure> {
     validate_query(query)?;
     volume.events.flush();

@@ -1,4 +1,4 @@
-//! `cairn history`, and what is measured for it.
+//! `cairn history`: queries the recorded metrics.
 
 use serde_json::{Value, json};
 
@@ -6,10 +6,10 @@ use crate::metadata::{HistoryQuery, Metric};
 use crate::protocol::failure::Failure;
 use crate::protocol::failure::usage;
 use crate::volume::Volume;
-/// A question without `from` is about so many seconds.
+/// Length of the time range, in seconds, when `from` is omitted.
 const DEFAULT_RANGE_S: i64 = 86_400;
 
-/// The numbers of a time.
+/// Returns the time series of `metrics` between `from` and `to`.
 pub(crate) fn query(
     volume: &Volume,
     metrics: &[String],

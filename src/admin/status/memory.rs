@@ -1,11 +1,11 @@
-//! What each part of the memory's budget holds right now.
+//! Reports the current use of each part of the memory budget.
 
 use serde_json::{Value, json};
 
 use crate::telemetry::resident_bytes;
 use crate::volume::Volume;
 
-/// Bytes of a part, where they are known.
+/// Returns the bytes that `part` uses, if known.
 fn used(volume: &Volume, part: &str) -> Option<u64> {
     let per = |bytes: u64, most: u64, count: u64| bytes * count / most.max(1);
     let memory = &volume.memory;
@@ -25,7 +25,7 @@ fn used(volume: &Volume, part: &str) -> Option<u64> {
     }
 }
 
-/// The budget and its parts: name, bound, and use where it is known.
+/// Returns the name, limit and usage (if known) of each part of the budget.
 pub(crate) fn parts(volume: &Volume) -> Vec<(&'static str, u64, Option<u64>)> {
     let parts = volume.memory.parts();
     parts.iter().map(|(name, bound)| (*name, *bound, used(volume, name))).collect()

@@ -13,7 +13,7 @@ use crate::volume::file_names;
 use crate::volume::safety::{Assessor, open_folder_warning};
 use crate::volume::workers::eviction::over_budget_reason;
 
-/// The fields of `cairn status`. Costs the same whatever the number of files.
+/// Returns the response of `cairn status`. Its cost is independent of the number of files.
 #[must_use]
 pub fn status_json(volume: &Volume) -> Value {
     // A backend that has just come back is usually checked within this time.
@@ -112,15 +112,15 @@ pub fn status_json(volume: &Volume) -> Value {
     })
 }
 
-/// Answers by how long they took: how many within so many milliseconds (and longer than
-/// all before); none that is empty.
+/// Formats a latency histogram, keyed by each bucket's upper bound in milliseconds. Buckets are not
+/// cumulative, and empty ones are omitted.
 fn histogram(counts: &[u64]) -> Value {
     let last = counts.len().saturating_sub(1);
     let name = |n: usize| if n == last { "longer".to_owned() } else { (1u64 << n).to_string() };
     counts.iter().enumerate().filter(|(_, n)| **n > 0).map(|(n, count)| (name(n), *count)).collect()
 }
 
-/// `cache` of the local store in `cairn status`; null for a replica.
+/// Returns the local store's `cache` field for `cairn status`, or null if it is a replica.
 pub(crate) fn cache_json(volume: &Volume) -> Value {
     let Some(budget) = volume.store.budget() else { return Value::Null };
     let state = volume.evictor.state();

@@ -1,11 +1,11 @@
-//! `cairn stats`: the counters, and what is so right now.
+//! `cairn stats`: exports the counters and gauges.
 
 use crate::replication::BackendState;
 use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
 use crate::volume::Volume;
 
-/// The metrics' text, with gauges as of now. Asks no backend.
+/// Refreshes the gauges and returns all metrics as text. Makes no backend requests.
 pub(crate) fn stats(volume: &Volume) -> String {
     let metrics = metrics();
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -30,7 +30,7 @@ pub(crate) fn stats(volume: &Volume) -> String {
             metrics.store_available_bytes.set(number(usage.available_bytes));
             metrics.store_capacity_bytes.set(number(usage.capacity_bytes));
         }
-        Err(error) => tracing::warn!(%error, "the local store's space is not known"),
+        Err(error) => tracing::warn!(%error, "cannot read the local store's disk usage"),
     }
     crate::volume::workers::eviction::update_gauges(volume);
     let stats = volume.namespace.stats();

@@ -1,4 +1,4 @@
-//! The volume's state, and a headline that agrees with it.
+//! Derives the volume's state and its one-sentence summary.
 
 use crate::metadata::Stats;
 use crate::protocol::safety::{ConditionKind, Safety};
@@ -7,19 +7,19 @@ use crate::replication::{BackendState, BackendStatus};
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::Volume;
 
-/// What the sentence is made of.
+/// The counts behind the summary sentence.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SummaryInputs {
     files: u64,
     below_min: u64,
     below_target: u64,
-    /// Contents with a copy that only its backend vouches for.
+    /// Pins with a replica that its backend acknowledged but that has not been read back.
     unverified: u64,
-    /// Copies that the volume's policy wants.
+    /// Target replica count of the volume's policy.
     target: usize,
-    /// Places that fail apart and have a verified copy of every content.
+    /// Failure domains that hold a verified replica of every pin.
     everywhere: usize,
-    /// Written and in no content yet.
+    /// Bytes written but not yet committed.
     writing: u64,
 }
 
@@ -55,7 +55,7 @@ impl SummaryInputs {
     }
 }
 
-/// The state, and the sentence for its most serious cause. Looks at counters alone.
+/// Returns the state and a sentence about its most serious cause. Reads only counters.
 pub(crate) fn verdict(
     volume: &Volume,
     stats: &Stats,
@@ -85,7 +85,8 @@ pub(crate) fn verdict(
         .unwrap_or_else(|| (VolumeState::Ok, summary(volume, stats)))
 }
 
-/// Copies stop counting as soon as a backend is distrusted, but pins are replanned a moment later.
+/// Reports files with suspect replicas. Replicas stop counting as soon as a backend is distrusted,
+/// but pins are replanned slightly later.
 fn suspect_copies(volume: &Volume) -> Option<String> {
     let target = usize::from(volume.policy.read().target);
     let files = volume.namespace.coverage().files(|holders| {
@@ -106,7 +107,7 @@ fn backend_problem(backend: &BackendStatus) -> Option<String> {
     Some(format!("Backend \"{}\" {trouble}.", backend.id))
 }
 
-/// Describes the copies that the files have.
+/// Describes the replica counts of the volume's files.
 fn summary(volume: &Volume, stats: &Stats) -> String {
     let [below_min, below_target, ..] = stats.pins_by_state;
     let (target, distinct) = {
