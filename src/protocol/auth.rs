@@ -5,23 +5,23 @@ use utoipa::ToSchema;
 
 use super::released::command::Command;
 
-/// What a caller may do; each also what comes before it.
+/// A caller's permission level. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// See everything but files' bytes, change nothing.
+    /// May read everything except file data, and change nothing.
     Viewer,
-    /// Heal, verify, pause, retry; read files.
+    /// May also heal, verify, pause and retry replication, and read files.
     Operator,
-    /// Backends, policies, settings; write and delete files.
+    /// May also change backends, policies and settings, and write and delete files.
     Admin,
 }
 
 impl Role {
-    /// All, the least first.
+    /// All roles, least privileged first.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
-    /// As users write it.
+    /// Returns the role's name as users write it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,14 +43,14 @@ impl std::str::FromStr for Role {
     }
 }
 
-/// As whom files are read and written.
+/// The identity used for file permission checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
-    /// Whatever their modes say.
+    /// Unrestricted access, regardless of file modes.
     All,
-    /// What everybody may.
+    /// Only the access that is granted to all users.
     Others,
-    /// What this user of the machine may.
+    /// The permissions of the named local user.
     User(String),
 }
 

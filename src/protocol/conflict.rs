@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A request about a conflict. `id` may be left out if there is only one.
+/// A request about a conflict. `id` may be omitted if there is only one.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum ConflictRequest {
@@ -27,7 +27,7 @@ pub(crate) enum Difference {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct DifferingPath {
     pub difference: Difference,
-    /// A directory that only one side has ends in `/`, and stands for everything in it.
+    /// A directory that exists on only one side ends in `/` and represents its whole subtree.
     pub path: String,
 }
 

@@ -5,35 +5,35 @@ use utoipa::ToSchema;
 
 use crate::metadata::Severity;
 
-/// A page of events, the newest last.
+/// A page of events, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EventsPage {
-    /// At most as many as were asked for.
+    /// The events, up to the requested limit.
     pub events: Vec<Event>,
-    /// `after` of the next page.
+    /// Pass this as `after` to get the next page.
     pub next: u64,
-    /// Whether there may be more in the direction of the question.
+    /// Whether more events may exist in the direction of the query.
     pub more: bool,
 }
 
-/// Something that happened.
+/// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// Rises, with gaps.
+    /// Sequence number. It increases, possibly with gaps.
     pub number: u64,
-    /// RFC 3339, with microseconds.
+    /// Time of the event in RFC 3339 format, with microseconds.
     pub time: String,
-    /// `mount`, `policy_set`, `copy_verified`, ...
+    /// Event type, such as `mount`, `policy_set` or `copy_verified`.
     pub kind: String,
-    /// How much it matters.
+    /// Severity level.
     #[schema(value_type = String, example = "notice")]
     pub severity: Severity,
-    /// What it is about: a CID, a path, a backend.
+    /// The CID, path or backend that the event concerns.
     pub subject: String,
-    /// Where it happened.
+    /// The backend on which the event occurred, if any.
     pub backend: Option<String>,
-    /// Of many in one second, how many.
+    /// Number of occurrences within one second that this entry represents.
     pub count: u64,
-    /// More about it, for people.
+    /// Human-readable details.
     pub detail: String,
 }

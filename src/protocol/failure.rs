@@ -2,40 +2,40 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What kind of failure; the command line's exit codes.
+/// The category of a failure, which determines the CLI's exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
-    /// Anything else (1).
+    /// Any other failure (exit code 1).
     Failed,
-    /// Wrong use (2).
+    /// Invalid arguments or request (exit code 2).
     Usage,
-    /// No such path, backend or volume (3).
+    /// No such path, backend or volume (exit code 3).
     NotFound,
-    /// Fewer copies than asked for (4).
+    /// Fewer replicas than required (exit code 4).
     Degraded,
-    /// In use (5).
+    /// The resource is in use (exit code 5).
     Busy,
-    /// Damage that remains (6).
+    /// Unrepaired damage (exit code 6).
     Damaged,
-    /// What was to be changed is not what the caller knows (5).
+    /// The target does not match the caller's precondition (exit code 5).
     Changed,
-    /// Whom the caller stands for may not (1).
+    /// The caller's user lacks permission (exit code 1).
     Denied,
 }
 
-/// A failure with what to do about it.
+/// An error with a category and a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// Kind.
+    /// The category of the error.
     pub code: ErrorCode,
-    /// What happened, and what to do next.
+    /// A description of the problem and of the next step.
     pub message: String,
 }
 
 impl Failure {
-    /// A failure of a kind.
+    /// Creates a failure with the given code and message.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }

@@ -6,43 +6,43 @@ use utoipa::ToSchema;
 
 use super::pins::Pin;
 
-/// A page of a directory, or of what was found below it.
+/// A page of a directory listing or of search results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tree {
-    /// The directory, from the volume's root.
+    /// Path of the directory, relative to the volume root.
     pub path: String,
-    /// In the order in which they were made.
+    /// The entries, in creation order.
     pub entries: Vec<Entry>,
-    /// `after` of the next page; null at the end.
+    /// Pass this as `after` to get the next page. Null on the last page.
     pub next: Option<String>,
 }
 
-/// What a directory has.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Entry {
-    /// Its name, for people: bytes that are no UTF-8 are replaced.
+    /// Name for display. Invalid UTF-8 is replaced.
     pub name: String,
-    /// From the volume's root, for people.
+    /// Path for display, relative to the volume root.
     pub path: String,
-    /// The same, as it stands behind `/api/files/` and `path=`.
+    /// URL-encoded path, for use after `/api/files/` and in `path=`.
     pub href: String,
-    /// `file`, `directory`, `symlink`, ...
+    /// File type, such as `file`, `directory` or `symlink`.
     pub kind: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// When its content changed; RFC 3339.
+    /// Modification time (RFC 3339).
     pub modified: String,
-    /// What was last committed of a file, with its copies; null for what has no blocks.
+    /// The file's last committed content and its replicas. Null if the entry has no blocks.
     pub pin: Option<Pin>,
 }
 
-/// What a question in SQL found.
+/// The result of an SQL query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Found {
-    /// Names of the columns.
+    /// Column names.
     pub columns: Vec<String>,
-    /// Numbers, texts and nulls.
+    /// Result rows. Each value is a number, a string or null.
     pub rows: Vec<Vec<Value>>,
-    /// There are more rows.
+    /// Whether the result was truncated.
     pub more: bool,
 }

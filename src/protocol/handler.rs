@@ -1,4 +1,4 @@
-//! The interface through which the socket and the HTTP server reach a volume.
+//! The interface through which the control socket and the HTTP server access a volume.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,54 +8,54 @@ use super::released::command::Command;
 use crate::protocol::auth::Access;
 use crate::types::printable_path;
 
-/// How far long work is.
+/// The progress of a long-running operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgressReport {
-    /// What is counted.
+    /// Description of the items being counted.
     pub what: String,
-    /// Done.
+    /// Number of items completed.
     pub done: u64,
-    /// In all, when known.
+    /// Total number of items, if known.
     pub total: Option<u64>,
 }
 
-/// What may stand at a path that is written or removed.
+/// A precondition on the path that a request writes or removes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Expected {
-    /// Nothing.
+    /// The path must not exist.
     Nothing,
-    /// Anything, or nothing.
+    /// No precondition.
     Whatever,
-    /// Anything (`If-Match: *`).
+    /// The path must exist (`If-Match: *`).
     Something,
-    /// A file that has one of these tags (`If-Match`, RFC 9110, 13.1.1).
+    /// The file must have one of these entity tags (`If-Match`, RFC 9110, 13.1.1).
     Tagged(Vec<String>),
 }
 
-/// A file that is being sent. Dropped before its end, nothing of it stays.
+/// An upload in progress. Dropping it before `finish` discards all of its data.
 pub trait Upload: Send {
-    /// Its next bytes.
+    /// Appends `data` to the upload.
     ///
     /// # Errors
-    /// No room, a quota.
+    /// Fails if the disk is full or a quota is exceeded.
     fn write(&mut self, data: &[u8]) -> Result<(), Failure>;
 
-    /// Gives it its name.
+    /// Completes the upload and makes it visible at its path.
     ///
     /// # Errors
-    /// `Busy` or `Changed` when something else stands there meanwhile; of the commit.
+    /// `Busy` or `Changed` if the path changed during the upload. Also fails if the commit fails.
     fn finish(self: Box<Self>) -> Result<Written, Failure>;
 }
 
-/// What a file that was sent has become.
+/// The result of a completed upload.
 #[derive(Debug)]
 pub struct Written {
-    /// What `cairn info` says, with the `result` of its policy.
+    /// The response of `cairn info`, plus the replication `result`.
     pub info: Value,
-    /// Of a file: changes with its content.
+    /// The entity tag, which changes with the file's content. `None` for a directory.
     pub tag: Option<String>,
-    /// Nothing stood there before.
+    /// Whether the path did not exist before.
     pub is_new: bool,
 }
 
@@ -64,16 +64,16 @@ fn unchanged(path: &[u8], _: &Expected) -> Failure {
     Failure::new(ErrorCode::Usage, text)
 }
 
-/// How many commands, commits, and changes of bytes that wait for one there were.
+/// Change counters: completed commands, metadata commits, and uncommitted data changes.
 pub type Seen = [u64; 3];
 
-/// Carries out commands.
+/// Executes commands on a volume.
 pub trait Handler: Send + Sync + 'static {
-    /// One command; `client` is the process that asks (its descriptors are
-    /// reached through /proc).
+    /// Executes one command. `client` is the pid of the requesting process, whose file descriptors
+    /// are opened through `/proc`.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Returns the command's [`Failure`].
     fn handle(
         &self,
         command: Command,
@@ -81,7 +81,7 @@ pub trait Handler: Send + Sync + 'static {
         progress: &mut dyn FnMut(ProgressReport),
     ) -> Result<Value, Failure>;
 
-    /// Answers a request that has no [`Command`], such as those of `cairn conflict`.
+    /// Handles a request that has no [`Command`], such as those of `cairn conflict`.
     ///
     /// # Errors
     /// `Usage` for an unknown request.
@@ -89,15 +89,16 @@ pub trait Handler: Send + Sync + 'static {
         Err(Failure::new(ErrorCode::Usage, "the request is unknown"))
     }
 
-    /// What clients did so far: the same as before while none of them changed anything, by a
-    /// command or through the mount. `None`: that is not known.
+    /// Returns counters that stay equal until a client changes something, by a command or through
+    /// the mount. Returns `None` if they are unavailable.
     fn seen(&self) -> Option<Seen> {
         None
     }
 
-    /// A command that is answered by a stream: `item` takes what there is (`None`:
-    /// nothing for now) and says whether anybody still listens. `None` for any other
-    /// command.
+    /// Executes a streaming command, or returns `None` for any other command.
+    ///
+    /// `item` receives each value, or `None` when there is nothing new, and returns whether the
+    /// client is still connected.
     fn stream(
         &self,
         command: &Command,
@@ -107,11 +108,11 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
-    /// Begins a file, which replaces another one where that is `expected`.
+    /// Starts a file upload. An existing file is replaced if `expected` allows it.
     ///
     /// # Errors
-    /// `Denied`; `Busy` for what may not be replaced, `Changed` for what was not expected; `NotFound`
-    /// without its directory.
+    /// `Denied` without permission; `Busy` if the target cannot be replaced; `Changed` if it does
+    /// not match `expected`; `NotFound` if the parent directory is missing.
     fn upload(
         &self,
         path: &[u8],
@@ -121,10 +122,10 @@ pub trait Handler: Send + Sync + 'static {
         Err(unchanged(path, &expected))
     }
 
-    /// Begins a tree at a path that does not exist, of a CAR archive that is being sent.
+    /// Starts the upload of a CAR archive, to be imported at a path that does not exist.
     ///
     /// # Errors
-    /// `Usage` when it does; `NotFound` without its directory.
+    /// `Usage` if the path exists; `NotFound` if the parent directory is missing.
     fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
         self.upload(path, Expected::Nothing, &Access::All)
     }
@@ -132,12 +133,13 @@ pub trait Handler: Send + Sync + 'static {
     /// Removes a file or an empty directory.
     ///
     /// # Errors
-    /// As [`Handler::upload`]; `Busy` when it is not empty.
+    /// The errors of [`Handler::upload`], and `Busy` if the directory is not empty.
     fn remove(&self, path: &[u8], expected: &Expected, _: &Access) -> Result<(), Failure> {
         Err(unchanged(path, expected))
     }
 
-    /// Records that somebody asked for a change over HTTP: who, for what, and how it ended.
+    /// Records an audit entry for a change requested over HTTP: the caller, the request and its
+    /// outcome.
     fn audit(&self, who: &str, what: &str, outcome: &str) {
         let (_, _, _) = (who, what, outcome);
     }

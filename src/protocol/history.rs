@@ -3,30 +3,31 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How the volume was over some time.
+/// The volume's metrics over a time range.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct History {
-    /// In seconds since 1970, as all times here.
+    /// Start of the range, in seconds since the Unix epoch.
     pub from: i64,
-    /// Likewise.
+    /// End of the range, in seconds since the Unix epoch.
     pub to: i64,
-    /// Seconds that each point stands for.
+    /// Duration that each point covers, in seconds.
     pub step_s: i64,
-    /// One number each.
+    /// One series per metric and backend.
     pub series: Vec<Series>,
 }
 
-/// One number over time.
+/// The time series of one metric.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Series {
-    /// `files`, `file_bytes`, `backend_bytes`, ...
+    /// Metric name, such as `files`, `file_bytes` or `backend_bytes`.
     pub metric: String,
-    /// `count`, `bytes`, `ms`, `per_minute` or `per_month`.
+    /// Unit: `count`, `bytes`, `ms`, `per_minute` or `per_month`.
     pub unit: String,
-    /// Of which backend; null: of the volume.
+    /// The backend measured, or null for the whole volume.
     pub backend: Option<String>,
-    /// What was measured last.
+    /// The most recent sample.
     pub newest: f64,
-    /// When a step began, and the mean in it. Steps in which nothing was measured are left out.
+    /// The start of each step, in seconds since the Unix epoch, and its mean value. Steps without
+    /// samples are omitted.
     pub points: Vec<(i64, f64)>,
 }

@@ -6,50 +6,50 @@ use utoipa::ToSchema;
 use crate::metadata::{CopyState, PinState, VerifyMethod};
 use crate::replication::ReplicationStatus;
 
-/// A file or directory, as `cairn info`.
+/// Details of a file or directory, as shown by `cairn info`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Info {
-    /// From the volume's root.
+    /// Path relative to the volume root.
     pub path: String,
-    /// Its inode.
+    /// Inode number.
     pub inode: u64,
-    /// `file`, `directory`, ...
+    /// File type, such as `file` or `directory`.
     pub kind: String,
-    /// What `ipfs add` would say.
+    /// The CID, as `ipfs add` would compute it.
     pub cid: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Of its DAG.
+    /// Number of blocks in the DAG.
     pub blocks: u64,
-    /// Of all its blocks.
+    /// Total size of the DAG's blocks, in bytes.
     pub dag_bytes: u64,
-    /// Where it stands against its policy; null for what has no blocks of its own.
+    /// Replica count relative to the policy. Null if the entry has no blocks of its own.
     #[schema(value_type = Option<String>, example = "at_target")]
     pub pin: Option<PinState>,
-    /// The same in the words of a replication.
+    /// Replication status.
     #[schema(value_type = Option<String>, example = "COMPLETE")]
     pub status: Option<ReplicationStatus>,
-    /// The policy that holds.
+    /// The effective replication policy.
     pub policy: String,
-    /// Its copies.
+    /// The known replicas.
     pub copies: Vec<InfoCopy>,
-    /// Of a file that was just sent: `TARGET_ACHIEVED`, `QUORUM_ACHIEVED`, `BELOW_QUORUM` or
-    /// `NO_REPLICATION`.
+    /// Replication result, present only after an upload: `TARGET_ACHIEVED`, `QUORUM_ACHIEVED`,
+    /// `BELOW_QUORUM` or `NO_REPLICATION`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
 }
 
-/// A copy that is known.
+/// A known replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InfoCopy {
-    /// Where.
+    /// Id of the backend that holds the replica.
     pub backend: String,
-    /// Its state.
+    /// State of the replica.
     #[schema(value_type = String, example = "verified")]
     pub state: CopyState,
-    /// Since when that is known; RFC 3339.
+    /// Time at which the state was established (RFC 3339).
     pub time: String,
-    /// And how.
+    /// The verification method that established the state.
     #[schema(value_type = String, example = "read_back")]
     pub method: VerifyMethod,
 }

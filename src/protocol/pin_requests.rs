@@ -1,4 +1,4 @@
-//! Requests to keep content of others, as the IPFS Pinning Service API 1.0.0 has them
+//! The request and response types of the IPFS Pinning Service API 1.0.0
 //! (ipfs.github.io/pinning-services-api-spec).
 
 use std::collections::BTreeMap;
@@ -6,94 +6,94 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What is to be kept.
+/// The data that a client asks to pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WantedPin {
-    /// Its CID.
+    /// Root CID of the data.
     pub cid: String,
-    /// What it is called.
+    /// Optional name of the pin.
     #[serde(default)]
     pub name: Option<String>,
-    /// Peers that have it, as multiaddresses.
+    /// Multiaddresses of peers that have the data.
     #[serde(default)]
     pub origins: Option<Vec<String>>,
-    /// Whatever who asks wants to find again.
+    /// Arbitrary client metadata, which can be used to find the pin later.
     #[serde(default)]
     pub meta: Option<BTreeMap<String, String>>,
 }
 
-/// How far a request is.
+/// The state of a pin request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RequestState {
-    /// It waits for its turn.
+    /// Waiting to be processed.
     Queued,
-    /// It is being fetched.
+    /// The data is being fetched.
     Pinning,
-    /// It is in the volume.
+    /// The data is stored in the volume.
     Pinned,
-    /// It is not; `info` says why.
+    /// The data is not in the volume; `info` gives the reason.
     Failed,
 }
 
-/// A request.
+/// A pin request and its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PinRequest {
-    /// Its id.
+    /// Unique id of the request.
     pub requestid: String,
-    /// How far it is.
+    /// Current state of the request.
     pub status: RequestState,
-    /// When it came; RFC 3339.
+    /// Time at which the request was received (RFC 3339).
     pub created: String,
-    /// What was asked for.
+    /// The requested pin.
     pub pin: WantedPin,
-    /// Peers that fetch it, to go to.
+    /// Multiaddresses of the peers that fetch the data, which the client should connect to.
     pub delegates: Vec<String>,
-    /// `path` in the volume, `status_details` for what failed.
+    /// Contains `path`, the location in the volume, and `status_details`, the reason for a failure.
     pub info: BTreeMap<String, String>,
 }
 
-/// A page of requests.
+/// A page of pin requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PinRequests {
-    /// All that match, on this page or not.
+    /// Total number of matching requests across all pages.
     pub count: u64,
-    /// The newest first.
+    /// The requests on this page, newest first.
     pub results: Vec<PinRequest>,
 }
 
-/// How a name is compared.
+/// How a name filter is matched.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NameMatch {
-    /// The same.
+    /// Exact match.
     #[default]
     Exact,
-    /// The same, whatever the case.
+    /// Case-insensitive exact match.
     Iexact,
-    /// A part of it.
+    /// Substring match.
     Partial,
-    /// A part of it, whatever the case.
+    /// Case-insensitive substring match.
     Ipartial,
 }
 
-/// Which requests.
+/// Criteria for listing pin requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestFilter {
-    /// Of these CIDs; none: of all.
+    /// Match any of these CIDs, or every CID if empty.
     pub cids: Vec<String>,
-    /// Called so.
+    /// Match this name.
     pub name: Option<String>,
-    /// How that is meant.
+    /// How `name` is matched.
     pub matching: NameMatch,
-    /// That are so far.
+    /// Match any of these states.
     pub states: Vec<RequestState>,
-    /// That came before then (nanoseconds since 1970).
+    /// Match requests created before this time, in nanoseconds since the Unix epoch.
     pub before: Option<i64>,
-    /// That came after then.
+    /// Match requests created after this time, in nanoseconds since the Unix epoch.
     pub after: Option<i64>,
-    /// With all of these.
+    /// Match requests that have all of these metadata entries.
     pub meta: BTreeMap<String, String>,
-    /// At most so many.
+    /// Maximum number of results.
     pub limit: usize,
 }

@@ -9,152 +9,152 @@ use crate::replication::{CopyStatus, ReplicationStatus};
 /// A page of pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PinsPage {
-    /// May be empty although more follow: a page looks at a bounded number of rows.
+    /// The matching pins. May be empty although more follow, because each page scans a bounded
+    /// number of rows.
     pub pins: Vec<Pin>,
-    /// Rows that were looked at.
+    /// Number of rows scanned.
     pub examined: u64,
-    /// `after` of the next page; null at the end.
+    /// Pass this as `after` to get the next page. Null on the last page.
     pub next: Option<String>,
 }
 
-/// Pins that were asked for one by one.
+/// Pins that were requested individually.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PinsOf {
-    /// In the order of the question.
+    /// The pins, in request order.
     pub pins: Vec<Pin>,
 }
 
-/// A content that files have, with its copies.
+/// The stored content of one or more files, and its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Pin {
-    /// Its root; null for an empty file, which has no blocks.
+    /// Root CID. Null for an empty file, which has no blocks.
     pub cid: Option<String>,
-    /// The path that was asked for, or else that of one file with this content; null if none
-    /// was found.
+    /// The requested path, or else the path of one file with this content. Null if none was found.
     pub path: Option<String>,
-    /// Bytes that a reader gets.
+    /// Logical size in bytes.
     #[serde(default)]
     pub size: u64,
-    /// Files that have it.
+    /// Number of files with this content.
     #[serde(default)]
     pub files: u64,
-    /// When the volume first had it; RFC 3339.
+    /// Time at which the volume first stored this content (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
-    /// Where it stands against its policy.
+    /// Replica count relative to the policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, example = "at_target")]
     pub pin: Option<PinState>,
-    /// Where its replication is.
+    /// Replication status.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, example = "COMPLETE")]
     pub status: Option<ReplicationStatus>,
-    /// Distinct copies that count.
+    /// Number of distinct replicas that count toward the policy.
     #[serde(default)]
     pub have: u64,
-    /// How many are wanted.
+    /// Target number of replicas.
     #[serde(default)]
     pub target: u64,
-    /// Its copies, those to come too.
+    /// Existing and planned replicas.
     pub copies: Vec<Copy>,
-    /// What is missing and why; empty when nothing is.
+    /// Describes the missing replicas and the cause. Empty if none are missing.
     pub missing: String,
-    /// Its row of the queue.
+    /// The pin's entry in the replication queue, if it is queued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<QueueRow>,
 }
 
-/// A copy, there or to come.
+/// An existing or planned replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Copy {
-    /// Where; null where no place is left to choose.
+    /// Id of the backend. Null if no backend is available for the replica.
     pub backend: Option<String>,
-    /// Its state.
+    /// State of the replica.
     #[schema(value_type = String, example = "verified")]
     pub state: CopyStatus,
-    /// Since when that is known; RFC 3339.
+    /// Time at which the state was established (RFC 3339).
     pub at: Option<String>,
-    /// And how.
+    /// The verification method that established the state.
     #[schema(value_type = Option<String>, example = "read_back")]
     pub method: Option<VerifyMethod>,
-    /// Why; may be empty.
+    /// Reason for the state. May be empty.
     pub reason: String,
 }
 
-/// What is known of a content that waits.
+/// A pin's entry in the replication queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueRow {
-    /// When it was first asked for; RFC 3339.
+    /// Time at which the pin was first queued (RFC 3339).
     pub since: String,
-    /// Rounds that ended without the target.
+    /// Number of attempts that did not reach the target.
     pub attempts: u32,
-    /// Not tried before; null: it is due.
+    /// Earliest time of the next attempt. Null if it is due now.
     pub next_try: Option<String>,
-    /// The user wants no round for now.
+    /// Whether the user has cancelled attempts for now.
     pub cancelled: bool,
-    /// Why the last round failed; may be empty.
+    /// Error of the last attempt. May be empty.
     pub reason: String,
-    /// Seconds until all of it should be done; null when nobody can say.
+    /// Estimated seconds until replication completes. Null if unknown.
     pub eta_s: Option<u64>,
-    /// Backends that must come back before that can be said.
+    /// Backends that must become available before an estimate is possible.
     pub waits_for: Vec<String>,
-    /// What it waits for, in words.
+    /// Human-readable reason for the wait.
     pub waits: String,
 }
 
-/// A page of the queue, riskiest first.
+/// A page of the replication queue, most at risk first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueuePage {
-    /// Contents that wait in all.
+    /// Total number of queued pins.
     pub pending: u64,
-    /// What is held.
+    /// Pause state of the queue and the backends.
     pub paused: Paused,
-    /// Of this page.
+    /// The queued pins on this page.
     pub items: Vec<QueuedPin>,
-    /// `after` of the next page; null at the end.
+    /// Pass this as `after` to get the next page. Null on the last page.
     pub next: Option<String>,
 }
 
-/// What the user holds.
+/// The replication work that the user has paused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Paused {
-    /// All of it.
+    /// Whether the whole queue is paused.
     pub all: bool,
-    /// The work of these backends.
+    /// Ids of the paused backends.
     pub backends: Vec<String>,
 }
 
-/// A content that waits for copies.
+/// A pin that is waiting for replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueuedPin {
-    /// The content.
+    /// The pin and its replicas.
     #[serde(flatten)]
     pub pin: Pin,
-    /// What is under way.
+    /// Scheduled and running jobs.
     pub work: Vec<Work>,
-    /// Seconds until all of it should be done; null when nobody can say.
+    /// Estimated seconds until all jobs complete. Null if unknown.
     pub eta_s: Option<u64>,
 }
 
-/// One piece of work.
+/// A replication job on one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Work {
-    /// Where.
+    /// Id of the backend.
     pub backend: String,
-    /// `send`, `repair`, `verify`, `audit` or `release`.
+    /// Job type: `send`, `repair`, `verify`, `audit` or `release`.
     pub job: String,
-    /// It is being done; else it waits for its turn.
+    /// True if the job is running, false if it is waiting.
     pub in_hand: bool,
-    /// Seconds until it should be done.
+    /// Estimated seconds until the job completes.
     pub eta_s: Option<u64>,
 }
 
-/// A file or directory, or a content.
+/// Selects pins by path or by CID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum What {
-    /// The bytes of its path from the volume's root.
+    /// A file or directory path relative to the volume root, as bytes.
     Path(Vec<u8>),
-    /// Its CID, or (of a list's prefix) the beginning of one.
+    /// A CID or, in a list's `prefix`, the start of one.
     Cid(String),
 }

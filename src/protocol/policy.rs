@@ -6,165 +6,165 @@ use utoipa::ToSchema;
 
 use crate::replication::{BackendState, ReplicationStatus};
 
-/// The volume's policy and the named ones.
+/// The volume's default policy and its named policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Policies {
-    /// The volume's own.
+    /// The default policy.
     pub volume: String,
-    /// Those with a name.
+    /// The named policies.
     pub policies: Vec<NamedPolicy>,
-    /// Names that are used and not defined.
+    /// Policy names that are in use but not defined.
     pub undefined: Vec<String>,
 }
 
-/// A policy with a name.
+/// A named policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NamedPolicy {
-    /// Its name.
+    /// Name of the policy.
     pub name: String,
-    /// As it was defined.
+    /// The definition as written.
     pub text: String,
-    /// With what it leaves out.
+    /// The full policy, including inherited options.
     pub policy: String,
 }
 
-/// Which rule comes from where, and what became of them.
+/// Explains a path's policy: the source of each rule, and the resulting placement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
-    /// Of what.
+    /// The path being explained.
     pub path: String,
-    /// `file`, `directory`, ...
+    /// File type, such as `file` or `directory`.
     pub kind: String,
-    /// The policy that holds.
+    /// The effective policy.
     pub policy: String,
-    /// Its parts as values.
+    /// The effective policy's options as structured values.
     pub values: Value,
-    /// From the volume's own down to the path's own.
+    /// The applicable rules, from the volume's default down to the path's own.
     pub rules: Vec<Rule>,
-    /// Each part, with the last rule that made it so.
+    /// Each policy option and the last rule that set it.
     pub parts: Vec<Part>,
-    /// What a file has now; null for others.
+    /// The file's current content. Null for other entries.
     pub content: Option<ExplainedContent>,
-    /// It is an empty file, which has no blocks.
+    /// Whether this is an empty file, which has no blocks.
     pub empty: bool,
-    /// All places, the local store first.
+    /// All storage locations, starting with the local store.
     pub places: Vec<ExplainedPlace>,
-    /// Backends that the policy names and the volume does not have.
+    /// Backends that the policy names but the volume does not have.
     pub unknown: Vec<String>,
-    /// What an fsync waits for.
+    /// The replicas that `fsync` waits for.
     pub wait: ExplainedWait,
-    /// Where the replication of the content is.
+    /// Replication status of the file.
     #[schema(value_type = Option<String>)]
     pub status: Option<ReplicationStatus>,
-    /// Distinct good copies, and how many are wanted.
+    /// The number of distinct good replicas, and the target number.
     pub copies: Option<(u64, u64)>,
-    /// What is missing and why; empty when nothing is.
+    /// Describes the missing replicas and the cause. Empty if none are missing.
     pub missing: String,
-    /// What its copies cost, and all.
+    /// Cost of this file's replicas and of the whole volume.
     pub cost: ExplainedCost,
 }
 
-/// A rule on the way to a path.
+/// A policy rule that applies to a path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Rule {
-    /// Where it is set.
+    /// The path or configuration source that sets the rule.
     pub from: String,
-    /// What it says.
+    /// The rule as written.
     pub text: String,
-    /// The named policy in it.
+    /// The named policy that the rule refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// What that stands for.
+    /// Definition of that named policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub definition: Option<String>,
-    /// Why it does not hold.
+    /// The reason that the rule cannot be applied, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// A part of a policy.
+/// One option of a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Part {
-    /// `min`, `target`, ...
+    /// Option name, such as `min` or `target`.
     pub part: String,
-    /// Its value.
+    /// Effective value.
     pub value: String,
-    /// The rule that made it so.
+    /// Source of the rule that set the value.
     pub from: String,
 }
 
-/// A content, as policies see it.
+/// A file's content and the policies that apply to it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainedContent {
-    /// Its root.
+    /// Root CID.
     pub cid: String,
-    /// Files that have it.
+    /// Number of files with this content.
     pub files: u64,
-    /// What these ask for.
+    /// The policies of those files.
     pub asked_by: Vec<Value>,
-    /// What holds for it, after all of them.
+    /// The effective policy, combined from all of them.
     pub policy: String,
-    /// Where it stands.
+    /// Replica count relative to that policy.
     pub pin: String,
 }
 
-/// A place, as a policy sees it.
+/// A storage location and its role in the placement.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainedPlace {
-    /// Which.
+    /// Id of the backend, or `local`.
     pub id: String,
-    /// Its health; null for the local store.
+    /// Health of the backend. Null for the local store.
     #[schema(value_type = Option<String>)]
     pub state: Option<BackendState>,
-    /// What it fails with.
+    /// Failure domain.
     pub domain: String,
-    /// Its tier.
+    /// Storage tier, if any.
     pub tier: Option<String>,
-    /// The policy prefers it.
+    /// Whether the policy prefers this location.
     pub preferred: bool,
-    /// The policy excludes it.
+    /// Whether the policy excludes this location.
     pub excluded: bool,
-    /// It has a good copy when all that is planned is done.
+    /// Whether the location will hold a good replica once the planned work completes.
     pub chosen: bool,
-    /// Why it has none then.
+    /// The reason that the location was not chosen.
     pub why_not: String,
-    /// What is done there for that.
+    /// The work planned for this location.
     pub steps: Vec<Step>,
-    /// Its copy, good or bad.
+    /// The existing replica, whether good or bad.
     pub copy: Option<Value>,
 }
 
-/// Work that is to come at a place.
+/// A job planned for a location.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Step {
-    /// Rounds of other work that come before it.
+    /// Number of rounds of other work that precede this job.
     pub round: u64,
-    /// `send`, `repair`, `verify`, `audit` or `release`.
+    /// Job type: `send`, `repair`, `verify`, `audit` or `release`.
     pub job: String,
 }
 
-/// What an fsync waits for.
+/// The replicas that `fsync` waits for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainedWait {
-    /// Copies, the local one among them where that is a copy.
+    /// Number of replicas required, including the local one unless the local store is a cache.
     pub copies: u64,
-    /// Of these, how many there are.
+    /// Number of those replicas that exist.
     pub have: Option<u64>,
-    /// In words.
+    /// Human-readable description.
     pub text: String,
 }
 
-/// Money, by the backends' prices.
+/// Cost estimates based on the backends' configured prices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainedCost {
-    /// The chosen copies of the content, a month.
+    /// Monthly cost of the file's chosen replicas.
     pub per_month: String,
-    /// To make those that are missing.
+    /// One-time cost of creating the missing replicas.
     pub once: String,
-    /// Of the volume in the running month, if it goes on so.
+    /// Projected cost of the volume for the current month.
     pub volume_forecast: String,
-    /// What that may be.
+    /// The configured monthly cost ceiling, if any.
     pub ceiling: Option<String>,
-    /// It is above it.
+    /// Whether the cost exceeds the ceiling.
     pub above: bool,
 }

@@ -12,21 +12,21 @@ pub struct StatusReport {
     /// Counters, backends and alarms.
     #[serde(flatten)]
     pub status: Status,
-    /// Ownership, conflicts, and what each backend could restore.
+    /// Ownership, conflicts, and the data that each backend could restore.
     pub safety: Safety,
 }
 
-/// Whether everything that was acknowledged could be recovered from the backends.
+/// Whether all acknowledged writes could be recovered from the backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Safety {
-    /// Everything that stands in the way, the most serious first.
+    /// The conditions that prevent a full recovery, most serious first.
     pub conditions: Vec<Condition>,
-    /// One entry per backend, without the local store.
+    /// One entry per backend, excluding the local store.
     pub backends: Vec<BackendCoverage>,
     /// The unresolved conflicts, oldest first.
     pub conflicts: Vec<ConflictSummary>,
-    /// Weaknesses of the configuration.
+    /// Warnings about the configuration.
     pub warnings: Vec<String>,
     /// Ids of the backends that may serve their blocks to anyone and lack `public=1`.
     #[serde(default)]
@@ -41,9 +41,9 @@ pub struct Safety {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// The total size of the queued files.
+    /// Total size of the queued files, in bytes.
     pub bytes: u64,
-    /// How long the oldest has been queued, in seconds.
+    /// Age of the oldest queue entry, in seconds.
     pub oldest_s: u64,
     /// Only the head of a long queue was read, so both figures are lower bounds.
     pub partial: bool,
@@ -86,9 +86,9 @@ impl std::fmt::Display for UnreplicatedChanges {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Condition {
-    /// Its stable name.
+    /// Stable identifier of the condition.
     pub kind: ConditionKind,
-    /// One sentence for people.
+    /// Human-readable description, in one sentence.
     pub detail: String,
 }
 
@@ -103,22 +103,22 @@ pub enum ConditionKind {
     Conflict,
     /// Some files have no good copy in a reachable location.
     UnreadableFiles,
-    /// No backend has the names of everything that was acknowledged.
+    /// No backend has a checkpoint with all acknowledged changes.
     CheckpointNotReplicated,
-    /// Some files have no copy that counts outside the volume's own disk.
+    /// Some files have no trusted replica outside the volume's own disk.
     LocalOnlyFiles,
     /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
     LocalSyncs,
-    /// Changes to open files have not been committed long after `commit.replicate_open_s`.
+    /// Changes to open files remain uncommitted long after `commit.replicate_open_s`.
     OpenFilesOverdue,
     /// A backend has newer changes, which the next mount fast-forwards to.
     Behind,
-    /// A backend has just come back, and has not been compared with the volume yet.
+    /// A backend has just reconnected and has not been compared with the volume yet.
     BackendUnchecked,
 }
 
 impl ConditionKind {
-    /// The name in JSON, which is also the subject of the condition's alarm.
+    /// Returns the name used in JSON, which is also the subject of the condition's alarm.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -134,7 +134,7 @@ impl ConditionKind {
         }
     }
 
-    /// The best state that a volume with this condition can have.
+    /// Returns the best state that a volume with this condition can have.
     #[must_use]
     pub fn state(self) -> VolumeState {
         if self.needs_operator() || self == Self::CheckpointNotReplicated {
@@ -144,7 +144,7 @@ impl ConditionKind {
         }
     }
 
-    /// Whether making more copies cannot end it.
+    /// Returns whether the condition needs an operator, because replication alone cannot clear it.
     #[must_use]
     pub fn needs_operator(self) -> bool {
         matches!(self, Self::Fenced | Self::Conflict | Self::UnreadableFiles)
@@ -157,13 +157,13 @@ impl ConditionKind {
 pub struct BackendCoverage {
     /// The backend's id.
     pub id: String,
-    /// It has every file and the checkpoint.
+    /// Whether the backend has every file and the latest checkpoint.
     pub complete: bool,
-    /// Files that it has a trusted copy of. Empty files need none.
+    /// Number of files with a trusted replica on the backend. Empty files need none.
     pub files: u64,
     /// Files in the volume, including those that only snapshots keep.
     pub total_files: u64,
-    /// Its newest checkpoint contains every acknowledged change.
+    /// Whether the backend's newest checkpoint contains every acknowledged change.
     pub checkpoint: bool,
 }
 
@@ -182,15 +182,15 @@ impl std::fmt::Display for BackendCoverage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ConflictSummary {
-    /// Names it in `cairn conflict` commands.
+    /// Id of the conflict in `cairn conflict` commands.
     pub id: String,
-    /// The CID of its manifest.
+    /// CID of the other side's manifest.
     pub cid: String,
-    /// When its last checkpoint was written; RFC 3339.
+    /// Time of the other side's last checkpoint (RFC 3339).
     pub written: String,
-    /// Its number of files.
+    /// Number of files on the other side.
     pub files: u64,
-    /// Their total size.
+    /// Total size of those files, in bytes.
     pub bytes: u64,
     /// False if its checkpoint is damaged, so that it can only be discarded.
     pub readable: bool,

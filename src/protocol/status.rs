@@ -7,178 +7,180 @@ use utoipa::ToSchema;
 
 use crate::replication::BackendState;
 
-/// How safe the data is.
+/// The overall safety of the volume's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
     /// The policies are met, and everything acknowledged could be recovered without this machine.
     Ok,
-    /// Nothing is at risk, and something is missing or away.
+    /// No data is at risk, but replicas are missing or a backend is unavailable.
     Degraded,
-    /// Files have fewer copies than their minimum, or a serious [`super::Condition`] holds.
+    /// Some files have fewer replicas than their minimum, or a serious [`super::Condition`]
+    /// applies.
     AtRisk,
 }
 
-/// The volume's state, as `cairn status`. Costs the same whatever the number of files.
+/// The volume's status, as shown by `cairn status`. Its cost is independent of the number of files.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Status {
     /// The volume's id.
     pub volume: String,
-    /// How safe the data is.
+    /// The overall safety of the data.
     pub state: VolumeState,
-    /// The same in one sentence.
+    /// One-sentence summary of the state.
     pub summary: String,
-    /// Files.
+    /// Number of files.
     pub files: u64,
-    /// Directories.
+    /// Number of directories.
     pub directories: u64,
-    /// Bytes of files.
+    /// Total size of the files, in bytes.
     pub bytes: u64,
-    /// The volume's policy.
+    /// The volume's default replication policy.
     pub policy: String,
-    /// Policies that are used and not defined.
+    /// Policy names that are in use but not defined.
     pub undefined_policies: Vec<String>,
-    /// Places that fail apart.
+    /// Number of distinct failure domains.
     pub places: u64,
-    /// How many of them the policy wants.
+    /// Number of failure domains that the policy's target requires.
     pub wanted_places: u64,
-    /// Contents by where they stand.
+    /// Pin counts by replication state.
     pub pins: PinCounts,
-    /// What waits.
+    /// Replication queue counters.
     pub queue: QueueCounts,
-    /// The local store first.
+    /// All storage locations, starting with the local store.
     pub backends: Vec<Backend>,
-    /// Of the metadata.
+    /// The latest metadata checkpoint.
     pub checkpoint: Checkpoint,
-    /// What somebody has to act on.
+    /// Active alarms.
     pub alarms: Vec<Alarm>,
-    /// Copies that are to move.
+    /// Active migration jobs.
     pub moves: Vec<Move>,
-    /// Bytes and money.
+    /// Storage usage and cost.
     pub capacity: Capacity,
-    /// Of the daemon.
+    /// Memory usage of the daemon.
     pub memory: Memory,
 }
 
-/// A part of [`Status`], for who watches.
+/// A subset of [`Status`] for monitoring.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Health {
-    /// How safe the data is.
+    /// The overall safety of the data.
     pub state: VolumeState,
-    /// The same in one sentence.
+    /// One-sentence summary of the state.
     pub summary: String,
-    /// What somebody has to act on.
+    /// Active alarms.
     pub alarms: Vec<Alarm>,
 }
 
-/// Contents by where they stand against their policies.
+/// Pin counts by number of replicas relative to the policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PinCounts {
-    /// All.
+    /// Total number of pins.
     pub total: u64,
-    /// At target.
+    /// Pins that meet their target.
     pub at_target: u64,
-    /// At least min, fewer than target.
+    /// Pins that meet their minimum but not their target.
     pub below_target: u64,
-    /// Fewer than min.
+    /// Pins with fewer replicas than their minimum.
     pub below_min: u64,
-    /// More than max.
+    /// Pins with more replicas than their maximum.
     pub over_max: u64,
-    /// With a copy that only its backend vouches for.
+    /// Pins with a replica that its backend acknowledged but that has not been read back.
     pub unverified: u64,
 }
 
-/// The queue in numbers.
+/// Replication queue counters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct QueueCounts {
-    /// Contents that wait.
+    /// Number of queued pins.
     pub pending: u64,
-    /// Of these, contents whose last round failed.
+    /// Number of queued pins whose last attempt failed.
     pub failed: u64,
-    /// The user holds it.
+    /// Whether the user has paused the queue.
     pub paused: bool,
-    /// What is lost is made anew without being asked (`replication.automatic`).
+    /// Whether lost replicas are replaced automatically (`replication.automatic`).
     pub automatic: bool,
 }
 
-/// A place with copies. What only a backend has, or only the local store, is absent at the
+/// A backend or the local store. Fields that apply to only one of the two are absent from the
 /// other.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Backend {
-    /// Its id; `local` is the volume's own store.
+    /// Id of the backend, or `local` for the local store.
     pub id: String,
-    /// `local`, `file`, `s3`, ...
+    /// Storage type, such as `local`, `file` or `s3`.
     pub kind: String,
-    /// Where it is, without secrets.
+    /// URL, without secrets.
     pub url: String,
-    /// Its health.
+    /// Health state.
     #[schema(value_type = String, example = "up")]
     pub state: BackendState,
-    /// Contents with a copy there.
+    /// Number of pins with a replica in this location.
     pub copies: u64,
-    /// Bytes that the volume uses there.
+    /// Bytes that the volume uses in this location.
     pub used_bytes: u64,
-    /// Of the place in all, when it says so.
+    /// Total capacity in bytes, if the location reports it.
     pub capacity_bytes: Option<u64>,
-    /// What it fails with; null for a cache.
+    /// Failure domain. Null for a cache.
     pub domain: Option<String>,
-    /// For people; empty without one.
+    /// The most recent error message, or empty if there is none.
     pub last_error: String,
-    /// More bytes there are an alarm.
+    /// Usage in bytes at which a capacity alarm is raised.
     pub alarm_bytes: Option<u64>,
-    /// With so many it takes no new copies.
+    /// Usage in bytes at which the backend stops accepting new replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_bytes: Option<u64>,
-    /// `replica` or `cache`; of the local store.
+    /// Role of the local store: `replica` or `cache`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
-    /// Of a cache.
+    /// Cache usage, if the local store is a cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheUse>,
-    /// It is to leave.
+    /// Whether the backend is being drained.
     #[serde(default)]
     pub draining: bool,
-    /// The user lets nothing be written there.
+    /// Whether the user has made the backend read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// The user holds the work there.
+    /// Whether the user has paused work on the backend.
     #[serde(default)]
     pub paused: bool,
-    /// Its copies count; false when it was away for too long.
+    /// Whether its replicas count toward policies. False if it has been unreachable for too long or
+    /// the mount is fenced.
     #[serde(default = "yes")]
     pub copies_count: bool,
-    /// It has reached `stop_bytes`.
+    /// Whether usage has reached `stop_bytes`.
     #[serde(default)]
     pub stopped: bool,
-    /// By its prices.
+    /// Monthly cost at the backend's configured prices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cost_per_month: Option<String>,
-    /// For what was asked in the running month.
+    /// Cost of reads and requests in the current month.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spent_this_month: Option<String>,
-    /// What was asked in the running month.
+    /// Reads and requests in the current month.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub month: Option<Month>,
-    /// Its tier, when it has one.
+    /// Storage tier, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<String>,
-    /// Of reads, as a moving average.
+    /// Moving average of the read latency, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency_ms: Option<u64>,
-    /// Read there since the daemon began.
+    /// Bytes read since the daemon started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_bytes: Option<u64>,
-    /// To read a mebibyte; null before anything was read.
+    /// Milliseconds to download 1 MiB. Null before the first read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_mib_ms: Option<u64>,
-    /// To send a mebibyte; null before anything was sent.
+    /// Milliseconds to upload 1 MiB. Null before the first upload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send_mib_ms: Option<u64>,
-    /// Answers within 1, 2, 4, ... milliseconds, or `longer`.
+    /// Response counts by latency bucket: up to 1, 2, 4, ... milliseconds, or `longer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers_by_ms: Option<BTreeMap<String, u64>>,
-    /// Calls that failed since the daemon began, by kind.
+    /// Failed requests since the daemon started, by error kind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub errors: Option<BTreeMap<String, u64>>,
 }
@@ -187,132 +189,132 @@ fn yes() -> bool {
     true
 }
 
-/// A local store that is a cache.
+/// Usage of a local store that acts as a cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CacheUse {
-    /// What it may take of the disk.
+    /// Disk budget in bytes.
     pub budget_bytes: u64,
-    /// Of contents that may go.
+    /// Bytes that can be evicted.
     pub evictable_bytes: u64,
-    /// Of contents that wait for copies elsewhere.
+    /// Bytes that cannot be evicted until they are replicated to a backend.
     pub waits_for_copies_bytes: u64,
-    /// Of contents that wait for a proof elsewhere.
+    /// Bytes that cannot be evicted until a backend's replica is verified.
     pub waits_for_proof_bytes: u64,
-    /// When that was looked at, in seconds since 1970.
+    /// Time of these measurements, in seconds since the Unix epoch.
     pub looked_s: i64,
-    /// Something should go and nothing may.
+    /// Whether eviction is needed but nothing can be evicted.
     pub stuck: bool,
-    /// Why it takes more than its budget; null when it does not.
+    /// The reason that the cache exceeds its budget, or null.
     pub above_budget: Option<String>,
 }
 
-/// What was asked of a backend in the running month.
+/// A backend's usage in the current month.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Month {
-    /// Bytes.
+    /// Bytes read.
     pub read_bytes: u64,
-    /// Calls.
+    /// Number of requests.
     pub requests: u64,
 }
 
-/// The last checkpoint of the metadata.
+/// The latest metadata checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Checkpoint {
-    /// Rises by one with each; 0 when there is none.
+    /// Sequence number, which increases with each checkpoint. 0 if there is none.
     pub sequence: u64,
-    /// Of its manifest.
+    /// CID of the checkpoint's manifest.
     pub cid: Option<String>,
-    /// Since it was written.
+    /// Seconds since the checkpoint was written.
     pub age_s: u64,
-    /// Places that have it whole.
+    /// Number of locations with a complete copy.
     pub copies: u64,
-    /// Which: ids of backends, and `local`.
+    /// Those locations: backend ids and `local`.
     pub places: Vec<String>,
-    /// Backends that no metadata is written to, and why.
+    /// Backends to which no metadata is written, each with the reason.
     pub refused: Vec<String>,
 }
 
-/// Something that somebody has to act on.
+/// A condition that needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Alarm {
-    /// `below_min`, `corrupt`, `backend_down`, `capacity` or `cost`.
+    /// Alarm type: `below_min`, `corrupt`, `backend_down`, `capacity` or `cost`.
     pub alarm: String,
-    /// What it is about.
+    /// The backend, file or volume that the alarm concerns.
     pub subject: String,
-    /// What is so.
+    /// Description of the problem.
     pub detail: String,
-    /// RFC 3339.
+    /// Time at which the alarm began (RFC 3339).
     pub since: String,
-    /// What to do.
+    /// The recommended action.
     pub advice: String,
 }
 
-/// Copies that are to move.
+/// A migration job, which moves replicas between backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Move {
-    /// In words.
+    /// Human-readable description of the job.
     pub what: String,
-    /// `replace`, `migrate` or `rebalance`.
+    /// Job type: `replace`, `migrate` or `rebalance`.
     pub kind: String,
-    /// The backend that they leave.
+    /// Id of the source backend.
     pub from: Option<String>,
-    /// The one that they go to.
+    /// Id of the destination backend.
     pub to: Option<String>,
-    /// The inode below which; null for all.
+    /// Inode of the subtree to move. Null for the whole volume.
     pub below: Option<u64>,
-    /// RFC 3339.
+    /// Start time of the job (RFC 3339).
     pub since: String,
-    /// Contents so far.
+    /// Number of pins moved so far.
     pub moved: u64,
-    /// Their bytes.
+    /// Bytes moved so far.
     pub moved_bytes: u64,
-    /// Contents to come.
+    /// Number of pins left to move.
     pub left: u64,
-    /// Their bytes.
+    /// Bytes left to move.
     pub left_bytes: u64,
-    /// Contents that stay, by reason.
+    /// Number of pins that will not be moved, by reason.
     pub stays: BTreeMap<String, u64>,
-    /// Contents that cannot be moved now, by reason.
+    /// Number of pins that cannot be moved yet, by reason.
     pub waits: BTreeMap<String, u64>,
 }
 
-/// Bytes and money.
+/// Storage usage and cost of the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Capacity {
-    /// Of files.
+    /// Total size of the files in bytes, excluding holes.
     pub used_bytes: u64,
-    /// More are an alarm.
+    /// Usage in bytes at which a capacity alarm is raised.
     pub alarm_bytes: u64,
-    /// Of all copies, by the backends' prices.
+    /// Monthly cost of all replicas at the backends' configured prices.
     pub cost_per_month: String,
-    /// For what was asked in the running month.
+    /// Cost of reads and requests in the current month.
     pub spent_this_month: String,
-    /// Of the running month, if it goes on so.
+    /// Projected total cost of the current month.
     pub cost_forecast: String,
-    /// What that may be; null without a ceiling.
+    /// The monthly cost ceiling. Null if none is configured.
     pub cost_ceiling: Option<String>,
 }
 
-/// The daemon's memory.
+/// Memory usage of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Memory {
-    /// What it keeps within.
+    /// Memory budget in bytes.
     pub budget_bytes: u64,
-    /// What it has now.
+    /// Current resident set size in bytes.
     pub resident_bytes: u64,
-    /// The most that it had.
+    /// Peak resident set size in bytes.
     pub most_resident_bytes: u64,
-    /// What the budget is for.
+    /// The budget's breakdown by component.
     pub parts: Vec<MemoryPart>,
 }
 
-/// A part of the memory's budget.
+/// One component's share of the memory budget.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemoryPart {
-    /// Its name.
+    /// Name of the component.
     pub part: String,
-    /// Its bound.
+    /// Limit in bytes.
     pub most_bytes: u64,
-    /// What it has now, where that is known.
+    /// Current usage in bytes, if known.
     pub used_bytes: Option<u64>,
 }

@@ -13,376 +13,378 @@ use crate::metadata::EventQuery;
 use crate::protocol::released::tokens::TokenCommand;
 use crate::types::AccessTimes;
 
-/// What a client asks for. Paths are the bytes from the volume's root.
+/// A client's request. Paths are byte strings relative to the volume root.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
-    /// The volume's state.
+    /// Returns the volume's status.
     Status,
-    /// A file or directory.
+    /// Returns the details and replicas of a file or directory.
     Info {
-        /// Path.
+        /// The file or directory to describe.
         path: Vec<u8>,
     },
-    /// A page of a directory: each entry with its pin.
+    /// Returns a page of a directory, with each entry's pin.
     List {
-        /// Path.
+        /// The directory to list.
         path: Vec<u8>,
-        /// All below it whose names have this, whatever the case.
+        /// Searches the subtree for names that contain this text, ignoring case.
         name: Option<String>,
-        /// At most so many.
+        /// Maximum number of entries.
         limit: u16,
-        /// The cursor of the page before.
+        /// The cursor returned with the previous page.
         after: Option<String>,
     },
-    /// Its CID.
+    /// Returns the CID of a path.
     Cid {
-        /// Path.
+        /// The file or directory whose CID is returned.
         path: Vec<u8>,
     },
-    /// Wait until the policy's level holds.
+    /// Waits until a path reaches its policy's durability level.
     Sync {
-        /// Path.
+        /// The file or directory to sync.
         path: Vec<u8>,
     },
     /// Adds a backend.
     BackendAdd {
-        /// Its URL.
+        /// URL of the new backend.
         url: String,
     },
-    /// Changes what the URL of a backend says of it.
+    /// Changes the settings in a backend's URL.
     BackendSet {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// Settings and their values; an empty one takes a setting away.
+        /// New values by setting name. An empty value removes the setting.
         values: BTreeMap<String, String>,
     },
-    /// Writes, reads and deletes at a place.
+    /// Tests a backend by writing, reading and deleting a block.
     BackendTest {
-        /// Its URL.
+        /// URL of the backend.
         url: String,
-        /// Makes it a place where it is none yet, as adding it would.
+        /// Initializes the backend if it does not exist, as adding it would.
         #[serde(default)]
         make: bool,
     },
     /// Lists backends.
     BackendList,
-    /// Moves all copies away from a backend.
+    /// Moves all replicas off a backend.
     BackendDrain {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// Ends it: the backend is used again.
+        /// Stops draining and returns the backend to service.
         stop: bool,
-        /// Answers when nothing is left there, or nothing more can be moved.
+        /// Waits until the backend is empty or nothing more can be moved.
         wait: bool,
     },
     /// Removes a backend.
     BackendRemove {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// Also when it holds last copies.
+        /// Removes it even if it holds the last replica of some files.
         force: bool,
     },
-    /// Lets nothing be written at a backend.
+    /// Makes a backend read-only.
     BackendReadOnly {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// Ends that.
+        /// Makes it writable again.
         off: bool,
     },
-    /// Asks a backend now, forgets its past, and proves its copies.
+    /// Probes a backend immediately, resets its health history, and verifies its replicas.
     BackendRecover {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// Answers when they are proven.
+        /// Waits until the replicas are verified.
         wait: bool,
     },
-    /// Makes missing copies now.
+    /// Creates missing replicas immediately.
     Heal {
-        /// Only of contents with a copy there.
+        /// Heals only pins with a replica on this backend.
         backend: Option<String>,
-        /// Only below it.
+        /// Heals only files below this path.
         path: Option<Vec<u8>>,
-        /// Answers when all is done.
+        /// Waits until healing completes.
         wait: bool,
     },
-    /// Gives up copies that are more than their policies let stay.
+    /// Releases replicas that exceed their policy's maximum.
     Trim {
-        /// Answers when all is done.
+        /// Waits until they are released.
         wait: bool,
     },
-    /// The volume's policy, and how copies are kept.
+    /// Returns the volume's policy and its replication and capacity settings.
     Settings,
-    /// Changes settings; what can holds at once.
+    /// Changes settings. Runtime settings take effect immediately.
     Set {
-        /// `section.key` of `cairn.toml`, and its value.
+        /// New values by their `section.key` in `cairn.toml`.
         values: BTreeMap<String, String>,
-        /// Parts of the volume's policy; may be empty.
+        /// Options to change in the volume's policy. May be empty.
         policy: String,
     },
-    /// Adopts what lies at a backend already.
+    /// Adopts data that a backend already holds as replicas.
     BackendImport {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// A folder of files that are named by their CID; what it has is put there.
+        /// A folder of files named by CID, whose blocks are uploaded to the backend.
         folder: Option<Vec<u8>>,
-        /// Only says what would be adopted.
+        /// Only reports what would be adopted.
         dry_run: bool,
     },
-    /// Writes a CAR archive of all contents that have a good copy at a backend.
+    /// Writes a CAR archive of all pins that have a good replica on a backend.
     BackendExport {
-        /// Its id.
+        /// Id of the backend.
         id: String,
-        /// The client's descriptor to write to.
+        /// The client's file descriptor to write to.
         fd: i32,
-        /// 1 or 2.
+        /// CAR format version: 1 or 2.
         version: u8,
     },
-    /// A backend takes another one's place.
+    /// Replaces one backend with another.
     BackendReplace {
-        /// The id of the one that leaves.
+        /// Id of the backend to replace.
         old: String,
-        /// Where the new one is; none goes on with what is under way.
+        /// URL of the new backend. `None` continues the replacement in progress.
         url: Option<String>,
-        /// Answers when the old one is gone.
+        /// Waits until the old backend is removed.
         wait: bool,
-        /// Ends it.
+        /// Stops the replacement.
         stop: bool,
     },
-    /// Copies move from fuller places to emptier ones.
+    /// Moves replicas from fuller backends to emptier ones.
     BackendRebalance {
-        /// Answers when nothing is left to move.
+        /// Waits until nothing is left to move.
         wait: bool,
-        /// Only says what would move.
+        /// Only reports what would move.
         dry_run: bool,
-        /// Ends it.
+        /// Stops the rebalance.
         stop: bool,
     },
-    /// Copies move from one backend to another.
+    /// Moves replicas from one backend to another.
     Migrate {
-        /// From.
+        /// Id of the source backend.
         from: String,
-        /// To.
+        /// Id of the destination backend.
         to: String,
-        /// Only of what is below.
+        /// Moves only the replicas of files below this path.
         path: Option<Vec<u8>>,
-        /// Answers when nothing is left to move.
+        /// Waits until nothing is left to move.
         wait: bool,
-        /// Only says what would move.
+        /// Only reports what would move.
         dry_run: bool,
-        /// Ends it.
+        /// Stops the migration.
         stop: bool,
     },
-    /// Asks the tables of the metadata.
+    /// Runs an SQL query on the metadata tables.
     Query {
-        /// One `SELECT`.
+        /// A single `SELECT` statement.
         sql: String,
-        /// Rows of the answer at most.
+        /// Maximum number of result rows.
         limit: u32,
-        /// Seconds that it may take, with its waiting for others.
+        /// Timeout in seconds, including the wait for other queries.
         seconds: u32,
     },
-    /// What the loss of places would mean.
+    /// Reports the effect of losing some storage locations.
     SimulateLoss {
-        /// Their ids; `local` is the volume's own store.
+        /// Backend ids, or `local` for the local store.
         ids: Vec<String>,
     },
-    /// The policy of a path, a named one, or the volume's.
+    /// Returns the policy of a path, a named policy, or the volume's policy.
     PolicyShow {
-        /// Path.
+        /// The path whose policy is returned.
         path: Option<Vec<u8>>,
-        /// Name.
+        /// The named policy to return. Takes precedence over `path`.
         name: Option<String>,
     },
-    /// Makes or changes a named policy.
+    /// Creates or changes a named policy.
     PolicyDefine {
-        /// Name.
+        /// Name of the policy.
         name: String,
-        /// Text form.
+        /// The policy in text form.
         text: String,
     },
-    /// The named policies.
+    /// Lists the named policies.
     PolicyList,
-    /// Removes one.
+    /// Removes a named policy.
     PolicyRemove {
-        /// Name.
+        /// Name of the policy.
         name: String,
     },
-    /// Which rule comes from where, and what became of them.
+    /// Explains a path's policy: the source of each rule, and the resulting placement.
     PolicyExplain {
-        /// Path.
+        /// The path to explain.
         path: Vec<u8>,
     },
-    /// Sets it.
+    /// Sets the policy of a path or of the volume.
     PolicySet {
-        /// Path.
+        /// The path to change, or `None` for the volume's policy.
         path: Option<Vec<u8>>,
-        /// Text form; for paths also a name with parts after it, and empty inherits.
+        /// The policy in text form. For a path, it may start with a policy name, and an empty
+        /// string restores inheritance.
         text: String,
-        /// Only says what would change; of the volume's alone.
+        /// Only reports what would change. Supported only for the volume's policy.
         #[serde(default)]
         dry_run: bool,
     },
-    /// About pins.
+    /// Runs a `cairn pin` command.
     Pin {
-        /// What.
+        /// The subcommand.
         pin: PinCommand,
     },
-    /// About the queue.
+    /// Runs a `cairn queue` command.
     Queue {
-        /// What.
+        /// The subcommand.
         queue: QueueCommand,
     },
-    /// About requests to keep content of others.
+    /// Runs a Pinning Service API command.
     Requests {
-        /// What.
+        /// The subcommand.
         request: RequestCommand,
     },
-    /// About snapshots.
+    /// Runs a `cairn snapshot` command.
     Snapshot {
-        /// What.
+        /// The subcommand.
         snapshot: SnapshotCommand,
     },
-    /// Sets limits of a directory.
+    /// Sets a directory's quota.
     QuotaSet {
-        /// Path.
+        /// The directory to limit.
         path: Vec<u8>,
-        /// Most bytes; 0 is no limit, none keeps what is set.
+        /// Size limit in bytes. 0 removes the limit and `None` keeps it.
         bytes: Option<u64>,
-        /// Most inodes; likewise.
+        /// Inode limit. 0 removes the limit and `None` keeps it.
         inodes: Option<u64>,
     },
-    /// The quotas that hold at a path.
+    /// Returns the quotas that apply to a path.
     QuotaShow {
-        /// Path.
+        /// The path to inspect.
         path: Vec<u8>,
     },
-    /// The quotas at and below a path.
+    /// Lists the quotas at and below a path.
     QuotaList {
-        /// Path.
+        /// Root of the subtree to list.
         path: Vec<u8>,
     },
     /// Removes a directory's quota.
     QuotaRemove {
-        /// Path.
+        /// The directory that has the quota.
         path: Vec<u8>,
     },
-    /// Writes a CAR archive.
+    /// Exports a file or directory as a CAR archive.
     Export {
-        /// Path.
+        /// The file or directory to export.
         path: Vec<u8>,
-        /// The client's descriptor to write to.
+        /// The client's file descriptor to write to.
         fd: i32,
-        /// 1 or 2.
+        /// CAR format version: 1 or 2.
         version: u8,
-        /// With a second root that holds Parquet.
+        /// Adds a second root that holds the metadata as Parquet.
         metadata: bool,
     },
-    /// Reads a CAR archive.
+    /// Imports a CAR archive.
     Import {
-        /// Where the tree goes; must not exist.
+        /// Destination of the tree. Must not exist.
         path: Vec<u8>,
-        /// The client's descriptor to read from.
+        /// The client's file descriptor to read from.
         fd: i32,
     },
     /// Writes a checkpoint.
     Checkpoint {
-        /// A new base.
+        /// Writes a full base checkpoint instead of a delta.
         base: bool,
-        /// At once, not with the interval.
+        /// Writes it immediately instead of waiting for the next interval.
         now: bool,
     },
-    /// Checks everything.
+    /// Checks the consistency of the volume.
     Fsck {
-        /// Repair what can be.
+        /// Repairs problems where possible.
         repair: bool,
-        /// Re-hash every block.
+        /// Rehashes every block.
         deep: bool,
     },
-    /// What nothing needs any more, here and on the backends.
+    /// Reports or deletes unreferenced blocks in the local store and on the backends.
     Gc {
-        /// Only there (`local` is the local store).
+        /// Limits the command to one backend, or to `local` for the local store.
         id: Option<String>,
-        /// Deletes; else it looks only.
+        /// Deletes the blocks instead of only reporting them.
         run: bool,
-        /// Without the grace period.
+        /// Ignores the grace period.
         no_grace: bool,
     },
-    /// Contents that nobody has any more and that can come back.
+    /// Lists unreferenced pins that can still be restored.
     TrashList {
-        /// The last one of the page before.
+        /// The cursor returned with the previous page.
         after: Option<String>,
-        /// At most.
+        /// Maximum number of results.
         limit: usize,
     },
-    /// Makes a file of one.
+    /// Restores an unreferenced pin as a file.
     TrashRestore {
-        /// Its CID.
+        /// CID of the pin.
         cid: String,
-        /// A path that does not exist.
+        /// Destination of the file. Must not exist.
         path: Vec<u8>,
     },
-    /// A page of events; or, streamed, all that come.
+    /// Returns a page of events, or streams them.
     Events {
-        /// Which.
+        /// Selects the events.
         query: EventQuery,
-        /// Go on with those that are to come.
+        /// Keeps streaming new events.
         follow: bool,
     },
-    /// How the volume was: numbers over time.
+    /// Returns the volume's metrics over time.
     History {
-        /// Only these; none: all.
+        /// Names of the metrics to return, or empty for all.
         metrics: Vec<String>,
-        /// In seconds since 1970; none: a day before `to`.
+        /// Start in seconds since the Unix epoch. Defaults to a day before `to`.
         from: Option<i64>,
-        /// None: now.
+        /// End in seconds since the Unix epoch. Defaults to now.
         to: Option<i64>,
-        /// Of a series, at most.
+        /// Maximum number of points per series.
         points: u16,
     },
-    /// Serves the API and the dashboard while the client is there; streamed.
+    /// Serves the API and the dashboard while the client stays connected. The response is a stream.
     Http {
-        /// Where.
+        /// The address to listen on.
         listen: SocketAddr,
     },
-    /// Serves the contents over HTTP while the client is there; streamed.
+    /// Serves files and blocks over HTTP while the client stays connected. The response is a
+    /// stream.
     Gateway {
-        /// `ADDRESS:PORT`.
+        /// The address to listen on, as `ADDRESS:PORT`.
         listen: String,
-        /// A file of lines `ROLE TOKEN`.
+        /// Path of a file with one `ROLE TOKEN` pair per line.
         tokens: Option<PathBuf>,
-        /// Certificates and their key.
+        /// Paths of the TLS certificate chain and its private key.
         tls: Option<(PathBuf, PathBuf)>,
-        /// Beyond this machine without those.
+        /// Allows a non-loopback address without tokens or TLS.
         insecure: bool,
-        /// Also files that others may not read.
+        /// Also serves files that are not world-readable.
         all: bool,
     },
-    /// Tells every hook of an alarm that is none.
+    /// Sends a test alarm to every hook.
     HooksTest,
-    /// About tokens of the HTTP API.
+    /// Manages the tokens of the HTTP API.
     Token {
-        /// What.
+        /// The subcommand.
         token: TokenCommand,
     },
-    /// The dashboard's address, with a sign-in for one browser.
+    /// Returns the dashboard's URL with a one-time sign-in code.
     Open,
-    /// Metrics.
+    /// Returns the current metrics.
     Stats,
-    /// Brings all contents into the local store.
+    /// Downloads all files into the local store.
     Fetch,
-    /// What mount(8) says at a remount.
+    /// Applies the options of a remount by mount(8).
     Remount {
-        /// No changes.
+        /// Whether the mount is now read-only.
         read_only: bool,
-        /// Of what a read moves the time of access.
+        /// When reads update access times.
         access_times: AccessTimes,
     },
-    /// Drains and unmounts.
+    /// Drains the replication queue and unmounts the volume.
     Umount {
-        /// Leave what is pending.
+        /// Unmounts without waiting for pending replication.
         force: bool,
-        /// Seconds to drain.
+        /// Maximum time to wait for the queue to drain, in seconds.
         timeout_s: Option<u64>,
     },
 }

@@ -4,35 +4,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::pin_requests::{RequestFilter, WantedPin};
 
-/// What is asked about them.
+/// An operation on pin requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum RequestCommand {
-    /// Which there are.
+    /// Lists pin requests.
     List {
-        /// Which.
+        /// Selects the requests to list.
         filter: RequestFilter,
     },
-    /// One of them.
+    /// Returns one request.
     Get {
-        /// Its id.
+        /// Id of the request.
         id: String,
     },
-    /// A new one.
+    /// Adds a request.
     Add {
-        /// What for.
+        /// The data to pin.
         pin: WantedPin,
-        /// The id of one that it takes the place of.
+        /// Id of an existing request that this one replaces.
         replaces: Option<String>,
     },
-    /// New ones of these contents: all, or none where one is wrong.
+    /// Adds one request per CID, or none if any CID is invalid.
     AddAll {
-        /// Their CIDs.
+        /// The CIDs to pin.
         cids: Vec<String>,
     },
-    /// Ends one, and removes what it brought.
+    /// Removes a request and the data that it imported.
     Remove {
-        /// Its id.
+        /// Id of the request.
         id: String,
     },
 }

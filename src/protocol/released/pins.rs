@@ -4,110 +4,110 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::pins::What;
 
-/// What is asked about pins.
+/// An operation on pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum PinCommand {
-    /// A page of them.
+    /// Returns a page of pins.
     List {
-        /// Of a pin or of a copy.
+        /// Matches pins in this state, or with a replica in this state.
         state: Option<String>,
-        /// With a copy there.
+        /// Matches pins with a replica on this backend.
         backend: Option<String>,
-        /// Files below a path, or the beginning of CIDs.
+        /// Matches files below a path, or CIDs with a prefix.
         prefix: Option<What>,
-        /// Bytes at least.
+        /// Minimum size in bytes.
         min_size: Option<u64>,
-        /// And at most.
+        /// Maximum size in bytes.
         max_size: Option<u64>,
-        /// Contents that came at this time or later, in seconds since 1970.
+        /// Matches pins created at or after this time, in seconds since the Unix epoch.
         since_s: Option<i64>,
-        /// And by then.
+        /// Matches pins created at or before this time, in seconds since the Unix epoch.
         until_s: Option<i64>,
-        /// `size` (the largest first) or `age` (the oldest first); none: as they are found
-        /// soonest.
+        /// Sort order: `size` (largest first) or `age` (oldest first). `None` uses the fastest
+        /// order.
         sort: Option<String>,
-        /// At most so many.
+        /// Maximum number of pins.
         limit: u16,
-        /// The cursor of the page before.
+        /// The cursor returned with the previous page.
         after: Option<String>,
     },
-    /// How safe files are, by directory and by the age of what proves it.
+    /// Counts files by directory, replication state and age of verification.
     Map {
-        /// Of what stands in this directory.
+        /// The directory whose entries form the rows.
         path: Vec<u8>,
     },
-    /// Totals; or all about these.
+    /// Returns the details of the given pins, or the volume's totals.
     Status {
-        /// Which.
+        /// The pins to describe, or empty for the totals.
         of: Vec<What>,
     },
-    /// Reads copies back.
+    /// Verifies replicas by reading them back.
     Verify {
-        /// Of which.
+        /// The pins to verify.
         of: Vec<What>,
-        /// Only there.
+        /// Verifies only the replicas on this backend.
         backend: Option<String>,
-        /// By a ranged audit: presence of all, some of the bytes.
+        /// Audits instead: checks that all blocks are present and reads a sample of byte ranges.
         #[serde(default)]
         audit: bool,
-        /// Not those that were found good in the last so many seconds.
+        /// Skips replicas that were verified within this many seconds.
         #[serde(default)]
         older_s: Option<u64>,
-        /// Answers when all were read.
+        /// Waits until all replicas have been read.
         wait: bool,
     },
-    /// Makes what is missing, at once.
+    /// Creates missing replicas immediately.
     Replicate {
-        /// Of which.
+        /// The pins to replicate.
         of: Vec<What>,
-        /// Makes a copy there, whether one is missing or not.
+        /// Creates a replica on this backend, even if the target is already met.
         #[serde(default)]
         to: Option<String>,
-        /// Answers when the target holds, or nothing more can be done.
+        /// Waits until the target is met or no more progress is possible.
         wait: bool,
     },
-    /// Ends the wish for copies elsewhere.
+    /// Reduces files to a single replica by setting their policy.
     Unpin {
-        /// Of which.
+        /// The paths or CIDs to unpin.
         of: Vec<What>,
-        /// A CID stands for all files that have it; without this it is refused.
+        /// Unpins every file that has a given CID. Without this flag, CIDs are refused.
         #[serde(default)]
         files: bool,
-        /// Only says what would become of them.
+        /// Only reports what would change.
         dry_run: bool,
     },
 }
 
-/// What is asked of the queue.
+/// An operation on the replication queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum QueueCommand {
-    /// A page of it, riskiest first.
+    /// Returns a page of the queue, most at risk first.
     List {
-        /// At most so many.
+        /// Maximum number of entries.
         limit: u16,
-        /// The cursor of the page before.
+        /// The cursor returned with the previous page.
         after: Option<String>,
     },
-    /// Holds it, or the work of one backend.
+    /// Pauses the queue, or the work of one backend.
     Pause {
-        /// Its id.
+        /// Id of the backend, or `None` for the whole queue.
         backend: Option<String>,
     },
-    /// Lets it go on.
+    /// Resumes the queue, or the work of one backend.
     Resume {
-        /// Its id.
+        /// Id of the backend, or `None` for the whole queue.
         backend: Option<String>,
     },
-    /// Ends pauses of these, or of all.
+    /// Retries queued pins immediately, ending their backoff.
     Retry {
-        /// Which.
+        /// The pins to retry, or empty for all.
         of: Vec<What>,
     },
-    /// Leaves these alone for a day.
+    /// Suspends the replication of queued pins for a day.
     Cancel {
-        /// Which.
+        /// The pins to suspend.
         of: Vec<What>,
     },
 }

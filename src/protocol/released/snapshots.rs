@@ -2,36 +2,36 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What is asked about snapshots.
+/// An operation on snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum SnapshotCommand {
-    /// Keeps a directory as it is now.
+    /// Takes a snapshot of a directory.
     Create {
-        /// How it is called; none: by the time.
+        /// Name of the snapshot. Defaults to the current time.
         name: Option<String>,
-        /// Bytes of the directory's path from the volume's root; empty is the root.
+        /// Path of the directory relative to the volume root, or empty for the root.
         path: Vec<u8>,
     },
-    /// All of them, the oldest first.
+    /// Lists all snapshots, oldest first.
     List,
-    /// One, and what it alone keeps.
+    /// Describes a snapshot, including the size of the data that only it retains.
     Show {
-        /// Its name.
+        /// Name of the snapshot.
         name: String,
     },
-    /// Removes it.
+    /// Removes a snapshot.
     Remove {
-        /// Its name.
+        /// Name of the snapshot.
         name: String,
     },
-    /// Copies what it has into the living tree.
+    /// Copies files from a snapshot into the live tree.
     Restore {
-        /// Its name.
+        /// Name of the snapshot.
         name: String,
-        /// What of it, from its top; empty is all.
+        /// Path to restore, relative to the snapshot's root, or empty for everything.
         path: Vec<u8>,
-        /// A path that does not exist.
+        /// Destination path. Must not exist.
         to: Vec<u8>,
     },
 }

@@ -4,26 +4,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::auth::Role;
 
-/// What is asked about tokens.
+/// An operation on API tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 pub enum TokenCommand {
-    /// Makes one.
+    /// Creates a token.
     Create {
-        /// Who it is for.
+        /// A name that identifies the token's holder.
         name: String,
-        /// What it allows.
+        /// The role that the token grants.
         role: Role,
-        /// Good for so many seconds; none: until it is revoked.
+        /// Lifetime in seconds. With `None`, the token is valid until revoked.
         lasts_s: Option<u64>,
-        /// As whom of this machine it reads and writes files.
+        /// The local user whose permissions apply to file access.
         user: Option<String>,
     },
-    /// All of them, without their secrets.
+    /// Lists all tokens, without their secrets.
     List,
-    /// Ends one.
+    /// Revokes a token.
     Revoke {
-        /// Its name.
+        /// Name of the token.
         name: String,
     },
 }

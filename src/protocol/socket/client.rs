@@ -12,10 +12,10 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
 
-/// Sends a command to a running volume; `None` when none is running there.
+/// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
 ///
 /// # Errors
-/// The daemon's failure, or that of the connection.
+/// Returns the daemon's failure, or `Failed` if the connection breaks.
 pub fn connect(
     volume: &Path,
     command: &Command,
@@ -26,11 +26,11 @@ pub fn connect(
     Some(exchange(&stream, command, progress, &mut |_| true))
 }
 
-/// Sends a command that is answered by a stream; `item` ends it by saying false.
-/// `None` when no daemon is running there.
+/// Sends a streaming command and passes each value to `item`, until `item` returns `false` or the
+/// stream ends. Returns `None` if no daemon is running.
 ///
 /// # Errors
-/// As [`connect`].
+/// The same as [`connect`].
 pub fn connect_stream(
     volume: &Path,
     command: &Command,
@@ -41,7 +41,7 @@ pub fn connect_stream(
     Some(exchange(&stream, command, &mut |_| {}, item))
 }
 
-/// Sends a request for [`Handler::extension`]; `None` when no daemon is running there.
+/// Sends a request for [`Handler::extension`]. Returns `None` if no daemon is running.
 pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
     let (_dir, path) = short_path(volume).ok()?;
     let stream = UnixStream::connect(path).ok()?;

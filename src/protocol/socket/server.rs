@@ -13,22 +13,22 @@ use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
 use crate::runtime::Worker;
 
-/// Connections at a time; more are closed at once.
+/// Maximum number of concurrent connections. Further ones are closed immediately.
 const MAX_CONNECTIONS: usize = 32;
 
-/// Longest request line, in bytes.
+/// Maximum length of a request line, in bytes.
 const MAX_REQUEST: u64 = 1 << 20;
 
-/// A client that sends nothing for this long is closed.
+/// A client that sends nothing for this long is disconnected.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A client that takes nothing for this long is closed.
+/// A client that reads nothing for this long is disconnected.
 const WRITE_DEADLINE: Duration = Duration::from_mins(1);
 
-/// Serves commands until the listener's file is removed and the process ends.
+/// Creates the control socket and serves commands on a background thread until the process exits.
 ///
 /// # Errors
-/// When the socket cannot be made.
+/// Fails if the socket or the thread cannot be created.
 pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let socket = volume.join("control.sock");
     match std::fs::remove_file(&socket) {
@@ -50,7 +50,7 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
             let counted = Arc::clone(&open);
             let started = Worker::new("cairn-command").run(move || {
                 if let Err(error) = serve_connection(&stream, handler.as_ref()) {
-                    tracing::debug!(%error, "a client went away");
+                    tracing::debug!(%error, "a control client disconnected");
                 }
                 counted.fetch_sub(1, Ordering::AcqRel);
             });
@@ -108,11 +108,11 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
     let mut last = std::time::Instant::now();
     let result = handler.handle(request.request, client, &mut |report| {
-        // A slow terminal must not slow the work: five lines a second.
+        // Send at most five reports a second, so that a slow terminal does not slow the work.
         if last.elapsed() >= Duration::from_millis(200) {
             last = std::time::Instant::now();
             if let Err(error) = send(stream, &Response::Progress(report)) {
-                tracing::trace!(%error, "progress has no reader");
+                tracing::trace!(%error, "cannot send progress to the client");
             }
         }
     });
@@ -122,7 +122,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     }
 }
 
-/// Whether the client has not closed its end.
+/// Returns whether the client's end of the connection is still open.
 fn has_reader(stream: &UnixStream) -> bool {
     use rustix::net::RecvFlags;
     let mut byte = [0u8; 1];

@@ -10,7 +10,7 @@ use crate::protocol::failure::Failure;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
 
-/// Version of the messages.
+/// Version of the wire protocol.
 pub(super) const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -34,8 +34,8 @@ pub(super) enum Response {
     Error(Failure),
 }
 
-/// The socket's path through an open directory: a socket address holds 107
-/// bytes, a volume's path may be longer.
+/// Returns a short path to the socket, valid while the returned directory stays open. A socket
+/// address holds only 107 bytes, and a volume's path may be longer.
 pub(super) fn short_path(volume: &Path) -> std::io::Result<(File, PathBuf)> {
     use std::os::fd::AsRawFd;
     let dir = File::open(volume)?;
