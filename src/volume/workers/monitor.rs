@@ -295,7 +295,7 @@ impl Monitor {
             match self.namespace.content(&root) {
                 Ok(Some(record)) if record.refs > 0 && record.good_copies().next().is_none() => {}
                 Ok(_) => self.events.clear(AlarmKind::Corrupt, &alarm.subject),
-                Err(error) => tracing::warn!(%error, "cannot read the record of a pin with a corruption alarm"),
+                Err(error) => tracing::warn!(%error, "cannot recheck a corruption alarm"),
             }
         }
     }
