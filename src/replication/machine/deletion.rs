@@ -1,26 +1,27 @@
-//! Rows of contents whose blocks are to be deleted at a place.
+//! Updates content records when garbage collection deletes their blocks from a backend.
 
 use super::state::Machine;
 use crate::metadata::{CopyRecord, CopyState, MetadataError};
 use crate::types::{BackendId, Cid};
 
-/// Whether a root may be deleted at a place.
+/// Whether a root may be deleted from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LetGo {
-    /// Somebody has the content (again).
+    /// The content is referenced, possibly by a new write.
     Wanted,
-    /// Nobody has it, and no row says that it has a copy there.
+    /// The content is unreferenced and has no replica recorded on the backend.
     Gone,
-    /// As `Gone`, and a row said so until now: it is to be durable before anything goes.
+    /// Like `Gone`, but the replica was just released. That change must be durable before any block
+    /// is deleted.
     Changed,
 }
 
 impl Machine {
-    /// A content that nobody has loses its copy at a place before its root goes there: who
-    /// writes it again must not count on that copy.
+    /// Releases an unreferenced content's replica on `id` before its root is deleted there, so that
+    /// a later write of the same content does not rely on that replica.
     ///
     /// # Errors
-    /// Of the metadata: then nothing may go.
+    /// Fails on a metadata error, in which case nothing may be deleted.
     pub fn let_go(&self, root: &Cid, id: &BackendId) -> Result<LetGo, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(LetGo::Gone) };
         if record.refs > 0 {
@@ -41,10 +42,10 @@ impl Machine {
         Ok(found)
     }
 
-    /// The blocks of copies that were given up are gone: nothing of them is left to tell.
+    /// Removes the records of released replicas whose blocks have been deleted from `id`.
     ///
     /// # Errors
-    /// Of the metadata; they are found again then.
+    /// Fails on a metadata error; the records remain and are found again later.
     pub fn deleted(&self, roots: &[Cid], id: &BackendId) -> Result<(), MetadataError> {
         let gone = |copy: &CopyRecord| copy.backend == *id && copy.state == CopyState::Released;
         self.namespace.update_contents(roots, &mut |_, record, _| {

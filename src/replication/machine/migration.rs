@@ -1,5 +1,7 @@
-//! Carries wishes out that copies move: finds the contents, a window of them at a time,
-//! and tells when nothing is left to move. The planner does the rest.
+//! Runs migration jobs, which move replicas between backends.
+//!
+//! Each step admits contents to a bounded window, drops the finished ones and detects when nothing
+//! is left. The planner schedules the uploads, verifications and releases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,19 +17,19 @@ use super::time::since;
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
 use crate::types::{BackendId, Cid};
 
-/// Contents of a page.
+/// Contents per metadata page.
 const PAGE: usize = 1024;
-/// Pages of one step.
+/// Maximum pages read in one step.
 const PAGES: usize = 32;
-/// When all that is left waits for a place, it is looked at again after this long.
+/// Delay before rescanning when all remaining contents are waiting for a backend.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// Wishes that ended and are remembered.
+/// Number of finished jobs whose reports are kept.
 const MAX_FINISHED: usize = 16;
-/// A place is fuller than others when this part of its room more is taken, in percent.
+/// A backend is overfull if it exceeds its fair share by this percentage of its capacity.
 const IMBALANCE_PERCENT: u64 = 5;
 
-/// Places that are fuller or emptier than others of their tier, by the part of their
-/// room that is taken.
+/// Returns the excess or deficit of each backend in an unbalanced tier. Fair shares are
+/// proportional to capacity.
 fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
     let mut tiers: BTreeMap<Option<&str>, Vec<(&BackendId, u128, u128)>> = BTreeMap::new();
     for place in &places.all {
@@ -63,10 +65,10 @@ fn levels(places: &Places, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLe
 }
 
 impl Machine {
-    /// Takes up the wishes of earlier lives.
+    /// Loads the migration jobs stored by earlier sessions.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn load_moves(&self) -> Result<(), MetadataError> {
         let rows = self.namespace.move_records()?;
         let mut migrations = self.migrations.lock();
@@ -82,27 +84,28 @@ impl Machine {
         self.fleet.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
     }
 
-    /// The wishes, and what the last look at each found.
+    /// Returns the active migration jobs, each with the report of its latest scan.
     #[must_use]
     pub fn moves(&self) -> Vec<(u32, MoveRecord, MoveReport)> {
         let migrations = self.migrations.lock();
         migrations.iter().map(|(n, one)| (*n, one.record.clone(), one.last.clone())).collect()
     }
 
-    /// What became of a wish that ended a while ago.
+    /// Returns the record and final report of a recently finished job.
     #[must_use]
     pub fn ended_move(&self, number: u32) -> Option<(MoveRecord, MoveReport)> {
         self.ended.lock().get(&number).cloned()
     }
 
-    /// A wish, durable when the engine's log is. Gives its number.
+    /// Starts a migration job and returns its number. The job is durable once the metadata engine's
+    /// log is flushed.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be written.
     pub fn begin_move(&self, record: &MoveRecord) -> Result<u32, MetadataError> {
         let _step = self.stepping.lock();
         let mut migrations = self.migrations.lock();
-        // Who waits for one that ended must not meet another.
+        // Do not reuse the number of a finished job: a caller may still be waiting for it.
         let last = migrations.last_key_value().map(|(last, _)| *last);
         let ended = self.ended.lock().last_key_value().map(|(last, _)| *last);
         let number = last.max(ended).map_or(1, |last| last.saturating_add(1));
@@ -112,10 +115,10 @@ impl Machine {
         Ok(number)
     }
 
-    /// It is done, or not wished any more: what is under way stays where it is.
+    /// Ends a finished or cancelled job. Replicas that were being moved stay where they are.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be written.
     pub fn end_move(&self, number: u32) -> Result<(), MetadataError> {
         let _step = self.stepping.lock();
         let mut migrations = self.migrations.lock();
@@ -138,10 +141,10 @@ impl Machine {
         self.settle_all(&dropped)
     }
 
-    /// What a wish would move. Changes nothing.
+    /// Reports what a job would move, without changing anything.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn survey_move(&self, record: &MoveRecord) -> Result<MoveReport, MetadataError> {
         let places = self.places();
         let (mut one, moment) = (MigrationJob::new(record.clone()), self.moment(&places));
@@ -153,10 +156,10 @@ impl Machine {
         Ok(one.now)
     }
 
-    /// A step of each wish: what is done leaves the window, and others come in.
+    /// Advances each job by one step, replacing finished contents in the window with new ones.
     ///
     /// # Errors
-    /// Of the metadata; the step is repeated then.
+    /// Fails on a metadata error; the step is then retried.
     pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>, MetadataError> {
         let _step = self.stepping.lock();
         let numbers: Vec<u32> = self.migrations.lock().keys().copied().collect();
@@ -179,8 +182,8 @@ impl Machine {
         Ok(reports)
     }
 
-    /// Visits contents from `after` on, in the scope of a wish; false stops. `after` is
-    /// `None` when all were visited.
+    /// Visits the contents in a job's scope, resuming from `after`, until `visit` returns false.
+    /// Returns true, with `after` set to `None`, once all have been visited.
     fn visit_contents(
         &self,
         record: &MoveRecord,
@@ -226,7 +229,7 @@ impl Machine {
         Ok(false)
     }
 
-    /// From where to where a content is to move, if it is to be moved now.
+    /// Returns the source and destination if the content should move now, and updates the report.
     fn consider(
         &self,
         one: &mut MigrationJob,
@@ -288,7 +291,7 @@ impl Machine {
             one.after = after;
             one.added += added.len() as u64;
             changed.extend(added);
-            // A walk of the tree begins at its top again.
+            // A tree walk cannot resume; it restarts from the top.
             if whole || record.below.is_some() {
                 one.running = false;
                 let idle = one.now.waits.is_empty() && whole;
@@ -305,7 +308,7 @@ impl Machine {
         Ok(())
     }
 
-    /// What is done, or is to stay, leaves the window.
+    /// Removes finished and unmovable contents from the window, and returns them.
     fn prune(
         &self,
         one: &mut MigrationJob,
@@ -335,8 +338,8 @@ impl Machine {
         Ok(dropped)
     }
 
-    /// Whether the place that is replaced can go: nothing is there, or it is away for
-    /// good and others have all that it held.
+    /// Checks whether a replaced backend can be removed: it is empty, or it has been given up and
+    /// other locations hold all of its contents.
     fn replace_some(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
         let Some(from) = one.record.from.clone() else { return Ok(()) };
         let places = self.places();
@@ -362,7 +365,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Contents with a copy there that would be short of proven copies without it.
+    /// Returns the count and bytes of the contents with a replica on `gone` that would have too few
+    /// verified replicas without it.
     fn count_dependent_on(
         &self,
         gone: &BackendId,
@@ -401,7 +405,7 @@ impl Machine {
     }
 }
 
-/// The way of a content from a fuller place to an emptier one.
+/// Chooses an overfull source and an underfull destination for a content.
 fn balance(
     levels: &mut [FillLevel],
     content: &Content<'_>,
@@ -412,7 +416,7 @@ fn balance(
     let tier = |id: &BackendId| moment.places.get(id)?.settings.tier.clone();
     let from = levels.iter().position(|one| one.excess >= bytes.max(1) && held(&one.id))?;
     let mut to: Vec<usize> = (0..levels.len()).filter(|n| levels[*n].deficit >= bytes).collect();
-    // One that has it costs nothing.
+    // Prefer a destination that already has a replica, which needs no upload.
     to.sort_by_key(|n| (!held(&levels[*n].id), std::cmp::Reverse(levels[*n].deficit)));
     for number in to {
         let (source, sink) = (&levels[from].id, &levels[number].id);
@@ -435,7 +439,7 @@ fn balance(
 }
 
 impl Machine {
-    /// Whether a wish moves copies from or to a place.
+    /// Returns whether a migration job may move replicas from or to `id`.
     #[must_use]
     pub fn is_moving(&self, id: &BackendId) -> bool {
         self.migrations.lock().values().any(|one| {
@@ -447,13 +451,13 @@ impl Machine {
 }
 
 impl super::backend::table::Fleet {
-    /// The copies that are to move.
+    /// Returns the set of replicas being migrated.
     #[must_use]
     pub fn moves(&self) -> Arc<Moves> {
         Arc::clone(&self.moves)
     }
 
-    /// Changes them.
+    /// Modifies the set of replicas being migrated.
     pub fn change_moves(&mut self, change: impl FnOnce(&mut Moves)) {
         self.changed();
         change(Arc::make_mut(&mut self.moves));

@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use crate::metadata::MoveRecord;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// What a look for copies to move found.
+/// Result of a scan for replicas to migrate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MoveReport {
-    /// Contents to be moved, and their bytes.
+    /// Number of contents to move.
     pub contents: u64,
-    /// Bytes.
+    /// Total size of those contents, in bytes.
     pub bytes: u64,
-    /// Contents that are not moved, by reason.
+    /// Number of contents that will not be moved, by reason.
     pub stays: BTreeMap<&'static str, u64>,
-    /// Contents that cannot be moved now, by reason.
+    /// Number of contents that cannot be moved yet, by reason.
     pub waits: BTreeMap<&'static str, u64>,
-    /// Nothing is left to be moved.
+    /// Whether nothing is left to move.
     pub finished: bool,
 }
 
-/// A wish that is being carried out.
+/// In-memory state of an active migration job.
 #[derive(Debug, Clone)]
 pub(super) struct MigrationJob {
     pub(super) record: MoveRecord,
-    /// The look at all contents under way.
+    /// Cursor of the running scan over all contents.
     pub(super) after: Option<Cid>,
     pub(super) running: bool,
     pub(super) added: u64,
@@ -49,11 +49,11 @@ impl MigrationJob {
     }
 }
 
-/// How full a place is.
+/// A backend's deviation from its fair share of a tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FillLevel {
     pub(super) id: BackendId,
-    /// Bytes that should leave, or come.
+    /// Bytes to move out (`excess`) or in (`deficit`).
     pub(super) excess: u64,
     pub(super) deficit: u64,
 }

@@ -1,15 +1,14 @@
 //! The replication core: a deterministic state machine without I/O.
 //!
-//! Told what answered, failed and was done, with a clock and the rows of contents
-//! and of the queue, it says what is to be done next: which place is to be sent,
-//! repaired, proven or relieved of which content, riskiest first. Threads, sockets
-//! and disks are the executor's; the simulator drives the same code through years
-//! of failures. It starts no thread, sleeps never, and draws its random numbers
-//! from a seed.
+//! Its inputs are a clock, the content and queue records, and reports of successes, failures and
+//! completed work. It decides which replica to upload, repair, verify or release next, riskiest
+//! first. The executor owns all threads, sockets and disks, which lets the simulator drive the same
+//! code through years of failures. The core starts no threads, never sleeps and draws its random
+//! numbers from a seed.
 //!
-//! Locks, each taken alone but for the first four, under which the others may be:
-//! `stepping`, `migrations`, `recording`, `saving`, `ended`, `fleet`, `lanes`, `sweep`, `verifications`,
-//! `random`, `asked`, `samples`, `watched`, `options`.
+//! Locking: other locks may be taken while holding `stepping`, `migrations`, `recording` or
+//! `saving`. The rest are meant to be held alone: `ended`, `fleet`, `lanes`, `sweep`,
+//! `verifications`, `random`, `asked`, `samples`, `watched` and `options`.
 
 pub(super) mod backend;
 mod deletion;

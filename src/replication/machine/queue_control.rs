@@ -1,4 +1,4 @@
-//! What the user asks of the queue: hold, go on, try again, leave.
+//! User operations on the replication queue: pause, resume, retry and cancel.
 
 use super::planning::job::{Job, Plan};
 use super::planning::outcome::Outcome;
@@ -9,18 +9,18 @@ use super::time::plus;
 use crate::metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
 use crate::types::{BackendId, Cid};
 
-/// What is said of a content that was cancelled.
+/// Error text stored in the queue row of a cancelled content.
 pub(crate) const CANCELLED: &str = "cancelled by the user";
 
 impl Machine {
-    /// Whether nothing is to be done for the content of this row before its time.
+    /// Returns whether the row's cancellation is still in effect.
     #[must_use]
     pub fn is_cancelled(&self, row: &QueueRecord) -> bool {
         is_cancelled(row, self.clock.now())
     }
 
-    /// What waits for a place that is held now is planned for others, and what a place
-    /// that goes on can take is due.
+    /// Applies changed pause flags. Tasks for paused backends are replanned, and work for resumed
+    /// backends becomes due.
     pub fn pauses_changed(&self) {
         let places = self.places();
         let mut lanes = self.lanes.lock();
@@ -33,11 +33,11 @@ impl Machine {
         lanes.request_scan(true);
     }
 
-    /// These contents' pauses end, and so does what was cancelled: they are planned at
-    /// once. Those that have all that they should are passed over.
+    /// Clears the retry delays and cancellations of `roots` and plans them immediately. Contents
+    /// that need no work are skipped.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn retry(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         let places = self.places();
         let moment = self.moment(&places);
@@ -57,10 +57,11 @@ impl Machine {
         Ok(())
     }
 
-    /// As [`Machine::retry`], for all rows: a page of them; where the next begins.
+    /// Like [`Machine::retry`], for one page of the whole queue. Returns the number of rows and the
+    /// cursor for the next page.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read or updated.
     pub fn retry_page(
         &self,
         after: Option<&Cid>,
@@ -68,19 +69,18 @@ impl Machine {
     ) -> Result<(u64, Option<Cid>), MetadataError> {
         let page = self.namespace.queue_page(after, most)?;
         let last = page.last().map(|(root, _)| *root);
-        // Pauses are ended by the scan that follows; only what was cancelled is written.
+        // The following scan overrides retry delays, so only cancelled rows need a write.
         let of_cancelled = page.iter().filter(|(_, row)| row.cancelled);
         let roots: Vec<Cid> = of_cancelled.map(|(root, _)| *root).collect();
         self.retry(&roots)?;
         Ok((page.len() as u64, last))
     }
 
-    /// Nothing is done for these contents for a day, unless they are retried: what
-    /// waits in lanes goes, what a worker has is done. False for those that wait for
-    /// nothing.
+    /// Suspends work on a content for one day, or until it is retried. Queued tasks are removed and
+    /// running ones finish. Returns false if the content has no queue row.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn cancel(&self, root: &Cid) -> Result<bool, MetadataError> {
         let until = plus(self.clock.now(), CANCEL_DURATION);
         let mut cancelled = false;
@@ -100,9 +100,9 @@ impl Machine {
         Ok(cancelled)
     }
 
-    /// Has the copies at these places read back, in their lanes, behind what is riskier; false when the content
-    /// is in hand already, or a place is held: to be asked again. `watch` keeps what
-    /// becomes of them until [`Machine::unwatch`].
+    /// Queues `job` to check the replicas on `ids`, behind riskier work. Returns false if the
+    /// content is busy or a backend is paused; the caller should retry later. With `watch`, the
+    /// outcomes are kept until [`Machine::unwatch`].
     #[must_use]
     pub fn ask_for_proofs(
         &self,
@@ -129,18 +129,18 @@ impl Machine {
         taken
     }
 
-    /// What became of a content that is watched, at each place the last.
+    /// Returns the latest outcome at each location for a watched content.
     #[must_use]
     pub fn seen_of(&self, root: &Cid) -> Vec<(BackendId, Outcome)> {
         self.watched.lock().get(root).cloned().unwrap_or_default()
     }
 
-    /// Nobody waits for it any more.
+    /// Stops watching a content and discards its outcomes.
     pub fn unwatch(&self, root: &Cid) {
         self.watched.lock().remove(root);
     }
 
-    /// Of several results at one place the first bad one counts.
+    /// Stores the outcomes of watched contents. A location's first `Bad` outcome is never replaced.
     pub(super) fn notify_watchers(&self, id: &BackendId, outcomes: &[(Cid, Outcome)]) {
         let mut watched = self.watched.lock();
         if watched.is_empty() {
@@ -156,14 +156,14 @@ impl Machine {
         }
     }
 
-    /// Whether nothing can be done for it now.
+    /// Returns whether the planner has no job to run for the content now.
     #[must_use]
     pub fn is_stuck(&self, root: &Cid, record: &ContentRecord) -> bool {
         let places = self.places();
         !matches!(self.plan(root, record, &self.moment(&places)).plan, Plan::Act(_))
     }
 
-    /// Whether the content waits in a lane, or to be planned, or a worker has it.
+    /// Returns whether the content is awaiting planning, queued or running.
     #[must_use]
     pub fn is_busy(&self, root: &Cid) -> bool {
         self.lanes.lock().is_busy(root)

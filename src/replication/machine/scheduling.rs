@@ -1,4 +1,7 @@
-//! The core and the rows of contents and queue.
+//! Connects the planner to the content records and the durable queue.
+//!
+//! Submitted roots and scanned queue rows are planned into tasks. Job outcomes are written back to
+//! the records, with a retry backoff per backend. A periodic sweep replans all contents.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -18,42 +21,42 @@ use crate::metadata::{
 };
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// Roots that are planned between two looks at the rest.
+/// Maximum submitted roots planned per scheduler tick.
 const PLAN_BATCH: usize = 512;
-/// For so long a content that was cancelled is left alone.
+/// How long a cancelled content stays suspended.
 pub(super) const CANCEL_DURATION: Duration = Duration::from_hours(24);
-/// Rows of one page of a look at all contents.
+/// Content records per page of a sweep.
 const PAGE: usize = 1024;
 
-/// What became of the work at one place, as the row of the queue keeps it.
+/// The result of a job at one location, to be stored in the queue row.
 pub(crate) struct Attempt<'t> {
     id: &'t BackendId,
     error: Option<String>,
-    /// Nothing is tried there again for a while.
+    /// Whether to back off before retrying at this location.
     pause: bool,
-    /// The copy there was read back and is good.
+    /// Whether the replica was verified successfully.
     proven: bool,
 }
 
-/// The user wants no round for it now. A clock that went back ends it, too.
+/// Returns whether the row's cancellation is in effect. Setting the clock back also ends it.
 pub(super) fn is_cancelled(row: &QueueRecord, now: Timestamp) -> bool {
     row.cancelled && row.not_before > now && since(now, row.not_before) <= CANCEL_DURATION
 }
 
 impl Machine {
-    /// Every content is looked at again, soon.
+    /// Requests a sweep over all contents.
     pub fn request_sweep(&self) {
         self.sweep.lock().wanted = true;
     }
 
-    /// Whether every content was looked at since that was last asked for.
+    /// Returns whether a full sweep has completed since the last request.
     #[must_use]
     pub fn is_swept(&self) -> bool {
         let sweep = self.sweep.lock();
         !sweep.wanted && !sweep.running
     }
 
-    /// What is to be done for a content, by its row.
+    /// Plans a content from its record and effective policy.
     #[must_use]
     pub fn plan(&self, root: &Cid, record: &ContentRecord, moment: &Moment<'_>) -> Verdict {
         let policy = self.policy_of(record);
@@ -97,9 +100,10 @@ impl Machine {
         self.settle_all(&settled)
     }
 
-    /// Puts a content into lanes; false when there is nothing to be done for it. A place
-    /// where it failed just now is left alone for a while, unless there is a `hurry`. One
-    /// that is asked for does not wait, and has its aged copies audited.
+    /// Plans a content and enqueues its tasks. Returns false if the plan has no jobs.
+    ///
+    /// Backends in retry backoff are skipped unless `hurry` is set. A content requested through
+    /// `ask_for` ignores the backoff and has its aged replicas audited.
     fn plan_one(&self, root: &Cid, places: &Places, hurry: bool) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(true) };
         if record.refs == 0 {
@@ -114,7 +118,7 @@ impl Machine {
         Ok(self.enqueue_planned(root, (&record, row.as_ref()), plan, (places, &moment), hurry))
     }
 
-    /// The same for a content that was planned by these rows.
+    /// Like `plan_one`, for a content already planned from these rows.
     fn enqueue_planned(
         &self,
         root: &Cid,
@@ -148,8 +152,7 @@ impl Machine {
         planned
     }
 
-    /// Takes the work out that failed at its place just now; until when the first of it
-    /// waits.
+    /// Removes the jobs whose backend is in retry backoff, and returns the earliest retry time.
     fn withhold(
         &self,
         jobs: &mut Vec<(BackendId, Job)>,
@@ -165,8 +168,8 @@ impl Machine {
         first
     }
 
-    /// Until when nothing is tried for a content at a place that failed. A clock that went
-    /// back ends it.
+    /// Returns the end of the content's retry backoff on `id`, if one is in effect. Setting the
+    /// clock back ends it.
     #[must_use]
     pub fn waits_until(
         &self,
@@ -178,15 +181,15 @@ impl Machine {
         (until > now && since(now, until) <= self.options().backoff.1).then_some(until)
     }
 
-    /// Whether somebody asked for it since it was last planned. What is in hand is
-    /// planned again after that.
+    /// Consumes a pending `ask_for` request for the content. A busy content keeps its request until
+    /// it is replanned.
     fn is_asked_for(&self, root: &Cid) -> bool {
         let mut asked = self.asked.lock();
         !asked.is_empty() && self.lanes.lock().in_hand(root) == 0 && asked.remove(root)
     }
 
-    /// Has copies of a content read back whose proofs are too old to stand for one
-    /// that is to be collected.
+    /// Queues verification of the replicas whose last check is too old to justify collecting a
+    /// released replica.
     pub(crate) fn verify_others(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
@@ -195,8 +198,8 @@ impl Machine {
         self.assign(root, record, Risk::of(record, None), jobs, &places);
     }
 
-    /// Of these contents, whose places in the map were just asked and have theirs: those
-    /// that a cache may let go of by the rows as they are now.
+    /// Returns the contents that the current records allow to be evicted. `confirmed` maps each
+    /// content to the backends that just confirmed its replicas.
     pub(crate) fn may_evict(
         &self,
         confirmed: &HashMap<Cid, Vec<BackendId>>,
@@ -219,7 +222,7 @@ impl Machine {
         Ok(may)
     }
 
-    /// Has as many copies of a content read back as a cache needs to let go of it.
+    /// Queues as many verifications as are needed to evict the content.
     pub(crate) fn verify_for_eviction(&self, root: &Cid, record: &ContentRecord) {
         let (places, policy) = (self.places(), self.policy_of(record));
         let content = Content { root, record, policy: &policy };
@@ -253,7 +256,7 @@ impl Machine {
         self.lanes.lock().assign(risk, &tasks);
     }
 
-    /// Takes up the durable rows that are due, riskiest first, until a lane is full.
+    /// Enqueues the durable rows that are due, riskiest first, until the queues are full.
     fn scan(&self, Scan { whole, hurry }: Scan) -> Result<Scanned, MetadataError> {
         let (places, room, now) = (self.places(), self.lanes.lock().room(), self.clock.now());
         let moment = self.moment(&places);
@@ -289,7 +292,7 @@ impl Machine {
                     Plan::Act(_) => {
                         let rows = (&record, Some(&row));
                         self.enqueue_planned(root, rows, verdict.plan, (&places, &moment), hurry);
-                        // What found its lanes full leaves its room to others.
+                        // A row whose queues were full does not use up the scan's budget.
                         scanned.taken += usize::from(self.lanes.lock().is_busy(root));
                     }
                 }
@@ -304,8 +307,8 @@ impl Machine {
         }
     }
 
-    /// A page of the look at all contents, when one is due: rows and pins are
-    /// brought in line with the places as they are now. True when there is more.
+    /// Sweeps one page of contents if a sweep is due, updating queue rows and pin states to match
+    /// the current backends. Returns true if more work is pending.
     pub(super) fn sweep_page(&self) -> Result<bool, MetadataError> {
         let now = self.clock.now();
         let after = {
@@ -345,8 +348,8 @@ impl Machine {
                 continue;
             }
             due |= matches!(verdict.plan, Plan::Act(_));
-            // What its rows say already is not written again: while a place is away, that
-            // is so for all that lie there.
+            // Skip writes that change nothing. While a backend is unreachable, this applies to
+            // every content stored on it.
             let row = self.namespace.queue_row(root)?;
             let (mut record_after, mut row_after) = (record.clone(), row.clone());
             self.settle_by(verdict, root, (&mut record_after, &mut row_after), &moment, None);
@@ -359,7 +362,7 @@ impl Machine {
             newest.iter().for_each(|(id, at)| fleet.proven(id, *at));
         }
         self.settle_all(&changed)?;
-        // Rows that were there already are the scan's; new ones are found by it.
+        // The scan handles both existing and newly written rows.
         due |= !changed.is_empty();
         if due {
             self.lanes.lock().request_scan(false);
@@ -373,13 +376,14 @@ impl Machine {
         Ok(sweep.running || due)
     }
 
-    /// Records what became of these contents at one place, in one transaction.
-    /// What is decided is decided from the rows as they are now, so results of
-    /// several places and new commits come in any order. `seen` gets each content's
-    /// copy there as it was, and the record as it is, perhaps again after a conflict.
+    /// Records the outcomes of jobs at one location in a single transaction.
+    ///
+    /// Decisions use the current records, so results from several locations and new commits may
+    /// arrive in any order. `seen` receives each replica's previous state and the updated record,
+    /// and may be called again after a transaction conflict.
     ///
     /// # Errors
-    /// Of the metadata: nothing is recorded then, and the work is repeated.
+    /// Fails on a metadata error. Nothing is recorded in that case, and the work is retried.
     pub fn record(
         &self,
         id: &BackendId,
@@ -392,7 +396,7 @@ impl Machine {
         let by_root: HashMap<&Cid, &Outcome> = outcomes.iter().map(|(root, o)| (root, o)).collect();
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
         let places = self.places();
-        // Proofs are counted from when their place is trusted: that is written before them.
+        // Verifications count from their backend's `trusted_since`, so persist that first.
         self.save_backends()?;
         let moment = self.moment(&places);
         let known = places.get(id).is_some_and(Candidate::holds_copies);
@@ -407,7 +411,7 @@ impl Machine {
                 let policy = self.policy_of(record);
                 let held = |copy: &&CopyRecord| copy.backend == *id;
                 let before = record.copies.iter().find(held).map(|copy| copy.state);
-                // A full proof that is not old says more than an audit does.
+                // A recent full verification is stronger evidence than an audit.
                 let less = **outcome == Outcome::Audited
                     && record.copies.iter().find(held).is_some_and(|copy| {
                         let standing = moment.places.standing(copy);
@@ -436,7 +440,7 @@ impl Machine {
                     | Outcome::Audited
                     | Outcome::Released(_) => None,
                 };
-                // A copy that is still bad is looked at ever more seldom.
+                // Recheck a replica that is still bad with increasing backoff.
                 let still_bad = matches!(outcome, Outcome::Bad(_))
                     && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
                 let pause = refused || still_bad || matches!(outcome, Outcome::Failed(_));
@@ -449,7 +453,7 @@ impl Machine {
                 }
                 due.insert(*root, row.is_some() && waits.is_none());
             })?;
-            // What follows from a result (the next tier, a release) does not wait.
+            // Schedule follow-up work, such as the next tier or a release, immediately.
             let mut lanes = self.lanes.lock();
             for (root, _) in outcomes {
                 lanes.follows(root, due.get(root).copied().unwrap_or(false));
@@ -483,9 +487,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Brings a record's numbers, pin and queue row in line with its policies and copies,
-    /// and with what was just tried at a place. After a failure nothing is tried there for
-    /// a while; the row waits only when there is no work elsewhere.
+    /// Updates a record's limits, pin state and queue row from its policies, its replicas and the
+    /// latest attempt. A failure starts a backoff for that backend; the whole row is delayed only
+    /// if no other backend has work.
     pub(crate) fn settle(
         &self,
         root: &Cid,
@@ -539,7 +543,7 @@ impl Machine {
         }
     }
 
-    /// Keeps what became of the work at a place; until when nothing is tried there.
+    /// Stores an attempt in the queue row. Returns the end of the backoff, if one starts.
     fn note(
         &self,
         row: &mut QueueRecord,
@@ -548,13 +552,13 @@ impl Machine {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let Attempt { id, error, pause, proven } = tried;
-        // A proof that counts for nothing: the clock was set back.
+        // The verification did not count, because the clock was set back.
         let again = proven && jobs.iter().any(|(at, job)| at == id && *job == Job::Verify);
         let known = row.tries.iter().position(|one| one.backend == *id);
         if let Some(error) = &error {
             row.last_error.clone_from(error);
         } else if !again && let Some(known) = known {
-            // It went well there: others' failures are left to be told.
+            // This backend succeeded; keep reporting the failures of the others.
             row.tries.remove(known);
             let left = row.tries.iter().max_by_key(|one| one.not_before);
             row.last_error = left.map(|one| one.error.clone()).unwrap_or_default();
@@ -584,8 +588,8 @@ impl Machine {
         Some(one.not_before)
     }
 
-    /// Rows of contents that nothing can be done for now say why; rows of
-    /// satisfied ones go.
+    /// Stores the reason in the queue rows of stuck contents, and deletes the rows of satisfied
+    /// ones.
     pub(crate) fn settle_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         if roots.is_empty() {
             return Ok(());

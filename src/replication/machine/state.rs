@@ -23,34 +23,34 @@ use crate::replication::policy::book::PolicyBook;
 use crate::runtime::Clock;
 use crate::types::{BackendId, Cid};
 
-/// Contents that are remembered as asked for; who waits for one asks again.
+/// Maximum pending `ask_for` requests. A caller that waits for a content repeats its request.
 const MAX_REQUESTED: usize = 16_384;
 
-/// Times of the core, and of who works for it.
+/// Intervals and limits of the replication core and its executor.
 #[derive(Debug, Clone)]
 pub struct MachineOptions {
-    /// How often places that are up are probed.
+    /// Interval between probes of a healthy backend.
     pub probe_interval: Duration,
-    /// How often those that are away are.
+    /// Interval between probes of an unreachable backend.
     pub retry_interval: Duration,
-    /// Bytes a second that are read back at most.
+    /// Maximum scrub read rate, in bytes per second.
     pub scrub_bytes_per_second: u64,
-    /// First and longest pause between rounds of one content.
+    /// Initial and maximum retry delay for a content.
     pub backoff: (Duration, Duration),
-    /// A copy's proof lets another copy go for so long.
+    /// Maximum age of a verification that allows another replica to be released.
     pub proof_age: Duration,
-    /// A content that is asked for anew relies on a copy that was looked at since then;
-    /// an older one is audited first.
+    /// Maximum age of the last check of a replica that a deduplicated write relies on. An older
+    /// replica is audited first.
     pub dedup_proof: Duration,
-    /// Contents of each place, chosen at random, that are proven again each day.
+    /// Number of random contents verified at each location per day.
     pub sample_contents: usize,
-    /// Every content is looked at this often.
+    /// Interval between sweeps over all contents.
     pub check_interval: Duration,
-    /// Every copy is read back this often.
+    /// Interval between verifications of each replica.
     pub scrub_period: Duration,
-    /// What copies may cost a month.
+    /// Monthly cost ceiling.
     pub cost_ceiling: Option<Micros>,
-    /// Of the jitter.
+    /// Seed for backoff jitter and sampling.
     pub seed: u64,
 }
 
@@ -72,18 +72,18 @@ impl Default for MachineOptions {
     }
 }
 
-/// What a turn of the scheduler found.
+/// Result of one scheduler tick.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Turn {
-    /// A place came back: what waits for one is due.
+    /// Whether a backend became usable, which makes waiting work due.
     pub back: bool,
-    /// Copies at these places stopped counting.
+    /// Backends whose replicas stopped counting.
     pub given_up: Vec<BackendId>,
-    /// There is more to do at once.
+    /// Whether more work is ready immediately.
     pub more: bool,
 }
 
-/// The core.
+/// The replication state machine.
 pub struct Machine {
     pub(super) namespace: Arc<Namespace>,
     pub(super) fleet: Arc<RwLock<Fleet>>,
@@ -95,27 +95,26 @@ pub struct Machine {
     pub(super) verifications: Mutex<VerificationQueue>,
     pub(super) migrations: Mutex<ActiveMigrations>,
     pub(super) ended: Mutex<FinishedMigrations>,
-    /// A wish neither begins nor ends while a step is made.
+    /// Prevents a migration job from starting or ending during a step.
     pub(super) stepping: Mutex<()>,
     pub(super) random: Mutex<fastrand::Rng>,
-    /// Contents that files were written with since they were last planned.
+    /// Contents written by a file since they were last planned.
     pub(super) asked: Mutex<HashSet<Cid>>,
     pub(super) samples: Mutex<SampleSchedule>,
-    /// The fleet's epoch and losses that were acted on.
+    /// The backend table's epoch and loss counters at the last tick.
     pub(super) seen: Mutex<(u64, u64)>,
-    /// Contents whose next results at a place somebody waits for.
+    /// Outcomes of the contents that a caller is watching.
     pub(super) watched: Mutex<HashMap<Cid, Vec<(BackendId, Outcome)>>>,
-    /// Results are recorded one transaction at a time: two for the same contents
-    /// would only conflict.
+    /// Serializes result transactions, which would conflict on the same contents.
     pub(super) recording: Mutex<()>,
-    /// What is known of backends is written in the order in which it came about.
+    /// Ensures that backend records are written in the order in which they changed.
     saving: Mutex<()>,
     pub(super) stopped: AtomicBool,
 }
 
 impl Machine {
-    /// Over these rows and places. All rows are due at once: a place may have
-    /// come while nobody looked.
+    /// Creates the state machine. All queue rows are due immediately, because a backend may have
+    /// appeared while replication was not running.
     #[must_use]
     pub fn new(
         namespace: Arc<Namespace>,
@@ -156,26 +155,26 @@ impl Machine {
         }
     }
 
-    /// The places.
+    /// Returns the backend table.
     #[must_use]
     pub fn fleet(&self) -> &RwLock<Fleet> {
         &self.fleet
     }
 
-    /// The window of the queue.
+    /// Returns the in-memory window of the queue.
     #[must_use]
     pub fn lanes(&self) -> &Mutex<Lanes> {
         &self.lanes
     }
 
-    /// Its times, as they are now.
+    /// Returns the current options.
     #[must_use]
     pub fn options(&self) -> Arc<MachineOptions> {
         Arc::clone(&self.options.read())
     }
 
-    /// Its times are others from now on, and those after which copies at places that are away
-    /// stop counting. What is due by them is found at the next look, which is soon.
+    /// Changes the options and the grace period for unreachable backends. Requests a sweep and a
+    /// scan to find the work that becomes due.
     pub fn set_options(&self, grace: Duration, change: impl FnOnce(&mut MachineOptions)) {
         let mut options = MachineOptions::clone(&self.options());
         change(&mut options);
@@ -189,14 +188,14 @@ impl Machine {
         self.lanes.lock().request_scan(false);
     }
 
-    /// Copies at places that are away for longer than this stop counting, once: where nothing
-    /// is given up by itself, somebody wants copies elsewhere now.
+    /// Gives up once on the backends that have been unreachable for at least `grace`. Lets a caller
+    /// force re-replication when backends are not given up automatically.
     pub fn give_up(&self, grace: Duration) {
         self.fleet.write().give_up(grace, self.clock.now());
         self.request_sweep();
     }
 
-    /// Long scans end.
+    /// Interrupts long-running scans.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
     }
@@ -205,26 +204,26 @@ impl Machine {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// The places as they are now.
+    /// Returns a snapshot of all locations.
     #[must_use]
     pub fn places(&self) -> Arc<Places> {
         self.fleet.read().places()
     }
 
-    /// These rows and places, now.
+    /// Returns the planning environment for `places` at the current time.
     #[must_use]
     pub fn moment<'m>(&self, places: &'m Places) -> Moment<'m> {
         Moment { places, now: self.clock.now(), proof_age: self.options().proof_age }
     }
 
-    /// The policy that holds for a content.
+    /// Returns a content's effective policy.
     #[must_use]
     pub fn policy_of(&self, record: &ContentRecord) -> Arc<Policy> {
         self.policies.of(&record.policies)
     }
 
-    /// Files were written that have these contents, or somebody waits for their copies:
-    /// those that were not looked at for long are audited.
+    /// Submits contents that were just written or that a caller is waiting for. Their replicas are
+    /// audited if they have not been checked recently.
     pub fn ask_for(&self, roots: &[Cid]) {
         {
             let mut asked = self.asked.lock();
@@ -234,16 +233,16 @@ impl Machine {
         self.submit(roots);
     }
 
-    /// These contents have rows that are new, or should not wait for theirs.
+    /// Submits contents for planning, because their rows are new or should not wait for a scan.
     pub fn submit(&self, roots: &[Cid]) {
         self.lanes.lock().submit(roots);
     }
 
-    /// One turn of the scheduler: who stopped or began to count, what was
-    /// submitted, what is due, and a part of the look at all contents.
+    /// Runs one scheduler tick: handles backend state changes, plans submitted and due contents,
+    /// and advances the sweep.
     ///
     /// # Errors
-    /// Of the metadata; the work is due again then.
+    /// Fails on a metadata error; the work remains due.
     pub fn turn(&self) -> Result<Turn, MetadataError> {
         let now = self.clock.now();
         let held = self.namespace.stored_per_backend();
@@ -275,7 +274,7 @@ impl Machine {
         Ok(turn)
     }
 
-    /// Writes what is known of backends where it changed.
+    /// Persists the backend records that changed.
     pub(super) fn save_backends(&self) -> Result<(), MetadataError> {
         let _one = self.saving.lock();
         let unsaved = self.fleet.write().take_unsaved();
@@ -285,20 +284,20 @@ impl Machine {
         Ok(())
     }
 
-    /// The next work of a place, for one of its workers.
+    /// Takes the next tasks for one of a backend's workers.
     #[must_use]
     pub fn take(&self, id: &BackendId, worker: usize) -> Taken {
         let now = self.clock.now();
         self.lanes.lock().take(id, worker, now)
     }
 
-    /// A worker of a place is done with these, well or not; true when some are to be
-    /// planned again.
+    /// Records that a worker finished a batch, successfully or not. Returns true if any of its
+    /// contents must be replanned.
     pub fn finished(&self, id: &BackendId, roots: &[Cid]) -> bool {
         self.lanes.lock().done(id, roots)
     }
 
-    /// Doubles with each attempt, to a limit, with jitter.
+    /// Returns the retry delay: capped exponential backoff with jitter.
     pub(super) fn backoff(&self, attempts: u32) -> Duration {
         let (first, longest) = self.options().backoff;
         let bound = first.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(longest);

@@ -1,4 +1,4 @@
-//! Looks at contents that an administrator asks about.
+//! Surveys and heals contents at an administrator's request.
 
 use std::collections::BTreeMap;
 
@@ -9,56 +9,56 @@ use super::state::Machine;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, PinState};
 use crate::types::{BackendId, Cid};
 
-/// Contents of a page.
+/// Contents per metadata page.
 const PAGE: usize = 1024;
-/// Reasons that are told apart; the rest is one more.
+/// Maximum distinct reasons reported. Further reasons share one extra entry.
 const MAX_REASONS: usize = 16;
-/// CIDs that are named for each.
+/// Maximum example CIDs per reason.
 const MAX_LISTED_CIDS: usize = 8;
-/// Stands for reasons beyond those that are told apart.
+/// Label of the entry for reasons beyond `MAX_REASONS`.
 const OTHER: &str = "other reasons";
 
-/// Contents that nothing can be done for now, for one reason.
+/// Contents whose replication is blocked for the same reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stuck {
-    /// How many.
+    /// Number of contents.
     pub contents: u64,
-    /// Of these, below their min.
+    /// Number of those that are below their minimum.
     pub below_min: u64,
-    /// The first ones.
+    /// The first few CIDs, as examples.
     pub first: Vec<Cid>,
 }
 
-/// What a look at contents found.
+/// Result of a survey of contents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ailing {
-    /// Contents that were looked at.
+    /// Number of contents examined.
     pub looked: u64,
-    /// Below their min.
+    /// Number of contents below their minimum.
     pub below_min: u64,
-    /// At least their min, below the target.
+    /// Number of contents that meet their minimum but not their target.
     pub below_target: u64,
-    /// Something is to be done for them now: copies, repairs, proofs, releases.
+    /// Number of contents with a pending upload, repair, verification or release.
     pub due: u64,
-    /// Their bytes.
+    /// Stored bytes of the contents counted in `due`.
     pub due_bytes: u64,
-    /// What cannot be done, by reason.
+    /// Blocked contents, by reason.
     pub stuck: BTreeMap<String, Stuck>,
 }
 
-/// Copies at one place.
+/// Verification status of the replicas at one location.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Proven {
-    /// They were read back, and count.
+    /// Replicas that are verified and count.
     pub good: u64,
-    /// Nobody has read them back since the place is trusted.
+    /// Replicas not verified since the backend was last trusted.
     pub waiting: u64,
-    /// They are known to be bad or gone.
+    /// Replicas known to be corrupt or lost.
     pub bad: u64,
 }
 
 impl Ailing {
-    /// Contents that stay below their min, as far as is known.
+    /// Returns the number of contents that are expected to stay below their minimum.
     #[must_use]
     pub fn stays_below_min(&self) -> u64 {
         self.stuck.values().map(|stuck| stuck.below_min).sum()
@@ -73,7 +73,7 @@ impl Ailing {
             Plan::Act(_) => {
                 self.due += 1;
                 self.due_bytes = self.due_bytes.saturating_add(record.stored_bytes());
-                // Tried all the same; a copy may be better than it seemed.
+                // With no good replica the jobs still run, in case one is intact after all.
                 if verdict.copies > 0 {
                     return;
                 }
@@ -96,10 +96,10 @@ impl Ailing {
 }
 
 impl Machine {
-    /// What these contents lack, as the places are now.
+    /// Adds the current replication status of `roots` to `found`.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), MetadataError> {
         self.survey_at(roots, &self.moment(&self.places()), found).map(drop)
     }
@@ -125,11 +125,11 @@ impl Machine {
         Ok(unwell)
     }
 
-    /// As [`Machine::survey`]; the rows of those that lack something are due now, with
-    /// no pause and no attempts behind them.
+    /// Like [`Machine::survey`], but also makes unhealthy contents due immediately, clearing their
+    /// retry delays and attempt counts.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read or updated.
     pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), MetadataError> {
         let places = self.places();
         let moment = self.moment(&places);
@@ -148,10 +148,10 @@ impl Machine {
         Ok(())
     }
 
-    /// How many of a place's copies of contents that are wanted are proven.
+    /// Counts the replicas of referenced contents on `id` by verification status.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn proven_at(&self, id: &BackendId) -> Result<Proven, MetadataError> {
         let places = self.places();
         let (mut proven, mut after) = (Proven::default(), None);

@@ -2,13 +2,13 @@
 
 use crate::types::{Cid, Timestamp};
 
-/// A look at all contents: in pages, between other work.
+/// State of the sweep, which runs page by page between other work.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// Asked for since the last one began.
+    /// Whether a sweep was requested since the last one started.
     pub(super) wanted: bool,
     pub(super) running: bool,
     pub(super) after: Option<Cid>,
-    /// When the last one ended.
+    /// End time of the last sweep.
     pub(super) ended: Option<Timestamp>,
 }

@@ -1,4 +1,4 @@
-//! The planner and placement, over places that are written down.
+//! Tests of the planner and placement against fixed sets of locations.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +41,7 @@ fn local() -> Candidate {
     Candidate { space: None, ..place("local", "here", BackendState::Up, 0) }
 }
 
-/// The local store and these, each in a domain of its own, all up.
+/// Returns the local store and the named backends, all up and in separate domains.
 fn places(names: &[&str]) -> Vec<Candidate> {
     let up = names.iter().map(|name| place(name, name, BackendState::Up, 900));
     std::iter::once(local()).chain(up).collect()
@@ -77,7 +77,7 @@ fn planned(record: &ContentRecord, policy: &Policy, all: Vec<Candidate>) -> Verd
     plan(&content, &Moment { places: &places, now: NOW, proof_age: DAY })
 }
 
-/// The jobs as text, sorted.
+/// Returns the planned jobs as sorted strings.
 fn jobs(verdict: &Verdict) -> Vec<String> {
     let Plan::Act(jobs) = &verdict.plan else { panic!("{:?}", verdict.plan) };
     let mut jobs: Vec<String> = jobs.iter().map(|(id, job)| format!("{job:?} {id}")).collect();
@@ -153,8 +153,8 @@ proptest! {
         );
     }
 
-    /// Whatever the copies and places are: what a plan brings and takes away leads
-    /// to a state that asks for nothing more, and never through too few copies.
+    /// For any replicas and backends, executing the plans converges and never passes through a
+    /// state with too few replicas.
     #[test]
     fn a_plan_that_is_carried_out_ends_and_never_goes_below_what_is_proven(
         copies in prop::collection::vec((0usize..8, 0u8..5, 0u64..100_000), 0..8),
@@ -199,7 +199,7 @@ proptest! {
             prop_assert!(round < 40, "it goes on for ever: {record:?}");
             let content = Content { root: &root, record: &record, policy: &policy };
             let Plan::Act(jobs) = plan(&content, &moment).plan else { break };
-            // One result at a time, as they come.
+            // Apply one result at a time, as the executor does.
             let (id, job) = jobs[0].clone();
             let outcome = match job {
                 Job::Send | Job::Repair => Outcome::Stored(Claimed, VerifyMethod::Written),
@@ -273,7 +273,7 @@ fn what_is_missing_is_sent_and_a_bad_copy_is_repaired_where_it_lies() {
 #[test]
 fn without_a_good_copy_places_are_asked_and_bad_copies_are_looked_at_again() {
     let all = || places(&["a", "b"]);
-    // After a recovery: the rows are older than what lies there.
+    // After a recovery, the records are older than the data on the backends.
     let unknown = planned(&record(&[]), &policy(2, 3, 5), all());
     assert_eq!(jobs(&unknown), ["Send a", "Send b"]);
     let bad = record(&[("local", Corrupt), ("a", Lost)]);
@@ -410,7 +410,7 @@ fn a_copy_goes_only_when_enough_others_are_proven_and_not_long_ago() {
     wishes.prefer = ["a", "b"].map(|id| id.parse().unwrap()).into();
     let mut trimmed = claimed.clone();
     trimmed.copies.retain(|copy| copy.backend.as_str() != "b");
-    // `c` goes: `local` and `a` stay, of which `a` has no proof.
+    // `c` is surplus. `local` and `a` remain, but `a` is unverified.
     assert_eq!(jobs(&planned(&trimmed, &wishes, all())), ["Verify a"]);
     let mut old = trimmed.clone();
     old.copies[1].state = Verified;
@@ -449,7 +449,7 @@ fn a_place_that_is_drained_is_emptied_after_others_have_what_it_held() {
     assert_eq!(jobs(&planned(&moved, &policy(2, 3, 5), all.clone())), ["Verify c"]);
     moved.copies[3].state = Verified;
     assert_eq!(jobs(&planned(&moved, &policy(2, 3, 5), all.clone())), ["Release a"]);
-    // Nothing else can hold it: it stays, and says why.
+    // With no other backend the replica stays, and the plan gives the reason.
     all.truncate(2);
     let last = record(&[("local", Verified), ("a", Verified)]);
     let Plan::Stuck(reason) = planned(&last, &policy(2, 3, 5), all).plan else { panic!() };
@@ -488,7 +488,7 @@ fn each_strategy_chooses_by_its_own_measure() {
         all[3].latency = Duration::from_millis(40);
     });
     assert_eq!(quick, "Send b");
-    // Of a large content the throughput counts.
+    // Throughput dominates for a large content.
     let moving = |bytes| {
         chosen(Strategy::Performance, bytes, |all| {
             for (n, latency, mebibyte) in [(1, 9, 90), (2, 2, 40), (3, 9, 4)] {
@@ -610,10 +610,10 @@ fn copies_of_tiers_that_max_leaves_no_room_for_are_not_made_to_be_trimmed_again(
     let full = record(&[("local", Verified), ("s", Verified)]);
     let Plan::Stuck(reason) = planned(&full, &wishes, tiered()).plan else { panic!() };
     assert!(reason.contains("tier disk has 0 of 1 copies: max=2 leaves no room"), "{reason}");
-    // What no tier asks for makes room.
+    // A replica that no tier needs does not block a tier's replica.
     let other = record(&[("local", Verified), ("r", Verified)]);
     assert_eq!(jobs(&planned(&other, &wishes, tiered())), ["Send s"]);
-    // And is what goes then, wherever it ranks.
+    // That replica is then released, whatever its rank.
     let three = record(&[("local", Verified), ("r", Verified), ("s", Verified)]);
     for prefer in ["r", "s"] {
         let wishes = Policy { prefer: [prefer.parse().unwrap()].into(), ..wishes.clone() };
@@ -621,7 +621,7 @@ fn copies_of_tiers_that_max_leaves_no_room_for_are_not_made_to_be_trimmed_again(
     }
 }
 
-/// The verdict while the content is to move.
+/// Returns the stage and verdict of a content that is being migrated.
 fn moving(
     record: &ContentRecord,
     policy: &Policy,
@@ -667,7 +667,7 @@ fn a_move_ends_although_max_leaves_no_room_for_a_tier() {
     let held = record(&[("local", Verified), ("s", Verified), ("t", Verified)]);
     let (stage, verdict) = moving(&held, &wishes, all.clone(), ("s", "t"));
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Release s".to_owned()]));
-    // Where the tier's place is only away, nothing goes until it has its copy.
+    // If the tier's backend is merely unreachable, releases wait for its replica.
     let wishes: Policy = "min=1,target=2,max=3,tiers=ssd:1/disk:1".parse().unwrap();
     all[3].state = BackendState::Down;
     (all[3].readable, all[3].available) = (false, false);

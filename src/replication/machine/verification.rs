@@ -1,7 +1,9 @@
-//! Which copies are to be read back: those that only their place vouches for,
-//! those of a place that was away for too long, and those whose proof is older than
-//! the scrub's period. Found by the look at all contents, and told by what is sent; each
-//! day some of every place, chosen at random, so that damage of many is found early.
+//! Selects the replicas to verify.
+//!
+//! A replica is due if it was only acknowledged by its backend, if its backend was unreachable for
+//! too long, or if its last verification is older than the scrub period. The sweep and upload
+//! results queue these replicas. A daily random sample of each location detects widespread damage
+//! early.
 
 use std::time::Duration;
 
@@ -13,18 +15,18 @@ use super::time::{apart, plus, since};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};
-/// Contents of one page of it.
+/// Contents per page of the search for replicas that did not fit in the queue.
 const SEARCH_PAGE: usize = 256;
 
-/// Every so long a sample of each place is proven.
+/// Interval between samples of a location.
 const SAMPLE_INTERVAL: Duration = Duration::from_hours(24);
-/// The first one, after the start.
+/// Delay from startup to the first sample.
 const FIRST_SAMPLE_DELAY: Duration = Duration::from_hours(1);
-/// Contents of one page of a search for a sample, and pages of one search.
+/// Page size, and maximum number of pages, of the search for a sample.
 const SAMPLE_PAGE: usize = 256;
 const SAMPLE_PAGES: usize = 16;
 
-/// The places whose copy of a content is to be read back.
+/// Returns the locations whose replica of the content is due for verification.
 pub(crate) fn due<'r>(
     record: &'r ContentRecord,
     moment: &'r Moment<'_>,
@@ -53,14 +55,15 @@ pub(crate) fn due<'r>(
 }
 
 impl Machine {
-    /// Copies to be read back, at most so many.
+    /// Takes up to `most` replicas from the verification queue.
     #[must_use]
     pub fn take_proofs(&self, most: usize) -> Vec<(BackendId, Cid)> {
         self.verifications.lock().take(most)
     }
 
-    /// A page of the search for copies that found no room, when there is some again; true when
-    /// it goes on. It keeps its place: a look at all contents for each refill would be quadratic.
+    /// Searches one page for replicas that did not fit in the queue, once it has space. Returns
+    /// true if the search continues. It keeps a cursor, because a full pass per refill would be
+    /// quadratic.
     pub(super) fn search_verifications(&self) -> Result<bool, MetadataError> {
         let after = {
             let verifications = &mut *self.verifications.lock();
@@ -83,19 +86,19 @@ impl Machine {
         Ok(verifications.searching)
     }
 
-    /// What was taken and there was no time for.
+    /// Returns unprocessed replicas to the front of the queue.
     pub fn put_back_proofs(&self, copies: Vec<(BackendId, Cid)>) {
         let mut verifications = self.verifications.lock();
         copies.into_iter().rev().for_each(|copy| verifications.put_back(copy));
     }
 
-    /// These copies could not be read back now: they come after all others.
+    /// Requeues, at the back, replicas that could not be read.
     pub fn look_again<'r>(&self, id: &BackendId, roots: impl IntoIterator<Item = &'r Cid>) {
         let mut verifications = self.verifications.lock();
         roots.into_iter().for_each(|root| verifications.add(id, root));
     }
 
-    /// Copies that wait to be read back; more may be found.
+    /// Returns the number of replicas queued for verification. More may be due.
     #[must_use]
     pub fn proofs_waiting(&self) -> usize {
         self.verifications.lock().due.len()
@@ -109,8 +112,9 @@ impl Machine {
         }
     }
 
-    /// Takes the day's samples that are due: of each place half from the contents of one
-    /// block and half from the others, from a random CID on (hashes are in no order).
+    /// Queues the daily samples that are due. Half of a location's sample is single-block contents
+    /// and half is larger ones. Each half starts at a random CID, which is unbiased because CIDs
+    /// are hashes.
     pub(super) fn sample(&self, now: Timestamp) -> Result<(), MetadataError> {
         if self.options().sample_contents == 0 || !self.samples.lock().is_check_due(now) {
             return Ok(());
@@ -125,7 +129,7 @@ impl Machine {
                     let next = *samples
                         .entry(place.id.clone())
                         .or_insert_with(|| plus(now, FIRST_SAMPLE_DELAY));
-                    // A clock that was set back must not put them off.
+                    // A clock that was set back must not postpone the sample.
                     let over = next <= now || since(now, next) > SAMPLE_INTERVAL;
                     if over {
                         samples.insert(place.id.clone(), plus(now, SAMPLE_INTERVAL));

@@ -1,10 +1,10 @@
-//! Whether a backend answers. Pure: the time is given.
+//! Tracks whether a backend is reachable, as a circuit breaker. The caller supplies the time.
 //!
-//! `up` -> `degraded` at the first error, -> `down` after some in a row; back when
-//! a probe is answered. One that goes down again soon has to answer more probes, so
-//! that a place that comes and goes is not trusted each time. Away for
-//! longer than the grace period it is *given up*: copies there stop counting, and
-//! count again one by one when each was proven after its return.
+//! A backend moves from `up` to `degraded` at the first transient error, and to `down` after
+//! several in a row. A successful probe restores it. A flapping backend must pass more probes
+//! before it is used again. A backend that is unreachable for longer than the grace period is
+//! *given up*: its replicas stop counting, and after it returns each one counts again only once it
+//! has been verified.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,70 +18,70 @@ use crate::replication::backend::status::BackendState;
 use crate::replication::machine::time::{plus, since};
 use crate::types::Timestamp;
 
-/// Temporary failures in a row after which a backend counts as down.
+/// Consecutive transient failures after which a backend is marked down.
 const FAILURES_TO_DOWN: u32 = 5;
-/// A call that got no answer was waited for long enough: two in a row do, of
-/// which one may be a probe.
+/// Number of failures that one timeout counts as. A timeout has already cost a long wait, so two in
+/// a row mark the backend down; one of them may be a probe.
 const FAILURES_OF_A_TIMEOUT: u32 = 3;
-/// Going down again within this time asks for more answers before it is back.
+/// A backend that fails again within this window needs more successful probes to return.
 const FLAP_WINDOW: Duration = Duration::from_mins(15);
-/// Proofs that failed this far apart are not one failure.
+/// Verification failures at least this far apart are treated as separate outages.
 const VERIFY_FAILURE_GAP: Duration = Duration::from_hours(1);
-/// Answers at most: one that refuses a call now and then must stay of use.
+/// Maximum successful probes required to return, so that a backend that occasionally rejects a
+/// request stays usable.
 pub const MOST_ANSWERS: u32 = 4;
-/// Buckets of the histogram of latencies: up to 1, 2, 4, ... milliseconds, and
-/// the last one for all above.
+/// Number of latency histogram buckets. Their upper bounds are 1, 2, 4, ... milliseconds; the last
+/// bucket is unbounded.
 pub const BUCKETS: usize = 18;
 
 /// Health of one backend.
 #[derive(Debug, Clone)]
 pub struct Health {
-    /// As it counts now.
+    /// Current state.
     pub state: BackendState,
-    /// Since when it is out of reach.
+    /// Start of the current outage, if any.
     pub away_since: Option<Timestamp>,
-    /// Away for longer than the grace period.
+    /// Whether the backend has been unreachable for longer than the grace period.
     pub given_up: bool,
-    /// Proofs from before do not count.
+    /// Verifications before this time do not count.
     pub trusted_since: Timestamp,
-    /// The newest proof of a copy there that is known.
+    /// Time of the latest known verification of a replica on this backend.
     pub newest_proof: Timestamp,
-    /// Last error, for people; empty when none.
+    /// Human-readable text of the last error; empty if there is none.
     pub last_error: String,
-    /// Of reads, as a moving average; zero before the first.
+    /// Moving average of the read latency; zero before the first measurement.
     pub latency: Duration,
-    /// Of reads, by the size of what they bring.
+    /// Read time as a function of block size.
     pub speed: Speed,
-    /// How long a mebibyte that is sent there takes, as a moving average; zero before
-    /// the first.
+    /// Moving average of the time to upload 1 MiB; zero before the first measurement.
     pub send_mib: Duration,
-    /// Reads that were misled.
+    /// Penalty for corrupt blocks, missing blocks and flapping.
     pub doubt: Doubt,
-    /// Bytes of good blocks that were read there since the start.
+    /// Bytes of valid blocks read since startup.
     pub read_bytes: u64,
-    /// Calls that were answered, by [`BUCKETS`].
+    /// Latency histogram of successful requests; see [`BUCKETS`].
     pub latencies: [u64; BUCKETS],
-    /// Errors by kind, since the start.
+    /// Error counts by kind since startup.
     pub errors: BTreeMap<ErrorKind, u64>,
     failures: u32,
-    /// Answers since it went down, less the failures.
+    /// Successful responses minus failures since the backend was marked down.
     answers: u32,
-    /// Times it went down, each forgotten after a window without.
+    /// Number of repeated outages; reset after a `FLAP_WINDOW` without one.
     flaps: u32,
     last_down: Timestamp,
-    /// Of the proofs there that failed since one did not: the first, and the last.
+    /// Times of the first and last verification failure since the last successful read.
     unproven: Option<(Timestamp, Timestamp)>,
 }
 
-/// What changed for what is planned.
+/// A health transition that affects planning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthChange {
-    /// It takes no part any more.
+    /// The backend stopped accepting writes.
     Lost,
-    /// It takes part (again).
+    /// The backend started or resumed accepting writes.
     Back,
-    /// Copies there stop counting.
+    /// The backend's replicas stopped counting.
     GivenUp,
 }
 
@@ -90,8 +90,8 @@ fn takes_writes(state: BackendState) -> bool {
 }
 
 impl Health {
-    /// Of a backend that was never reached: away since `now`, unless the record
-    /// of an earlier life says since when.
+    /// Returns the health of a backend that has not been reached yet. Its outage starts at `now`,
+    /// unless `record` holds a start time from an earlier session.
     #[must_use]
     pub fn unknown(record: &BackendRecord, now: Timestamp) -> Self {
         Self {
@@ -116,19 +116,19 @@ impl Health {
         }
     }
 
-    /// What a place that is planned for has of it: see [`crate::replication::machine::Places`].
+    /// Returns the values that the planner sees in [`crate::replication::machine::Places`].
     pub(crate) fn in_places(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
         (self.state, self.given_up, self.trusted_since, self.pace())
     }
 
-    /// The time of an answer, and that of a mebibyte beyond it; zero: not known.
+    /// Returns the request latency and the additional time per MiB. Zero means unknown.
     #[must_use]
     pub fn pace(&self) -> (Duration, Duration) {
         let read = self.speed.expected(1 << 20).map(|all| all.saturating_sub(self.latency));
         (self.latency, self.send_mib.max(read.unwrap_or_default()))
     }
 
-    /// How far readers believe it.
+    /// Returns the trust level used to order reads.
     #[must_use]
     pub fn trust(&self, now: Timestamp) -> Trust {
         let failing =
@@ -136,7 +136,7 @@ impl Health {
         self.doubt.trust(now).max(failing)
     }
 
-    /// A read was answered with so many bytes after so long.
+    /// Records a successful read of `bytes` bytes.
     pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
         self.speed.answered(bytes, took, now);
         self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
@@ -148,8 +148,7 @@ impl Health {
         self.unproven = None;
     }
 
-    /// A probe was answered after so long: all that is known of a place where nothing was
-    /// read.
+    /// Records a successful probe. Probes update the latency only until the first read is measured.
     pub fn probed(&mut self, took: Duration) {
         if self.speed.is_unknown() {
             self.latency =
@@ -158,10 +157,10 @@ impl Health {
         self.count(took);
     }
 
-    /// So many bytes were sent there, and are durable, after so long.
+    /// Records that `bytes` bytes were uploaded and made durable in `took`.
     pub fn sent(&mut self, bytes: u64, took: Duration) {
         const MIB: u64 = 1 << 20;
-        // What is less measures the latency.
+        // Smaller uploads are dominated by latency.
         if bytes >= MIB {
             let micros = took.as_micros().saturating_mul(MIB.into()) / u128::from(bytes);
             let mib = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
@@ -177,15 +176,15 @@ impl Health {
         }
     }
 
-    /// A call failed. What says nothing about the place (a block that is not
-    /// there, a wrong request) counts for nothing.
+    /// Records a failed request. Errors that do not reflect on the backend's health, such as a
+    /// missing block or an invalid request, do not change its state.
     pub fn failed(&mut self, error: &BackendError, now: Timestamp) -> Option<HealthChange> {
         *self.errors.entry(error.kind).or_default() += 1;
         let before = self.state;
         if before == BackendState::Down {
             self.last_error.clone_from(&error.message);
             let answers = match error.kind {
-                // It says so itself: what lies there can be read.
+                // The backend responded, so its data is readable.
                 ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
                 ErrorKind::Full => BackendState::Full,
                 _ => {
@@ -230,9 +229,11 @@ impl Health {
         (takes_writes(before) && !takes_writes(after)).then_some(HealthChange::Lost)
     }
 
-    /// A copy there could not be read, for a reason of the place's own. One that answers
-    /// probes and gives nothing back would return again and again, each time in time: when
-    /// proofs have failed for the grace period, and none has not, it is away since then.
+    /// Records that a backend fault prevented reading a replica.
+    ///
+    /// A backend that passes probes but serves no data would otherwise keep returning within the
+    /// grace period. Once verifications have failed for the whole grace period without a success,
+    /// the backend counts as unreachable since the first failure.
     pub fn unread(&mut self, grace: Duration, now: Timestamp) {
         let known = self.unproven.filter(|(first, last)| {
             *first <= now && *last <= now && since(*last, now) < VERIFY_FAILURE_GAP
@@ -247,12 +248,12 @@ impl Health {
         }
     }
 
-    /// A copy there was read, good or bad.
+    /// Records that a replica was read, whether valid or corrupt.
     pub fn read(&mut self) {
         self.unproven = None;
     }
 
-    /// A probe or a write was answered; `state` is what the place can do now.
+    /// Records a successful probe or write. `state` is the state that the backend can now enter.
     pub fn reached(&mut self, state: BackendState, now: Timestamp) -> Option<HealthChange> {
         let before = self.state;
         if before == BackendState::Down {
@@ -274,8 +275,8 @@ impl Health {
         (takes_writes(state) && !takes_writes(before)).then_some(HealthChange::Back)
     }
 
-    /// The user vouches for it: no errors and no flapping are held against it any
-    /// more. Its copies have to be proven again: nobody knows what happened there.
+    /// Clears the failure and flap history at the user's request. All replicas must be verified
+    /// again, because the backend may have changed during the outage.
     pub fn recovered(&mut self, state: BackendState, now: Timestamp) {
         self.away_since = None;
         self.given_up = false;
@@ -293,17 +294,17 @@ impl Health {
         self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
     }
 
-    /// Probes that it has to answer when it is down.
+    /// Returns the number of successful probes needed to leave the `down` state.
     #[must_use]
     pub fn answers_to_return(&self) -> u32 {
         (1 << self.flaps.min(8)).min(MOST_ANSWERS)
     }
 
-    /// Time passed.
+    /// Gives up on the backend if its grace period has expired.
     pub fn tick(&mut self, grace: Duration, now: Timestamp) -> Option<HealthChange> {
         let away_since = self.away_since?;
         if away_since > now {
-            // The clock went back: the grace period begins anew.
+            // The clock was set back, so restart the grace period.
             self.away_since = Some(now);
             return None;
         }
@@ -314,13 +315,13 @@ impl Health {
         Some(HealthChange::GivenUp)
     }
 
-    /// When [`Health::tick`] will have something to say.
+    /// Returns the time at which [`Health::tick`] will next report a change.
     #[must_use]
     pub fn due(&self, grace: Duration) -> Option<Timestamp> {
         self.away_since.filter(|_| !self.given_up).map(|since| plus(since, grace))
     }
 
-    /// A proof of a copy there was made then.
+    /// Records that a replica was verified at `at`.
     pub fn proven(&mut self, at: Timestamp) {
         self.newest_proof = self.newest_proof.max(at);
     }
@@ -378,7 +379,7 @@ mod tests {
         health.sent(4 << 20, Duration::from_millis(400));
         assert_eq!(health.pace(), (Duration::from_millis(8), Duration::from_millis(100)));
         assert_eq!(health.latencies[3], 1, "in the histogram");
-        // What reads measure counts for more than probes.
+        // Read measurements take precedence over probes.
         health.answered(100, Duration::from_millis(2), at(1));
         let read = health.latency;
         health.probed(Duration::from_secs(9));
@@ -403,7 +404,8 @@ mod tests {
         health.unread(GRACE, at(950));
         assert_eq!((health.state, health.away_since), (BackendState::Down, Some(at(0))));
         assert_eq!(health.tick(GRACE, at(950)), Some(HealthChange::GivenUp));
-        // When it comes back nothing is believed, and the next proof that fails says so again.
+        // After it returns no replica is trusted, and the next failed verification gives it up
+        // again.
         back(&mut health, 960);
         assert!(health.trusted_since >= at(960));
         health.unread(GRACE, at(990));
@@ -424,7 +426,7 @@ mod tests {
                 health.reached(BackendState::Up, at(seconds + answer));
             }
         }
-        // Failures that lie far apart are not one.
+        // Failures far apart are separate outages.
         health.unread(GRACE, at(10_000));
         health.unread(GRACE, at(14_000));
         assert_eq!(health.state, BackendState::Up);

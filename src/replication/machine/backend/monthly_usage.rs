@@ -1,4 +1,4 @@
-//! What was used of a place in the running month. Pure.
+//! Accounts for a backend's requests and egress in the current month. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,8 +6,8 @@ use crate::backends::{Micros, Price};
 use crate::types::Timestamp;
 
 const DAY: i64 = 86_400;
-/// At the very begin of a month little is known: what was used is taken for that of a
-/// day at least.
+/// Minimum elapsed time assumed by a forecast, in seconds. The first hours of a month hold too
+/// little data to extrapolate from.
 const MIN_ELAPSED: i64 = DAY;
 
 /// Requests and bytes read in one month (UTC).
@@ -15,25 +15,25 @@ const MIN_ELAPSED: i64 = DAY;
 pub struct Spent {
     /// Months since the year 0.
     pub month: i64,
-    /// Bytes that were read.
+    /// Bytes downloaded.
     pub bytes_out: u64,
-    /// Requests.
+    /// Number of requests.
     pub requests: u64,
 }
 
-/// Days from 1970-01-01 to the first of a month, by the proleptic Gregorian calendar.
+/// Returns the days from 1970-01-01 to the first of `month` in the proleptic Gregorian calendar.
 fn first_day(month: i64) -> i64 {
-    // Years that begin in March: the day that is put in is the last.
+    // Start the year in March, so that the leap day is its last day.
     let (year, of_year) = ((month - 2).div_euclid(12), (month - 2).rem_euclid(12));
     let days = (153 * of_year + 2) / 5;
     year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + days - 719_468
 }
 
-/// The month of a time.
+/// Returns the month that contains `at`, counted from the year 0.
 #[must_use]
 pub fn month_of(at: Timestamp) -> i64 {
     let day = at.seconds.div_euclid(DAY);
-    // By their mean length; the calendar tells the rest.
+    // Estimate from the mean month length, then correct against the calendar.
     let mut month = 1970 * 12 + day.saturating_mul(10_000) / 304_369;
     while first_day(month + 1) <= day {
         month += 1;
@@ -45,7 +45,7 @@ pub fn month_of(at: Timestamp) -> i64 {
 }
 
 impl Spent {
-    /// A new month begins at zero; so does another one, when the clock was set.
+    /// Resets the counters if `now` is in a different month, including after a clock change.
     pub fn turn(&mut self, now: Timestamp) {
         let month = month_of(now);
         if month != self.month {
@@ -53,13 +53,13 @@ impl Spent {
         }
     }
 
-    /// What it costs.
+    /// Returns the cost of this usage at `price`.
     #[must_use]
     pub fn cost(&self, price: &Price) -> Micros {
         price.of_use(self.bytes_out, self.requests)
     }
 
-    /// What it will have come to at the end of the month, if it goes on so.
+    /// Extrapolates the cost linearly to the end of the month.
     #[must_use]
     pub fn forecast(&self, price: &Price, now: Timestamp) -> Micros {
         if month_of(now) != self.month {
@@ -107,7 +107,7 @@ mod tests {
         (spent.bytes_out, spent.requests) = (2_000_000_000, 1000);
         assert_eq!(spent.cost(&price), Micros(185_000));
         assert_eq!(spent.forecast(&price, middle), Micros(370_000));
-        // On the first day it is not multiplied by more than the days of the month.
+        // On the first day, the factor is capped at the number of days in the month.
         assert_eq!(spent.forecast(&price, at("2026-11-01T00:00:01Z")), Micros(30 * 185_000));
         let last = at("2026-11-30T23:59:59Z");
         spent.turn(last);

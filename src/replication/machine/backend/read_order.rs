@@ -1,15 +1,15 @@
-//! In which order places are asked for a block. Pure: what is known is given.
+//! Orders the backends from which to read a block. Performs no I/O.
 //!
-//! 1. Places that are said to hold the content come before those that are not.
-//! 2. A place that lately gave wrong bytes comes last of these; before it those that
-//!    lacked a block lately, flap, or fail now and then.
-//! 3. Then the quickest for a block of this size, as measured. Times within a factor of
-//!    one and a half or so, and all below a millisecond, are equal. A copy that was
-//!    never read back counts as twice as slow.
-//! 4. Of equal ones the cheapest by price per byte and per request, then the one with
-//!    the fewest reads under way. With the strategy `cost` the price comes before 3.
+//! 1. Backends recorded as holding the content precede the others.
+//! 2. Within each group, backends that recently returned corrupt data are last, preceded by those
+//!    that recently lacked a block, flap or fail intermittently.
+//! 3. Next, the lowest measured read time for the block size wins. Times within a factor of about
+//!    1.5 are equal, as are all times below one millisecond. An unverified replica counts as twice
+//!    as slow.
+//! 4. Ties are broken by the price per byte and per request, then by the fewest reads in flight.
+//!    With the `cost` strategy, price takes precedence over rule 3.
 //!
-//! A place that was never measured, or long ago, is tried by one read at a time.
+//! A backend with no measurement, or only an old one, is tried with one read at a time.
 
 use std::time::Duration;
 
@@ -17,44 +17,44 @@ use super::read_stats::Trust;
 use crate::backends::Price;
 use crate::types::BackendId;
 
-/// What is known of the content's copy at a place.
+/// Known state of a content's replica on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holds {
-    /// It was read back.
+    /// The replica was verified.
     Verified,
-    /// The place said so; also where nothing is known of the content.
+    /// The backend acknowledged the replica. Also used when the content is unknown.
     Claimed,
-    /// No good copy is known there.
+    /// The backend has no known good replica.
     No,
 }
 
-/// A place that may have a block.
+/// A backend that may hold a block.
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'p> {
-    /// Its id: settles what else is equal.
+    /// Backend ID, used as the final tie-breaker.
     pub id: &'p BackendId,
-    /// How far it is believed.
+    /// Trust level of the backend.
     pub trust: Trust,
-    /// What is known of the copy there.
+    /// State of the replica on this backend.
     pub holds: Holds,
-    /// How long the block will take; `None`: never measured.
+    /// Expected read time for the block; `None` if never measured.
     pub expected: Option<Duration>,
-    /// The same, less for what was measured long ago.
+    /// Expected read time, discounted by the age of the measurement.
     pub expected_now: Option<Duration>,
-    /// Reads under way there.
+    /// Number of reads in flight.
     pub busy: u32,
-    /// Prices.
+    /// Prices that the backend charges.
     pub price: Price,
 }
 
-/// Of a place that was never measured and is being tried.
+/// Read time assumed for an unmeasured backend that already has a read in flight.
 const UNKNOWN: Duration = Duration::from_millis(250);
 
-/// What decides, and what settles what is equal.
+/// Sort key: the primary criteria, then the tie-breakers.
 type Rank<'r> = ((bool, Trust, u128, u128), (u32, u64, &'r BackendId));
 
 impl Source<'_> {
-    /// Microseconds that it counts with.
+    /// Returns the read time used for ranking, in microseconds.
     fn time(&self) -> u64 {
         let expected = if self.busy == 0 {
             self.expected_now.unwrap_or_default()
@@ -65,13 +65,13 @@ impl Source<'_> {
         micros.saturating_mul(if self.holds == Holds::Verified { 1 } else { 2 })
     }
 
-    /// What reading so many bytes costs, in 10^-15 of the user's money.
+    /// Returns the cost of reading `bytes` bytes, in 10^-15 currency units.
     fn cost(&self, bytes: u64) -> u128 {
         u128::from(self.price.request.0) * 1_000_000_000
             + u128::from(self.price.gb_out.0) * u128::from(bytes)
     }
 
-    /// The order: lower first.
+    /// Returns the sort key; lower is better.
     fn rank(&self, bytes: u64, by_cost: bool) -> Rank<'_> {
         let (time, cost) = (u128::from(half_doublings(self.time())), self.cost(bytes));
         let (first, second) = if by_cost { (cost, time) } else { (time, cost) };
@@ -80,15 +80,17 @@ impl Source<'_> {
     }
 }
 
-/// Times in steps of about the square root of two; all below a millisecond are one.
+/// Quantizes a time in steps of about the square root of two. All times below one millisecond share
+/// a step.
 fn half_doublings(micros: u64) -> u32 {
     let micros = micros.max(1000);
     let whole = micros.ilog2();
-    // 1.5 is near enough to the square root of two.
+    // 1.5 approximates the square root of two well enough.
     whole * 2 + u32::from(micros >> (whole - 1) & 1 == 1)
 }
 
-/// Sorts places for a block of so many bytes; `by_cost`: the policy's strategy is `cost`.
+/// Sorts `sources`, best first, for a block of `bytes` bytes. Set `by_cost` if the policy's
+/// strategy is `cost`.
 pub fn order(sources: &mut [Source<'_>], bytes: u64, by_cost: bool) {
     sources.sort_by(|a, b| a.rank(bytes, by_cost).cmp(&b.rank(bytes, by_cost)));
 }
@@ -198,8 +200,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is known: each place once, the same order whatever order they come
-        /// in, no distrusted holder before a trusted one, nothing dearer and slower first.
+        /// For any input, the order is deterministic and lists each backend once. A distrusted
+        /// holder never precedes a trusted one, nor a slower and costlier backend a better one.
         #[test]
         fn the_order_is_one_and_nothing_worse_in_all_comes_first(
             places in ["a", "b", "c", "d", "e"].map(|id| any_source(id.parse().unwrap())),

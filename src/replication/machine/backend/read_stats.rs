@@ -1,43 +1,41 @@
-//! How quickly a place answers reads, and how far it is to be believed. Pure: the time
-//! is given.
+//! Estimates a backend's read time and trust level. The caller supplies the time.
 //!
-//! An answer takes a time of its own and a time for its bytes: small blocks measure the
-//! first, large ones the second, both as moving averages. How far answers lie from what
-//! was expected is averaged, too; an answer that is late by four of these is an
-//! exception (the retransmission timeout of TCP, RFC 6298).
+//! Read time is modelled as a fixed latency plus a transfer time per byte. Small blocks measure the
+//! first and large blocks the second, both as moving averages. The deviation from the estimate is
+//! averaged too. A response that is more than four deviations late is an outlier, as in TCP's
+//! retransmission timeout (RFC 6298).
 
 use std::time::Duration;
 
 use crate::replication::machine::time::since;
 use crate::types::Timestamp;
 
-/// Blocks up to this many bytes measure the time of an answer itself.
+/// Blocks up to this size, in bytes, measure the fixed latency.
 const SMALL: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
-/// With nothing measured, the next place is asked after this long.
+/// Delay before a hedged read when the backend has no measurements.
 const HEDGE_UNKNOWN: Duration = Duration::from_millis(300);
-/// The next place is asked no sooner, and no later where that may cost a call more.
+/// Minimum and maximum delay before a hedged read, which may cost an extra request.
 const HEDGE_BOUNDS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-/// After this long it is asked whatever that costs: the first one hangs. A place that
-/// was always that slow has up to the second.
+/// Minimum and maximum delay before a read counts as hung and the next backend is tried regardless
+/// of cost. A consistently slow backend gets up to the maximum.
 const FAILOVER_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// What was measured counts half after this long: a place that was slow once is tried
-/// again.
+/// Half-life of a measured read time, so that a backend that was once slow is retried.
 const SPEED_HALF_LIFE: Duration = Duration::from_mins(5);
-/// And what it did wrong.
+/// Half-life of penalty points.
 const PENALTY_HALF_LIFE: Duration = Duration::from_mins(10);
 
-/// What reads have measured of a place.
+/// Read-time estimator for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Speed {
-    /// Of an answer without bytes, in microseconds; `None` before a small block came.
+    /// Fixed latency in microseconds; `None` until a small block has been read.
     answer_us: Option<u64>,
-    /// Of a mebibyte, in microseconds.
+    /// Transfer time per MiB, in microseconds.
     mib_us: u64,
-    /// How far answers lie from what was expected, in microseconds.
+    /// Mean deviation from the estimate, in microseconds.
     off_us: u64,
     answers: u64,
-    /// Of the last answer.
+    /// Time of the last response.
     at: Timestamp,
 }
 
@@ -45,13 +43,13 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX / 8).min(u64::MAX / 8)
 }
 
-/// A quarter of the way from one to the other.
+/// Moves `from` a quarter of the way towards `to`.
 fn towards(from: u64, to: u64) -> u64 {
     (from / 4).saturating_mul(3).saturating_add(from % 4).saturating_add(to / 4)
 }
 
 impl Speed {
-    /// A block of so many bytes came after so long.
+    /// Records that a block of `bytes` bytes was read in `took`.
     pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
         let took = micros(took).max(1);
         let expected = self.expected_us(bytes);
@@ -71,14 +69,15 @@ impl Speed {
         self.at = now;
     }
 
-    /// After so long another place answered first: it would have taken longer still.
+    /// Records that another backend responded first after `waited`, which is therefore a lower
+    /// bound on this read's time.
     pub fn late(&mut self, bytes: u64, waited: Duration, now: Timestamp) {
         if self.expected(bytes).is_none_or(|expected| waited > expected) {
             self.answered(bytes, waited.saturating_mul(2), now);
         }
     }
 
-    /// Whether nothing was read there yet.
+    /// Returns whether no read has been measured yet.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         self.answers == 0
@@ -93,72 +92,73 @@ impl Speed {
         Some(self.answer_us.unwrap_or(0).saturating_add(moving))
     }
 
-    /// How long a block of so many bytes is expected to take; `None`: never measured.
+    /// Returns the expected time to read `bytes` bytes, or `None` if never measured.
     #[must_use]
     pub fn expected(&self, bytes: u64) -> Option<Duration> {
         self.expected_us(bytes).map(Duration::from_micros)
     }
 
-    /// As [`Speed::expected`], less for what was measured long ago.
+    /// Like [`Speed::expected`], but discounted by the age of the last measurement.
     #[must_use]
     pub fn expected_now(&self, bytes: u64, now: Timestamp) -> Option<Duration> {
         let halves = since(self.at, now).as_secs() / SPEED_HALF_LIFE.as_secs();
         self.expected(bytes).map(|expected| expected / (1 << halves.min(16)))
     }
 
-    /// When the answer is so late that it is an exception, not bounded.
+    /// Returns the unclamped delay beyond which a response is an outlier.
     fn exceptional(&self, bytes: u64) -> Option<Duration> {
         let expected = self.expected_us(bytes)?;
         Some(Duration::from_micros(expected.saturating_add(self.off_us.saturating_mul(4))))
     }
 
-    /// After how long without an answer the next place is asked, too.
+    /// Returns how long to wait before sending a hedged read to the next backend.
     #[must_use]
     pub fn hedge_after(&self, bytes: u64) -> Duration {
         self.exceptional(bytes)
             .map_or(HEDGE_UNKNOWN, |late| late.clamp(HEDGE_BOUNDS.0, HEDGE_BOUNDS.1))
     }
 
-    /// After how long it is taken to hang: the next one is asked whatever that costs.
+    /// Returns how long to wait before treating the read as hung and trying the next backend
+    /// regardless of cost.
     #[must_use]
     pub fn patience(&self, bytes: u64) -> Duration {
         let late = self.exceptional(bytes).unwrap_or_default();
         late.saturating_mul(2).clamp(FAILOVER_BOUNDS.0, FAILOVER_BOUNDS.1)
     }
 
-    /// Answers so far.
+    /// Returns the number of reads measured.
     #[must_use]
     pub fn answers(&self) -> u64 {
         self.answers
     }
 }
 
-/// How a place has misled readers; forgotten by and by.
+/// A backend's penalty score for bad reads, which decays over time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Doubt {
     points: u32,
     at: Timestamp,
 }
 
-/// What a place did.
+/// A fault that adds penalty points.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Misled {
-    /// It gave bytes that are not the block's.
+    /// The backend returned data that does not match the block's hash.
     WrongBytes,
-    /// It does not have a block that it is said to hold.
+    /// The backend lacks a block that it is recorded as holding.
     Missing,
-    /// It went away again soon after it came back.
+    /// The backend failed again soon after it returned.
     Flapped,
 }
 
-/// How far a place is believed, best first.
+/// Trust level of a backend, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Trust {
-    /// Nothing is held against it.
+    /// No recent faults.
     Good,
-    /// It lacked a block lately, flaps, or fails now and then.
+    /// The backend recently lacked a block, flaps or fails intermittently.
     Doubtful,
-    /// It gave wrong bytes lately.
+    /// The backend recently returned corrupt data.
     Bad,
 }
 
@@ -171,20 +171,20 @@ impl Doubt {
         self.points >> halves.min(31)
     }
 
-    /// It did that now.
+    /// Adds the penalty for a fault observed at `now`.
     pub fn add(&mut self, what: Misled, now: Timestamp) {
         let more = match what {
             Misled::WrongBytes => Self::WRONG,
             Misled::Missing | Misled::Flapped => 1,
         };
-        // Small things never add up to wrong bytes.
+        // Minor faults never add up to the penalty for corrupt data.
         let most = if more == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
         let points = self.points(now);
         self.points = points.max((points + more).min(most));
         self.at = now;
     }
 
-    /// How far it is believed now.
+    /// Returns the trust level at `now`.
     #[must_use]
     pub fn trust(&self, now: Timestamp) -> Trust {
         match self.points(now) {

@@ -1,5 +1,6 @@
-//! All places of a volume with their health. Pure: the time is given, and what
-//! answers or fails is told.
+//! The backend table: the settings, health, capacity and cost of each of a volume's backends.
+//!
+//! Performs no I/O; the caller supplies the time and reports successes and failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,49 +17,48 @@ use crate::replication::machine::planning::locations::{Candidate, Places};
 use crate::replication::machine::planning::migration_set::Moves;
 use crate::types::{BackendId, Timestamp};
 
-/// A place that was full takes part again with this much space (or a twentieth
-/// of a small one), so that it does not come and go with each block.
+/// Free bytes that a full backend needs before it accepts writes again (at most 5% of its
+/// capacity), so that its state does not flap with each block.
 const SPACE_AFTER_FULL: u64 = 64 << 20;
-/// Less than this more free space is no reason to look at the queue again.
+/// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
 const SPACE_STEP: u64 = 1 << 20;
 
-/// What an open backend says of itself.
+/// Properties that an open backend reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// `dir`, `s3`, ...
+    /// Backend type, such as `dir` or `s3`.
     pub kind: String,
-    /// Its failure domain.
+    /// Name of the backend's failure domain.
     pub domain: String,
-    /// What it took survives a crash there.
+    /// Whether acknowledged writes survive a crash of the backend.
     pub durable: bool,
-    /// Nothing can be written now.
+    /// Whether the backend currently rejects all writes.
     pub read_only: bool,
 }
 
-/// One backend.
+/// One entry of the backend table.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Location without secrets.
+    /// URL with secrets removed.
     pub url: String,
-    /// Tier, prices, limits.
+    /// Tier, prices and limits.
     pub settings: PlaceSettings,
-    /// What survives a restart.
+    /// State that persists across restarts.
     pub record: BackendRecord,
-    /// Health.
+    /// Reachability and performance statistics.
     pub health: Health,
-    /// Space, as last seen.
+    /// Last reported space usage.
     pub usage: Usage,
     facts: Facts,
     open: bool,
-    /// Its URL has `complete=1`.
+    /// Whether the URL has `complete=1`.
     complete: bool,
-    /// The least space that was free since contents without room were last
-    /// looked at again.
+    /// Lowest free space seen since contents that did not fit were last rescheduled.
     least_free: Option<u64>,
-    /// Bytes of the contents that it has copies of; and when its space was last seen.
+    /// Bytes of its replicas: currently (`held`) and at the last usage report (`held_then`).
     held: u64,
     held_then: u64,
-    /// What was used in the running month.
+    /// Requests and egress in the current month.
     spent: Spent,
 }
 
@@ -66,43 +66,43 @@ pub struct Member {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BackendAccess {
     Write,
-    /// It does not own the volume, as in a recovery or a read-only mount.
+    /// The session does not own the volume, as in a recovery or a read-only mount.
     Read,
-    /// It lost ownership. The new owner may delete any block, so no copy on a backend counts.
+    /// The session lost ownership. The new owner may delete any block, so no remote replica counts.
     Fenced,
 }
 
-/// The volume's places.
+/// The table of a volume's backends.
 #[derive(Debug, Clone)]
 pub struct Fleet {
     local: [String; 4],
     grace: Duration,
     members: BTreeMap<BackendId, Member>,
-    /// Rises when more can be done than before.
+    /// Incremented when more work may have become possible.
     epoch: u64,
-    /// Rises when fewer copies count than before.
+    /// Incremented when some replicas may have stopped counting.
     losses: u64,
-    /// Whose record is to be kept.
+    /// Backends whose records must be persisted.
     unsaved: BTreeSet<BackendId>,
-    /// Of copies at each in earlier lives: when the last was looked at.
+    /// Latest verification time per backend from earlier sessions.
     newest_proofs: BTreeMap<BackendId, Timestamp>,
-    /// The user holds all work.
+    /// Whether the user has paused all replication.
     paused: bool,
-    /// Copies that are to move.
+    /// Replicas being migrated.
     pub(crate) moves: Arc<Moves>,
-    /// Millionths of money a month that copies may cost.
+    /// Monthly cost ceiling, in millionths of a currency unit.
     ceiling: Option<Micros>,
-    /// The local store is a cache.
+    /// Whether the local store is a cache.
     cache: bool,
     access: BackendAccess,
     cached: CachedLocations,
 }
 
-/// The places, as long as nothing has changed: each result and each look asks for them.
+/// Cached planner snapshot, kept until the table changes. Every result and scan needs one.
 #[derive(Debug, Default)]
 struct CachedLocations(Mutex<Option<Arc<Places>>>);
 
-/// Another fleet goes its own way.
+/// A clone starts with an empty cache, because it changes independently.
 impl Clone for CachedLocations {
     fn clone(&self) -> Self {
         Self::default()
@@ -124,33 +124,33 @@ impl Member {
 }
 
 impl Member {
-    /// Bytes that we use there: what it last said and what came since, or by our count.
+    /// Returns the bytes in use: last reported plus since added, or else our own count.
     #[must_use]
     pub fn used(&self) -> u64 {
         let since = self.held.saturating_sub(self.held_then);
         self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(since))
     }
 
-    /// What we used when it was last asked, and what was free then. Bytes that were given
-    /// up and are still there are part of it, however copies move meanwhile.
+    /// Returns used plus free bytes at the last usage report. This includes released replicas that
+    /// are not yet deleted, so it does not vary while replicas migrate.
     fn room(&self) -> Option<u64> {
         let used = self.usage.used_bytes.unwrap_or(self.held_then);
         self.usage.available_bytes.map(|free| free.saturating_add(used))
     }
 
-    /// It takes no new copies: there are as many bytes as the user lets it have.
+    /// Returns whether usage has reached the stop threshold, which blocks new replicas.
     #[must_use]
     pub fn stopped(&self) -> bool {
         self.settings.stop_bytes.is_some_and(|stop| self.used() >= stop)
     }
 
-    /// What the copies there cost a month.
+    /// Returns the monthly storage cost of the replicas on this backend.
     #[must_use]
     pub fn cost(&self) -> Micros {
         self.settings.price.of_month(self.held)
     }
 
-    /// What reads and requests cost in the running month so far.
+    /// Returns the cost of egress and requests so far this month.
     #[must_use]
     pub fn used_up(&self) -> Micros {
         self.spent.cost(&self.settings.price)
@@ -166,8 +166,8 @@ fn names(device: &str, settings: &PlaceSettings, here: &[String; 4]) -> [String;
 }
 
 impl Fleet {
-    /// Without backends; the local store's failure domains, and the time after
-    /// which copies at a place that is away stop counting.
+    /// Creates an empty table. `local_domain` is the local store's failure domain, and `grace` is
+    /// how long the replicas on an unreachable backend keep counting.
     #[must_use]
     pub fn new(local_domain: String, grace: Duration) -> Self {
         let here = || "this-host".to_owned();
@@ -188,14 +188,14 @@ impl Fleet {
         }
     }
 
-    /// The local store only keeps for a while what others have: what lies there is no
-    /// copy. Set before anything is planned.
+    /// Sets whether the local store is a cache, whose data does not count as a replica. Must be
+    /// called before any planning.
     pub fn set_local_cache(&mut self, cache: bool) {
         self.cache = cache;
         self.changed();
     }
 
-    /// Whether the local store is a cache.
+    /// Returns whether the local store is a cache.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
         self.cache
@@ -220,18 +220,18 @@ impl Fleet {
         }
     }
 
-    /// Something changed of what planning sees.
+    /// Invalidates the cached planner snapshot.
     pub(crate) fn changed(&mut self) {
         *self.cached.0.get_mut() = None;
     }
 
-    /// When a copy at each was looked at last, in earlier lives: no backend that is added
-    /// from now on is trusted from before that.
+    /// Sets each backend's latest verification time from earlier sessions. When a backend added
+    /// after this call is distrusted, the cutoff is later than that time.
     pub fn set_newest_proofs(&mut self, newest: BTreeMap<BackendId, Timestamp>) {
         self.newest_proofs = newest;
     }
 
-    /// Adds a backend that is not open yet. `record`: of an earlier life.
+    /// Adds a backend that is not open yet. `record` is its state from an earlier session.
     pub fn add(
         &mut self,
         id: BackendId,
@@ -241,7 +241,7 @@ impl Fleet {
         now: Timestamp,
     ) {
         self.changed();
-        // One that is away when the volume opens shares what it shared before.
+        // A backend that is offline at startup keeps its last known failure domain.
         let domain = match record.domain.as_str() {
             "" => format!("unknown:{id}"),
             known => known.to_owned(),
@@ -259,7 +259,7 @@ impl Fleet {
             facts: Facts {
                 kind,
                 domain,
-                // Counted among the places to come.
+                // Assume durability so that it counts as a future destination.
                 durable: true,
                 read_only: false,
             },
@@ -273,19 +273,19 @@ impl Fleet {
         self.epoch += 1;
     }
 
-    /// What the user says of a place is another thing now.
+    /// Replaces a backend's URL and settings.
     pub fn set_settings(&mut self, id: &BackendId, url: String, settings: PlaceSettings) {
         self.changed();
         if let Some(member) = self.members.get_mut(id) {
             member.complete = has_flag(&url, "complete");
             (member.url, member.settings) = (url, settings);
         }
-        // There may be more to do, and copies that count less.
+        // New work may be possible, and some replicas may stop counting.
         self.epoch += 1;
         self.losses += 1;
     }
 
-    /// Forgets a backend.
+    /// Removes a backend. Returns whether it was in the table.
     pub fn remove(&mut self, id: &BackendId) -> bool {
         self.changed();
         self.unsaved.remove(id);
@@ -293,30 +293,30 @@ impl Fleet {
         self.members.remove(id).is_some()
     }
 
-    /// One backend.
+    /// Returns the entry for `id`.
     #[must_use]
     pub fn get(&self, id: &BackendId) -> Option<&Member> {
         self.members.get(id)
     }
 
-    /// All backends.
+    /// Iterates over all backends in ID order.
     pub fn members(&self) -> impl Iterator<Item = (&BackendId, &Member)> {
         self.members.iter()
     }
 
-    /// Rises when more can be done than before.
+    /// Returns a counter that increases when more work may have become possible.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Rises when fewer copies count than before.
+    /// Returns a counter that increases when some replicas may have stopped counting.
     #[must_use]
     pub fn losses(&self) -> u64 {
         self.losses
     }
 
-    /// It was opened (again).
+    /// Records that a backend was opened or reopened. Returns true if it became writable.
     pub fn opened(&mut self, id: &BackendId, facts: Facts, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
         if !member.open || member.facts != facts {
@@ -327,7 +327,7 @@ impl Fleet {
         self.reached(id, now)
     }
 
-    /// What an open backend says of itself may change.
+    /// Updates the properties that an open backend reports.
     pub fn set_facts(&mut self, id: &BackendId, facts: Facts) {
         self.changed();
         if let Some(member) = self.members.get_mut(id) {
@@ -345,7 +345,7 @@ impl Fleet {
         }
     }
 
-    /// It answered a probe or took a write. True when it was not in use before.
+    /// Records a successful probe or write. Returns true if the backend became writable.
     pub fn reached(&mut self, id: &BackendId, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id).filter(|member| member.open) else {
             return false;
@@ -357,7 +357,7 @@ impl Fleet {
         if seen != member.health.in_places() {
             self.changed();
         }
-        // One that only reads now is a change, too: its copies count again.
+        // Returning as read-only is also a change: its replicas count again.
         if back || (before == BackendState::Down && after != before) {
             self.epoch += 1;
         }
@@ -365,13 +365,13 @@ impl Fleet {
         back
     }
 
-    /// A backend's health, for who reads there.
+    /// Returns a backend's health so that the read path can update it.
     pub(crate) fn health_mut(&mut self, id: &BackendId) -> Option<&mut Health> {
         self.changed();
         self.members.get_mut(id).map(|member| &mut member.health)
     }
 
-    /// A call failed. True when it takes no part any more.
+    /// Records a failed request. Returns true if the backend stopped accepting writes.
     pub fn failed(&mut self, id: &BackendId, error: &BackendError, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
         let (before, seen) = (member.health.state, member.health.in_places());
@@ -387,8 +387,8 @@ impl Fleet {
         change == Some(HealthChange::Lost)
     }
 
-    /// A copy there could not be read: see [`Health::unread`]. True when it takes no part
-    /// any more.
+    /// Records an unreadable replica; see [`Health::unread`]. Returns true if this marked the
+    /// backend down.
     pub fn unread(&mut self, id: &BackendId, now: Timestamp) -> bool {
         let grace = self.grace;
         let Some(member) = self.members.get_mut(id) else { return false };
@@ -402,19 +402,19 @@ impl Fleet {
         lost
     }
 
-    /// A copy there was read, good or bad.
+    /// Records that a replica was read, whether valid or corrupt.
     pub fn read(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.read();
         }
     }
 
-    /// Time passed: whose copies stop counting.
+    /// Returns the backends whose grace period just expired; their replicas stop counting.
     pub fn tick(&mut self, now: Timestamp) -> Vec<BackendId> {
         self.give_up(self.grace, now)
     }
 
-    /// Copies at places that are away for longer than that stop counting; whose.
+    /// Gives up on backends that have been unreachable for at least `grace`, and returns them.
     pub fn give_up(&mut self, grace: Duration, now: Timestamp) -> Vec<BackendId> {
         let ticked = |(id, member): (&BackendId, &mut Member)| {
             (member.health.tick(grace, now) == Some(HealthChange::GivenUp)).then(|| id.clone())
@@ -430,20 +430,20 @@ impl Fleet {
         given_up
     }
 
-    /// When [`Fleet::tick`] will have something to say.
+    /// Returns the time at which [`Fleet::tick`] will next report a change.
     #[must_use]
     pub fn due(&self) -> Option<Timestamp> {
         self.members.values().filter_map(|member| member.health.due(self.grace)).min()
     }
 
-    /// A copy there was proven then.
+    /// Records that a replica on `id` was verified at `at`.
     pub fn proven(&mut self, id: &BackendId, at: Timestamp) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.proven(at);
         }
     }
 
-    /// It is to leave, or is not any more.
+    /// Starts or stops draining a backend. Returns false if it is unknown.
     pub fn set_draining(&mut self, id: &BackendId, draining: bool) -> bool {
         self.changed();
         let Some(member) = self.members.get_mut(id) else { return false };
@@ -454,8 +454,8 @@ impl Fleet {
         true
     }
 
-    /// Holds the work of a backend (`None`: all work), or lets it go on. Held, it is as
-    /// if it were away for what is written, and can be read.
+    /// Pauses or resumes a backend, or all replication if `id` is `None`. A paused backend is
+    /// treated as offline for writes but stays readable. Returns false if it is unknown.
     pub fn set_paused(&mut self, id: Option<&BackendId>, paused: bool) -> bool {
         self.changed();
         match id.map(|id| self.members.get_mut(id)) {
@@ -470,13 +470,13 @@ impl Fleet {
         true
     }
 
-    /// Whether all work is held.
+    /// Returns whether all replication is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.paused
     }
 
-    /// Nothing is to be written there, or is again.
+    /// Marks a backend read-only or writable. Returns false if it is unknown.
     pub fn set_read_only(&mut self, id: &BackendId, read_only: bool, now: Timestamp) -> bool {
         self.changed();
         let Some(member) = self.members.get_mut(id) else { return false };
@@ -485,13 +485,13 @@ impl Fleet {
         if member.health.state != BackendState::Down {
             self.reached(id, now);
         }
-        // What was to go there has to find another place.
+        // Uploads planned for it need another destination.
         self.losses += 1;
         true
     }
 
-    /// The user says that it is well again, and it was opened anew: its past is
-    /// forgotten, and each copy there counts again when it was proven.
+    /// Records that the user recovered a backend and it was reopened. Its failure history is
+    /// cleared, and each of its replicas counts again once verified.
     pub fn recovered(&mut self, id: &BackendId, facts: Facts, now: Timestamp) -> bool {
         self.changed();
         let Some(member) = self.members.get_mut(id) else { return false };
@@ -505,8 +505,8 @@ impl Fleet {
         true
     }
 
-    /// The place said how much room it has. With clearly more than before, what
-    /// found too little is due again.
+    /// Records a usage report. If free space grew significantly, contents that did not fit are
+    /// rescheduled.
     pub fn set_usage(&mut self, id: &BackendId, usage: Usage) {
         self.changed();
         let Some(member) = self.members.get_mut(id) else { return };
@@ -528,7 +528,7 @@ impl Fleet {
         }
     }
 
-    /// Bytes of the contents that each has copies of, as they are counted.
+    /// Updates the replica bytes of each backend from its `(count, bytes)` counters.
     pub fn set_held(&mut self, held: &BTreeMap<BackendId, (u64, u64)>) {
         let (mut more, mut changed) = (false, false);
         for (id, member) in &mut self.members {
@@ -546,12 +546,12 @@ impl Fleet {
         }
     }
 
-    /// After which copies at a place that is away stop counting.
+    /// Sets how long the replicas on an unreachable backend keep counting.
     pub fn set_grace(&mut self, grace: Duration) {
         self.grace = grace;
     }
 
-    /// What copies may cost a month.
+    /// Sets the monthly cost ceiling.
     pub fn set_ceiling(&mut self, ceiling: Option<Micros>) {
         self.changed();
         self.ceiling = ceiling;
@@ -561,21 +561,20 @@ impl Fleet {
         Micros(self.members.values().fold(0u64, |all, member| all.saturating_add(of(member).0)))
     }
 
-    /// What copies cost a month and what was read and asked in the running one, together;
-    /// and what they may.
+    /// Returns the monthly storage cost plus this month's egress and request cost, and the ceiling.
     #[must_use]
     pub fn costs(&self) -> (Micros, Option<Micros>) {
         let all = self.sum(|member| Micros(member.cost().0.saturating_add(member.used_up().0)));
         (all, self.ceiling)
     }
 
-    /// What reads and requests cost in the running month so far.
+    /// Returns the cost of egress and requests so far this month.
     #[must_use]
     pub fn used_up(&self) -> Micros {
         self.sum(Member::used_up)
     }
 
-    /// What the running month will have cost at its end, if it goes on so.
+    /// Extrapolates the total cost to the end of the month.
     #[must_use]
     pub fn forecast(&self, now: Timestamp) -> Micros {
         self.sum(|member| {
@@ -589,8 +588,7 @@ impl Fleet {
         ceiling.is_some_and(|ceiling| costs > ceiling)
     }
 
-    /// So many requests were made, and so many bytes were read. A month that is over is
-    /// forgotten.
+    /// Adds `(requests, bytes read)` per backend. Counters from a past month are reset first.
     pub fn spend(&mut self, used: &[(BackendId, (u64, u64))], now: Timestamp) {
         let before = self.is_thrifty();
         self.members.values_mut().for_each(|member| member.spent.turn(now));
@@ -605,13 +603,13 @@ impl Fleet {
         }
     }
 
-    /// What was used in the running month, by backend.
+    /// Returns each backend's usage in the current month.
     #[must_use]
     pub fn spent(&self) -> BTreeMap<BackendId, Spent> {
         self.members.iter().map(|(id, member)| (id.clone(), member.spent)).collect()
     }
 
-    /// Goes on with what an earlier life used in the same month.
+    /// Restores the usage that an earlier session recorded in the same month.
     pub fn resume_spent(&mut self, spent: &BTreeMap<BackendId, Spent>, now: Timestamp) {
         for (id, member) in &mut self.members {
             if let Some(before) = spent.get(id) {
@@ -638,7 +636,7 @@ impl Fleet {
         }
     }
 
-    /// Records that changed since the last call, to be kept.
+    /// Takes the records that changed since the last call, for the caller to persist.
     pub fn take_unsaved(&mut self) -> Vec<(BackendId, BackendRecord)> {
         let unsaved = std::mem::take(&mut self.unsaved);
         let record = |id: BackendId| {
@@ -648,7 +646,7 @@ impl Fleet {
         unsaved.into_iter().filter_map(record).collect()
     }
 
-    /// The places as they are now.
+    /// Returns a snapshot of all locations for the planner.
     #[must_use]
     pub fn places(&self) -> Arc<Places> {
         let mut cached = self.cached.0.lock();
@@ -707,7 +705,7 @@ impl Fleet {
         places
     }
 
-    /// What `status` shows.
+    /// Returns the per-backend rows that `status` shows.
     #[must_use]
     pub fn statuses(&self) -> Vec<BackendStatus> {
         let status = |(id, member): (&BackendId, &Member)| BackendStatus {
@@ -739,7 +737,7 @@ impl Fleet {
         self.members.iter().map(status).collect()
     }
 
-    /// The failure domain of a place.
+    /// Returns the failure domain of a backend or of the local store.
     #[must_use]
     pub fn domain_of(&self, id: &BackendId) -> Option<&str> {
         if id.is_local() {

@@ -1,5 +1,5 @@
-//! What becomes of a content when all that is planned for it succeeds: the planner
-//! itself, asked again and again. Pure.
+//! Predicts a content's final placement by running the planner repeatedly and assuming that every
+//! job succeeds. Performs no I/O.
 
 use super::job::{Job, Plan};
 use super::outcome::{Outcome, apply};
@@ -7,38 +7,38 @@ use super::planner::{Content, Moment, Verdict, passed_over, plan};
 use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
 use crate::types::BackendId;
 
-/// One piece of work that is to come.
+/// One predicted job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// After so many rounds that come before it.
+    /// Zero-based planning round in which the job runs.
     pub round: usize,
-    /// Where.
+    /// Location at which the job runs.
     pub place: BackendId,
-    /// What.
+    /// Kind of job.
     pub job: Job,
 }
 
-/// What is to come, as the places are now.
+/// The predicted jobs and their result, assuming that the backends do not change.
 #[derive(Debug, Clone)]
 pub struct Forecast {
-    /// In the order of their rounds.
+    /// Predicted jobs, ordered by round.
     pub steps: Vec<Step>,
-    /// The row after them.
+    /// The content record after all steps.
     pub record: ContentRecord,
-    /// Where it stands then: nothing to do, or stuck.
+    /// The final verdict: satisfied or stuck.
     pub end: Verdict,
-    /// Why each place gets no copy, also those that have one by then.
+    /// Reason why each backend gets no further replica, including backends that have one by then.
     pub passed_over: Vec<(usize, &'static str)>,
 }
 
-/// Carries out every plan until nothing is left to do. Each copy that is made is read
-/// back, as it is in the end.
+/// Simulates successive plans until no job is left. Each new replica is treated as verified, as it
+/// eventually will be.
 #[must_use]
 pub fn forecast(content: &Content<'_>, moment: &Moment<'_>) -> Forecast {
     let mut record = content.record.clone();
     let mut steps: Vec<Step> = Vec::new();
     let everywhere: Vec<BackendId> = moment.places.all.iter().map(|p| p.id.clone()).collect();
-    // A place gets a copy, proves it and gives it up at most once each.
+    // Each location uploads, verifies and releases a replica at most once.
     let rounds = 3 * everywhere.len() + 1;
     let mut round = 0;
     loop {

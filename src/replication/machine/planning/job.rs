@@ -2,24 +2,25 @@
 
 use crate::types::BackendId;
 
-/// One piece of work at one place.
+/// An operation on one replica at one location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Job {
-    /// Bring what is missing there; a node that is there holds what is below it.
+    /// Upload the missing blocks. A DAG node that is present is assumed to have all its
+    /// descendants.
     Send,
-    /// A copy there is known to be bad or gone: look at every block.
+    /// Check and restore every block of a replica that is known to be corrupt or lost.
     Repair,
-    /// Read the copy there back: it counts, or others may go, once it is proven.
+    /// Read the replica back, so that it counts or allows other replicas to be released.
     Verify,
-    /// Ask whether all of the copy is there, and read some of it: its last proof is
-    /// too old to stand for a content that is asked for anew.
+    /// Check that all blocks exist and read a sample. Used when the last verification is too old
+    /// for a newly written file to rely on.
     Audit,
-    /// Give the copy there up, after a look at those that stay.
+    /// Release the replica after confirming the ones that remain.
     Release,
 }
 
 impl Job {
-    /// As users and programs read it.
+    /// Returns the name used in human-readable and machine-readable output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -32,13 +33,13 @@ impl Job {
     }
 }
 
-/// What is to be done.
+/// The planner's decision for one content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
-    /// Nothing: the target is reached, or every place that is configured has it.
+    /// No work is needed: the target is met, or every configured location has a replica.
     Satisfied,
-    /// This, now. The local store is named `local`.
+    /// Run these jobs now. The local store has the ID `local`.
     Act(Vec<(BackendId, Job)>),
-    /// Nothing now, for this reason: something else must come first.
+    /// Work is needed but is blocked for the given reason.
     Stuck(String),
 }

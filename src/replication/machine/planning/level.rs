@@ -1,26 +1,26 @@
-//! What a policy's level waits for, and how much of it is there. Pure.
+//! Measures a content's progress towards its policy's acknowledgement level. Performs no I/O.
 
 use super::locations::{DomainSet, Places, Standing};
 use crate::metadata::ContentRecord;
 use crate::replication::policy::{Level, Policy};
 
-/// How far a content is on the way to its level.
+/// A content's progress towards its acknowledgement level, counted in failure domains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LevelProgress {
-    /// Distinct copies that count for the level.
+    /// Number of distinct replicas that count towards the level.
     pub have: usize,
-    /// How many it asks for.
+    /// Number of replicas that the level requires.
     pub want: usize,
-    /// Distinct copies in all.
+    /// Total number of distinct replicas.
     pub held: usize,
-    /// Distinct places that have one, or take one now, of those that count.
+    /// Number of eligible failure domains that hold a replica or can accept one now.
     pub reachable: usize,
-    /// The only tier that counts.
+    /// If set, only replicas in this tier count.
     pub tier: Option<String>,
 }
 
 impl LevelProgress {
-    /// Without a content: of one that is here only.
+    /// Computes the progress of `record`. `None` stands for a content that exists only locally.
     #[must_use]
     pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Places) -> Self {
         let local = places.local_replica();
@@ -39,7 +39,7 @@ impl LevelProgress {
             let reachable = places.reachable(&held, size, policy);
             return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
         };
-        // The local store whose tier is not set is the first one.
+        // A local store without a tier belongs to the first tier.
         let counts = |number: usize| {
             let place = &places.all[number];
             let tier = place.settings.tier.as_ref().map_or(place.id.is_local(), |of| *of == tier);

@@ -1,5 +1,6 @@
-//! The places of a volume as of one moment, for planning. Pure and cheap to ask:
-//! a place is an index, a failure domain a number.
+//! A snapshot of a volume's locations (the backends and the local store) for the planner.
+//!
+//! Locations and failure domains are numbered, so that queries are cheap. Performs no I/O.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,50 +15,48 @@ use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Domain, Policy};
 use crate::types::{BackendId, Timestamp};
 
-/// A place as planning sees it.
+/// The planner's view of one location.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 #[derive(Debug, Clone, PartialEq)]
 pub struct Candidate {
-    /// Its id.
+    /// Backend ID, or `local` for the local store.
     pub id: BackendId,
-    /// Its failure domains' names, by [`Domain`].
+    /// Failure domain names, indexed by [`Domain`].
     pub domains: [String; 4],
-    /// What it took survives a crash there: else a copy counts for nothing.
+    /// Whether acknowledged writes survive a crash. If not, replicas here do not count.
     pub durable: bool,
-    /// The local store that only keeps for a while what others have: what lies there is
-    /// no copy.
+    /// Whether this is a local store in cache mode, whose data does not count as a replica.
     pub cache: bool,
-    /// Health.
+    /// Current health state.
     pub state: BackendState,
-    /// Open, and not down.
+    /// Whether the location is open and not down.
     pub readable: bool,
-    /// Takes writes now.
+    /// Whether the location currently accepts writes.
     pub available: bool,
-    /// Bytes in all and bytes free, when known.
+    /// Total and free bytes, if known.
     pub space: Option<(u64, u64)>,
-    /// Bytes that we could have there in all: what we use and what is free, as of one
-    /// moment, when known.
+    /// Capacity available to this volume, if known: used plus free bytes at one point in time.
     pub room: Option<u64>,
-    /// There are as many bytes as the user lets it have.
+    /// Whether usage has reached the stop threshold.
     pub stopped: bool,
-    /// It leaves.
+    /// Whether the backend is being drained.
     pub draining: bool,
-    /// The user holds the work there.
+    /// Whether the user has paused work on this location.
     pub paused: bool,
-    /// Away for longer than the grace period.
+    /// Whether the backend has been unreachable for longer than the grace period.
     pub given_up: bool,
-    /// Proofs from before do not count.
+    /// Verifications before this time do not count.
     pub trusted_since: Timestamp,
-    /// Of reads.
+    /// Read latency.
     pub latency: Duration,
-    /// Of a mebibyte beyond it; zero: not known.
+    /// Transfer time per MiB, excluding latency; zero if unknown.
     pub mebibyte: Duration,
-    /// Tier, prices, order.
+    /// Tier, prices and priority.
     pub settings: PlaceSettings,
 }
 
-/// A set of failure domains of one kind. Several are made for each content that is
-/// planned: the first 64 domains need no allocation.
+/// A bit set of failure domains of one kind. Planning creates several per content, so the first 64
+/// domains need no allocation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DomainSet {
     first: u64,
@@ -65,59 +64,59 @@ pub struct DomainSet {
     len: usize,
 }
 
-/// All places, the local store among them.
+/// A snapshot of all locations, including the local store.
 #[derive(Debug, Clone, Default)]
 pub struct Places {
-    /// In no order that matters.
+    /// The locations, in no particular order.
     pub all: Vec<Candidate>,
-    /// Asked for each copy that is planned: a fast hash, of ids that users choose.
+    /// Queried for every planned replica. A fast hash is safe because users choose the IDs.
     index: HashMap<BackendId, usize, FxBuildHasher>,
-    /// Of each place, the numbers of its domains.
+    /// Failure domain numbers of each location.
     numbers: Vec<[usize; 4]>,
-    /// Copies that are to move.
+    /// Replicas being migrated.
     pub moves: Arc<Moves>,
-    /// Costs are above their ceiling: the cheaper place comes first.
+    /// Whether costs exceed the ceiling, in which case cheaper backends are preferred.
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
     pub(crate) complete: Vec<usize>,
 }
 
-/// What is known of one copy.
+/// How a replica counts towards its policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It counts.
+    /// The replica counts.
     Good,
-    /// It would count, were it proven again: the place was away for too long.
+    /// The replica must be verified again, because its backend was unreachable for too long.
     Stale,
-    /// The place is away for too long, does not survive a crash, or is a cache.
+    /// The location has been unreachable for too long, is not durable or is a cache.
     Uncounted,
-    /// Known to be bad or gone.
+    /// The replica is known to be corrupt or lost.
     Bad,
-    /// Given up on purpose.
+    /// The replica was released deliberately.
     Released,
 }
 
-/// Copies of pins by their states, from counters.
+/// Replica counts by state, derived from the metadata counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct CopyCounts {
-    /// Read back and hashed, or so by their places.
+    /// Replicas that were read back and hashed, locally or by their backend.
     pub verified: u64,
-    /// By their places' word.
+    /// Replicas that the backend acknowledged but that are not verified.
     pub claimed: u64,
-    /// At places that are away or were, and not read back since.
+    /// Replicas on backends that are or were unreachable, not verified since.
     pub stale: u64,
-    /// Good ones at places that are to leave.
+    /// Good replicas on draining backends.
     pub draining: u64,
 }
 
 impl Candidate {
-    /// A copy there can count.
+    /// Returns whether a replica at this location can count.
     #[must_use]
     pub fn holds_copies(&self) -> bool {
         self.durable && !self.cache
     }
 
-    /// Takes a write of so many bytes now.
+    /// Returns whether the location can accept `size` bytes now.
     #[must_use]
     pub fn takes(&self, size: u64) -> bool {
         let lets = self.available && !self.paused && !self.stopped;
@@ -126,7 +125,7 @@ impl Candidate {
 }
 
 impl DomainSet {
-    /// Adds one; false when it was there.
+    /// Adds a domain. Returns false if it was already present.
     pub fn insert(&mut self, number: usize) -> bool {
         let (word, bit) = (number / 64, 1u64 << (number % 64));
         if self.others.len() < word {
@@ -142,7 +141,7 @@ impl DomainSet {
         new
     }
 
-    /// Whether it is there.
+    /// Returns whether the set contains the domain.
     #[must_use]
     pub fn contains(&self, number: usize) -> bool {
         let bits = match number / 64 {
@@ -152,13 +151,13 @@ impl DomainSet {
         bits & (1 << (number % 64)) != 0
     }
 
-    /// How many.
+    /// Returns the number of domains.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// None.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
@@ -166,7 +165,7 @@ impl DomainSet {
 }
 
 impl Places {
-    /// Of these places.
+    /// Builds a snapshot of `all` and numbers its failure domains.
     #[must_use]
     pub fn new(all: Vec<Candidate>) -> Self {
         let mut names: [HashMap<&str, usize>; 4] = Default::default();
@@ -183,44 +182,45 @@ impl Places {
         Self { all, index, numbers, moves: Arc::default(), thrifty: false, complete: Vec::new() }
     }
 
-    /// Whether the local store is a cache.
+    /// Returns whether the local store is a cache.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
         self.get(&BackendId::local()).is_some_and(|place| place.cache)
     }
 
-    /// The local store where it is a replica.
+    /// Returns the index of the local store, unless it is a cache.
     #[must_use]
     pub fn local_replica(&self) -> Option<usize> {
         self.number(&BackendId::local()).filter(|number| !self.all[*number].cache)
     }
 
-    /// A place by its id.
+    /// Returns the location with this ID.
     #[must_use]
     pub fn get(&self, id: &BackendId) -> Option<&Candidate> {
         self.number(id).and_then(|n| self.all.get(n))
     }
 
-    /// Its index.
+    /// Returns the index of the location with this ID.
     #[must_use]
     pub fn number(&self, id: &BackendId) -> Option<usize> {
         self.index.get(id).copied()
     }
 
-    /// The number of a place's domain of a kind.
+    /// Returns the number of the location's failure domain of the given kind.
     #[must_use]
     pub fn domain(&self, place: usize, kind: Domain) -> usize {
         self.numbers.get(place).map_or(0, |numbers| numbers[kind as usize])
     }
 
-    /// Where copies there count; `None` when they do not.
+    /// Returns the location's device domain, or `None` if replicas there cannot count.
     #[must_use]
     pub fn domain_of(&self, id: &BackendId) -> Option<&str> {
         let place = self.get(id).filter(|place| place.holds_copies())?;
         Some(&place.domains[Domain::Device as usize])
     }
 
-    /// What a copy is worth now; `None` where its place is not the volume's.
+    /// Returns a replica's location index and standing, or `None` if the location does not belong
+    /// to the volume.
     #[must_use]
     pub fn standing(&self, copy: &CopyRecord) -> Option<(usize, Standing)> {
         let number = self.number(&copy.backend)?;
@@ -239,7 +239,7 @@ impl Places {
         Some((number, standing))
     }
 
-    /// Failure domains with a good copy.
+    /// Returns the failure domains that hold a good replica.
     #[must_use]
     pub fn held(&self, copies: &[CopyRecord], kind: Domain) -> DomainSet {
         let mut held = DomainSet::default();
@@ -251,14 +251,14 @@ impl Places {
         held
     }
 
-    /// How many domains hold it or take `size` more bytes now.
+    /// Counts the domains that hold the content or can accept `size` more bytes now.
     #[must_use]
     pub fn reachable(&self, held: &DomainSet, size: u64, policy: &Policy) -> usize {
         self.with(held, policy, |place| place.id.is_local() || place.takes(size))
     }
 
-    /// How many domains hold it or could ever: those that are away count,
-    /// read-only ones and those that leave do not.
+    /// Counts the domains that hold the content or could eventually. Unreachable backends count;
+    /// read-only and draining ones do not.
     #[must_use]
     pub fn configured(&self, held: &DomainSet, policy: &Policy) -> usize {
         self.with(held, policy, |place| {
@@ -281,7 +281,7 @@ impl Places {
         all.len()
     }
 
-    /// Copies by their states; looks at no content.
+    /// Counts replicas by state from `stats`, without reading any content record.
     #[must_use]
     pub fn count(&self, stats: &Stats) -> CopyCounts {
         let mut counts = CopyCounts::default();
@@ -303,7 +303,7 @@ impl Places {
         counts
     }
 
-    /// Distinct verified copies of a content that count.
+    /// Counts the failure domains with a good, verified replica of the content.
     #[must_use]
     pub fn verified(&self, record: &ContentRecord, policy: &Policy) -> usize {
         let mut domains = DomainSet::default();
@@ -315,7 +315,7 @@ impl Places {
         domains.len()
     }
 
-    /// Distinct good copies of a content under a policy.
+    /// Counts the failure domains, as `policy` defines them, with a good replica of the content.
     #[must_use]
     pub fn copies(&self, record: &ContentRecord, policy: &Policy) -> usize {
         self.held(&record.copies, policy.distinct).len()

@@ -6,51 +6,51 @@ use std::collections::HashMap;
 
 use crate::types::{BackendId, Cid};
 
-/// Contents that are on their way at the same time.
+/// Maximum number of contents being migrated at once.
 pub const WINDOW: usize = 16_384;
 
-/// The copies that are to move.
+/// The replicas being migrated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Moves {
-    /// The first of each takes new copies last, and what is missing of its contents goes
-    /// to the second first.
+    /// `(source, successor)` pairs. A source is the last choice for new replicas, and its successor
+    /// is the first choice for the missing replicas of its contents.
     pairs: Vec<(BackendId, BackendId)>,
-    /// Between which places contents move, and the contents.
+    /// Distinct `(source, destination)` routes. `window` maps each content to an index into it.
     ways: Vec<(BackendId, BackendId)>,
     window: HashMap<Cid, usize>,
 }
 
 impl Moves {
-    /// These pairs of places, without contents.
+    /// Creates a set with these `(source, successor)` pairs and no contents.
     #[must_use]
     pub fn of_pairs(pairs: Vec<(BackendId, BackendId)>) -> Self {
         Self { pairs, ..Self::default() }
     }
 
-    /// Contents under way stay.
+    /// Replaces the pairs, keeping the contents in the window.
     pub fn set_pairs(&mut self, pairs: Vec<(BackendId, BackendId)>) {
         self.pairs = pairs;
     }
 
-    /// The place that takes new copies last.
+    /// Returns whether `id` is a migration source, and thus the last choice for new replicas.
     #[must_use]
     pub fn is_retiring(&self, id: &BackendId) -> bool {
         self.pairs.iter().any(|(from, _)| from == id)
     }
 
-    /// What stands in for a place.
+    /// Returns the backend that replaces `id`.
     #[must_use]
     pub fn successor(&self, id: &BackendId) -> Option<&BackendId> {
         self.pairs.iter().find(|(from, _)| from == id).map(|(_, to)| to)
     }
 
-    /// From where to where a content is to move.
+    /// Returns the source and destination of a content in the window.
     #[must_use]
     pub fn of(&self, root: &Cid) -> Option<&(BackendId, BackendId)> {
         self.ways.get(*self.window.get(root)?)
     }
 
-    /// Takes a content up; false when there is no room.
+    /// Adds a content to the window. Returns false if the window is full.
     pub fn add(&mut self, root: Cid, from: &BackendId, to: &BackendId) -> bool {
         if self.window.len() >= WINDOW && !self.window.contains_key(&root) {
             return false;
@@ -64,7 +64,7 @@ impl Moves {
         true
     }
 
-    /// It is done, or is to stay.
+    /// Removes a finished or unmovable content from the window.
     pub fn drop(&mut self, root: &Cid) {
         self.window.remove(root);
         if self.window.is_empty() {
@@ -72,18 +72,18 @@ impl Moves {
         }
     }
 
-    /// Contents that are under way.
+    /// Iterates over the contents in the window.
     pub fn contents(&self) -> impl Iterator<Item = &Cid> {
         self.window.keys()
     }
 
-    /// How many.
+    /// Returns the number of contents in the window.
     #[must_use]
     pub fn len(&self) -> usize {
         self.window.len()
     }
 
-    /// None.
+    /// Returns whether the window is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.window.is_empty()

@@ -9,23 +9,23 @@ use crate::replication::backend::status::BackendState;
 use crate::replication::policy::Strategy;
 use crate::types::BackendId;
 
-/// How far the move of one content is.
+/// Progress of one content's migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// There is nothing (left) to move.
+    /// Nothing is left to move.
     Done,
-    /// It is not moved, and why.
+    /// The content will not be moved, for the given reason.
     Stays(&'static str),
-    /// It is not moved now, and why.
+    /// The content cannot be moved yet, for the given reason.
     Waits(&'static str),
-    /// The new copy is to be made.
+    /// The new replica must be uploaded.
     Send,
-    /// It is there: the old one may go as soon as enough others are proven.
+    /// The new replica exists. The old one can be released once enough others are verified.
     Leave,
 }
 
 impl Content<'_> {
-    /// How far a move of this content is.
+    /// Returns the stage of this content's migration from `from` to `to`.
     #[must_use]
     pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
         let places = moment.places;
@@ -52,7 +52,7 @@ impl Content<'_> {
         if weightless || !sink.durable || self.is_unwanted(sink, moment) {
             return Stage::Stays("its policy wants no copy there");
         }
-        // The good copies that stay, and the new one.
+        // The good replicas that remain, plus the new one.
         let mut after: Vec<usize> = vec![to];
         for copy in &self.record.copies {
             if let Some((number, Standing::Good)) = places.standing(copy)
@@ -82,7 +82,7 @@ impl Content<'_> {
         }
     }
 
-    /// Whether these copies are what the policy wants.
+    /// Checks that the replicas in `after` satisfy the policy.
     fn suffices(
         &self,
         after: &[usize],

@@ -1,4 +1,4 @@
-//! What became of work, and how it becomes a content's row. Pure.
+//! Job outcomes and their effect on a content record. Performs no I/O.
 
 use super::locations::Standing;
 use super::planner::{Content, Moment};
@@ -7,25 +7,25 @@ use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
 use crate::replication::policy::Policy;
 use crate::types::{BackendId, Cid};
 
-/// What became of one content at one place.
+/// The result of a job for one content at one location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The place said yes.
+    /// The location acknowledged the upload.
     Stored(CopyState, VerifyMethod),
-    /// The round failed, and why.
+    /// The job failed for the given reason.
     Failed(String),
-    /// The copy was proven.
+    /// The replica was verified.
     Verified(VerifyMethod),
-    /// All of it is there by its place's word, and what was read of it is good.
+    /// The backend reports all blocks as present, and the sampled blocks are valid.
     Audited,
-    /// It was looked at and is bad (`Corrupt`) or gone (`Lost`).
+    /// A check found the replica `Corrupt` or `Lost`.
     Bad(CopyState),
-    /// It may go: these places were asked just now and have theirs.
+    /// The replica may be released: these locations just confirmed their replicas.
     Released(Vec<BackendId>),
 }
 
-/// Changes a record by an outcome; false when it changes nothing. A copy is given
-/// up only when what was confirmed is enough by the row as it is now.
+/// Applies an outcome to `record`, and returns false if nothing changed. A replica is released only
+/// if the confirmed replicas suffice according to the current record.
 pub fn apply(
     root: &Cid,
     record: &mut ContentRecord,
@@ -51,12 +51,12 @@ pub fn apply(
         }
     };
     let before = record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
-    // A verdict about a copy that was dropped meanwhile makes no copy.
+    // A check result must not resurrect a replica that was dropped in the meantime.
     let verdict = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
     if verdict && matches!(before, None | Some(CopyState::Released)) {
         return false;
     }
-    // Proofs are in order of time, also after the clock went back.
+    // Keep verification times ordered even if the clock was set back.
     let trusted = moment.places.get(id).map_or(moment.now, |place| place.trusted_since);
     let at = moment.now.max(trusted);
     record.copies.retain(|copy| copy.backend != *id);
@@ -64,8 +64,8 @@ pub fn apply(
     true
 }
 
-/// What a copy is after an audit: what it was, as long as that counts. One of a place
-/// that was away for too long counts again only where audits are all that is asked for.
+/// Returns a replica's state after a successful audit. A good replica keeps its state. A stale one
+/// counts again only on a backend that is scrubbed by audits alone.
 fn audited(record: &ContentRecord, id: &BackendId, moment: &Moment<'_>) -> Option<CopyState> {
     let copy = record.copies.iter().find(|copy| copy.backend == *id)?;
     let (number, standing) = moment.places.standing(copy)?;

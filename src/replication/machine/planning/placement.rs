@@ -1,4 +1,5 @@
-//! Which places get a content, and which copy is given up first. Pure.
+//! Placement: ranks backends to decide where new replicas are stored and which replica is released
+//! first. Performs no I/O.
 
 use std::cmp::Ordering;
 
@@ -8,41 +9,41 @@ use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Policy, Strategy};
 use crate::types::{BackendId, Cid, cid};
 
-/// Above this, `strategy=size` looks for room, below for speed.
+/// Size from which `strategy=size` favors free space. Below it, the strategy favors speed.
 const LARGE: u64 = 8 << 20;
 
-/// Why a place that could take a copy gets none.
+/// Reasons for skipping a backend that could accept a replica.
 const DOMAIN_TAKEN: &str = "its failure domain has a copy";
 const NOT_NEEDED: &str = "not needed";
 
-/// What placement decided, and why it passed the others over.
+/// The backends that placement selected, and why it skipped the others.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// Indices of places.
+    /// Indices of the selected locations.
     pub selected: Vec<usize>,
-    /// Which got none, and why.
+    /// Indices of the skipped locations, each with the reason.
     pub passed_over: Vec<(usize, &'static str)>,
 }
 
-/// What is asked of a choice.
+/// A placement request.
 pub struct Wanted<'w> {
-    /// The content.
+    /// CID of the content.
     pub root: &'w Cid,
-    /// Bytes that it takes.
+    /// Stored size of the content, in bytes.
     pub bytes: u64,
-    /// By these rules.
+    /// The policy to satisfy.
     pub policy: &'w Policy,
-    /// Distinct domains in all, those that are covered among them.
+    /// Total number of distinct domains wanted, including those already covered.
     pub copies: usize,
-    /// Only places of this tier.
+    /// If set, only backends of this tier are eligible.
     pub tier: Option<&'w str>,
-    /// It takes the place of one that has, or had, a copy.
+    /// A backend that replaces one that has or had a replica.
     pub successor: Option<usize>,
-    /// Places whose tier takes nothing of this age.
+    /// Backends whose tier accepts no content of this age.
     pub untimely: &'w [usize],
 }
 
-/// Where a number of distinct copies stands.
+/// Classifies a number of distinct replicas against the policy's limits.
 #[must_use]
 pub fn judge(min: u8, target: u8, max: u8, copies: usize) -> PinState {
     match copies {
@@ -53,9 +54,8 @@ pub fn judge(min: u8, target: u8, max: u8, copies: usize) -> PinState {
     }
 }
 
-/// Hashes to 64 well-mixed bits: FNV-1a, then the finisher of splitmix64. The
-/// same for ever, unlike the standard library's hasher, so that a choice holds
-/// over releases.
+/// A well-mixed 64-bit hash: FNV-1a followed by the splitmix64 finalizer. Unlike the standard
+/// library's hasher it is fixed, so placement is stable across releases.
 #[derive(Debug, Clone, Copy)]
 struct Hash(u64);
 
@@ -76,15 +76,15 @@ impl Hash {
     }
 }
 
-/// Ranks places for one content: what comes from its CID is worked out once.
+/// Ranks locations for one content, hashing its CID only once.
 pub struct Ranking<'r> {
     hash: Hash,
     bytes: u64,
     policy: &'r Policy,
 }
 
-/// Weighted rendezvous hashing: contents spread in proportion to the weights, and
-/// a place that comes or goes moves only its own share.
+/// Weighted rendezvous hashing: contents spread in proportion to the weights, and adding or
+/// removing a backend moves only its own share.
 #[expect(clippy::cast_precision_loss, reason = "weights need no more than 52 bits")]
 fn rendezvous(root: Hash, id: &BackendId, weight: u64) -> f64 {
     let hash = root.and(id.as_str().as_bytes()).finish();
@@ -92,16 +92,16 @@ fn rendezvous(root: Hash, id: &BackendId, weight: u64) -> f64 {
     weight as f64 / -uniform.ln()
 }
 
-/// Free space in tenths, so that a choice does not move with every block that is
-/// written.
+/// Returns the free space in tenths of the capacity. The coarse scale keeps placement from changing
+/// with every block written.
 fn tenths(place: &Candidate) -> u64 {
     place.space.map_or(10, |(capacity, free)| {
         free.saturating_mul(10).checked_div(capacity).unwrap_or(0).clamp(1, 10)
     })
 }
 
-/// How long these bytes take, in powers of two of a quarter of a millisecond: small
-/// differences tell nothing.
+/// Returns the transfer time for `bytes` on a log2 scale in units of 250 µs, so that small
+/// differences are ignored.
 fn slowness(place: &Candidate, bytes: u64) -> u64 {
     let moving = place.mebibyte.as_micros().saturating_mul(bytes.into()) >> 20;
     let took = place.latency.as_micros().saturating_add(moving);
@@ -109,20 +109,20 @@ fn slowness(place: &Candidate, bytes: u64) -> u64 {
     u64::from(u64::BITS - quarters.leading_zeros())
 }
 
-/// What a gigabyte costs a month, when a tenth of it is read back; requests are
-/// counted for contents of this size.
+/// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. The request
+/// count is that for contents of `bytes` bytes.
 fn cost(place: &Candidate, bytes: u64) -> u64 {
     let price = &place.settings.price;
     let requests = price.request.0.saturating_mul(1_000_000_000 / bytes.max(1 << 10));
     price.gb_month.0.saturating_add(price.gb_out.0 / 10).saturating_add(requests / 12)
 }
 
-/// How well a place suits: the lowest first number, then the highest second.
+/// Suitability of a location: the lowest first field wins, then the highest second field.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rank(u64, f64);
 
 impl Rank {
-    /// The better comes first.
+    /// Compares two ranks; the better one sorts first.
     #[must_use]
     pub fn order(&self, other: &Self) -> Ordering {
         self.0.cmp(&other.0).then(other.1.total_cmp(&self.1))
@@ -130,7 +130,7 @@ impl Rank {
 }
 
 impl<'r> Ranking<'r> {
-    /// For a content of so many bytes.
+    /// Creates a ranking for a content of `bytes` bytes.
     #[must_use]
     pub fn new(root: &Cid, bytes: u64, policy: &'r Policy) -> Self {
         let mut id = Vec::with_capacity(40);
@@ -138,7 +138,7 @@ impl<'r> Ranking<'r> {
         Self { hash: Hash::EMPTY.and(&id), bytes, policy }
     }
 
-    /// The rank of a place by the policy's strategy.
+    /// Returns the rank of a location under the policy's strategy.
     #[must_use]
     pub fn of(&self, place: &Candidate) -> Rank {
         let (bytes, policy) = (self.bytes, self.policy);
@@ -149,7 +149,7 @@ impl<'r> Ranking<'r> {
             Strategy::Priority => Rank(place.settings.priority.into(), spread(10)),
             Strategy::Size if bytes >= LARGE => {
                 let free = place.space.map_or(0, |(_, free)| free);
-                // By the power of two of the room: the rest is spread.
+                // Rank by log2 of the free space; hashing spreads the ties.
                 Rank(u64::from(free.leading_zeros()), spread(10))
             }
             Strategy::Performance | Strategy::Size => Rank(slowness(place, bytes), spread(10)),
@@ -161,15 +161,20 @@ impl<'r> Ranking<'r> {
     }
 }
 
-/// What counts before the rank, the lowest first.
+/// Sort criteria that take precedence over the rank; lower is better.
 type First = ([bool; 2], u64, [bool; 4]);
 
-/// Places that should get a copy now, when `covered` domains have one already or
-/// will. One in `damaged` (its copy is bad) comes first, then what stands in for a place
-/// that is replaced, then the cheaper one while costs are above their ceiling, last what
-/// copies are moved away from; then preferred ones, then
-/// those of the policy's tiers, then those that answer without errors, then by
-/// rank.
+/// Selects the backends that should get a replica now. `covered` holds the domains that have one or
+/// are about to. In order of precedence, it prefers:
+///
+/// 1. a backend in `damaged`, whose replica is bad;
+/// 2. the successor of a backend that is being replaced;
+/// 3. the cheaper backend, while costs exceed the ceiling;
+/// 4. a backend that is not a migration source;
+/// 5. a backend that the policy prefers;
+/// 6. a backend in one of the policy's tiers;
+/// 7. a backend without recent errors;
+/// 8. the better rank.
 #[must_use]
 pub fn choose(
     wanted: &Wanted<'_>,
@@ -189,7 +194,7 @@ pub fn choose(
         .map(|(number, place)| {
             let listed = policy.tiers.iter().any(|rule| in_tier(place, &rule.tier));
             let own = [!damaged.contains(&number), wanted.successor != Some(number)];
-            // Above the ceiling of costs, nothing that is only wished pays for more.
+            // Above the cost ceiling, price overrides mere preferences.
             let price = if places.thrifty { cost(place, wanted.bytes) } else { 0 };
             let wished = [
                 places.moves.is_retiring(&place.id),
@@ -239,8 +244,8 @@ pub fn choose(
     choice
 }
 
-/// The places that get a new content of so many bytes whatever its CID is; `None` when
-/// there is a choice, or its age has a say.
+/// Returns the backends that get a new content of `bytes` bytes regardless of its CID, or `None` if
+/// placement depends on the CID or on the content's age.
 #[must_use]
 pub fn certain<'p>(policy: &Policy, bytes: u64, places: &'p Places) -> Option<Vec<&'p Candidate>> {
     let mut covered = DomainSet::default();

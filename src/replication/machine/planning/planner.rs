@@ -1,8 +1,8 @@
-//! What is to be done for a content: desired copies against actual ones. Pure.
+//! The planner: compares a content's desired and actual replicas, and returns the jobs to run.
 //!
-//! Write-through, healing, draining, trimming and the way through the tiers are
-//! outcomes of one comparison. Nothing is given up while anything is missing, and
-//! only what enough *verified* copies elsewhere make superfluous.
+//! Write-through, healing, draining, trimming and tiering all follow from this one comparison,
+//! which performs no I/O. No replica is released while an attainable one is missing, and a release
+//! requires enough *verified* replicas elsewhere.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -20,62 +20,62 @@ use crate::types::{BackendId, Cid, Timestamp};
 
 mod extra;
 
-/// A content as it is planned for.
+/// The planner's view of one content.
 #[derive(Debug, Clone, Copy)]
 pub struct Content<'c> {
-    /// Its CID.
+    /// Root CID.
     pub root: &'c Cid,
-    /// Its row.
+    /// Metadata record, which lists the replicas.
     pub record: &'c ContentRecord,
-    /// The policy that holds for it.
+    /// Effective policy.
     pub policy: &'c Policy,
 }
 
-/// Where and when it is planned.
+/// The environment in which a plan is made.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment<'m> {
-    /// The places as they are.
+    /// Snapshot of the locations.
     pub places: &'m Places,
-    /// Now.
+    /// Current time.
     pub now: Timestamp,
-    /// A proof older than this lets no other copy go.
+    /// Maximum age of a verification that allows another replica to be released.
     pub proof_age: Duration,
 }
 
-/// Why a cache keeps what it has of a content.
+/// Reason why a content cannot be evicted from the local cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Dirty {
-    /// Fewer copies than its policy's min are elsewhere.
+    /// There are fewer remote replicas than the policy's minimum.
     Copies,
-    /// They are, and were not read back lately, or cannot be now.
+    /// There are enough replicas, but too few are recently verified and readable.
     Proof,
 }
 
-/// Where a content stands, and what follows.
+/// A content's replication state and the resulting plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// By distinct good copies, those that leave among them.
+    /// State by number of distinct good replicas, including those due for release.
     pub pin: PinState,
-    /// How many these are.
+    /// Number of distinct good replicas.
     pub copies: usize,
-    /// What is to be done.
+    /// The work to do.
     pub plan: Plan,
 }
 
-/// The copies of a content, sorted.
+/// A content's replicas, grouped by standing.
 struct ClassifiedCopies<'c> {
     /// Domains of all good copies.
     held: DomainSet,
-    /// Those that count towards the target.
+    /// Replicas that count towards the target.
     kept: Vec<(usize, &'c CopyRecord)>,
     kept_domains: DomainSet,
-    /// Good ones at places that are to have none.
+    /// Good replicas at locations that should have none.
     leaving: Vec<usize>,
     stale: Vec<usize>,
     damaged: Vec<usize>,
 }
 
-/// Whether a tier's rule asks for copies at this age.
+/// Returns whether a tier rule requires replicas at the content's current age.
 pub(crate) fn is_active(rule: &TierRule, record: &ContentRecord, now: Timestamp) -> bool {
     let start = match rule.by {
         TierClock::Age => record.created_s,
@@ -85,8 +85,8 @@ pub(crate) fn is_active(rule: &TierRule, record: &ContentRecord, now: Timestamp)
     age >= rule.after && rule.until.is_none_or(|until| age < until)
 }
 
-/// Whether a copy elsewhere was not looked at for so long. What is here is hashed when
-/// it is read.
+/// Returns whether a remote replica was last checked more than `age` ago. Local replicas never age,
+/// because local blocks are hashed on every read.
 #[must_use]
 pub fn is_aged(copy: &CopyRecord, age: Duration, now: Timestamp) -> bool {
     !copy.backend.is_local() && apart(copy.at, now) > age
@@ -97,7 +97,7 @@ pub(crate) fn of_tier(place: &Candidate, tier: &str) -> bool {
 }
 
 impl<'c> Content<'c> {
-    /// No copy is to stay there.
+    /// Returns whether `place` should keep no replica of this content.
     pub(crate) fn is_unwanted(&self, place: &Candidate, moment: &Moment<'_>) -> bool {
         if place.id.is_local() {
             return false;
@@ -110,7 +110,7 @@ impl<'c> Content<'c> {
         place.draining || untimely || self.policy.exclude.contains(&place.id)
     }
 
-    /// The place is of a tier that is to have no copy at this age.
+    /// Returns whether `place` is in a tier that should hold no replica at this content's age.
     pub(crate) fn is_outside_tier_age(&self, place: &Candidate, now: Timestamp) -> bool {
         let mut rules = self.policy.tiers.iter().filter(|rule| of_tier(place, &rule.tier));
         rules.clone().next().is_some() && !rules.any(|rule| is_active(rule, self.record, now))
@@ -151,7 +151,7 @@ impl<'c> Content<'c> {
         sorted
     }
 
-    /// From where to where a copy is to move, and how far that is.
+    /// Returns the source, destination and stage of this content's migration, if any.
     fn way(&self, moment: &Moment<'_>) -> Option<(usize, usize, Stage)> {
         let places = moment.places;
         let (from, to) = places.moves.of(self.root)?;
@@ -159,20 +159,20 @@ impl<'c> Content<'c> {
         Some((places.number(from)?, places.number(to)?, stage))
     }
 
-    /// Distinct verified copies that must stay where one goes: the target, or as
-    /// many as there are. Who drains the last place keeps it until another one came;
-    /// a second copy in one domain may go, however few domains there are.
+    /// Returns how many distinct verified replicas must remain after a release: the target, or the
+    /// number of domains held if that is lower. Draining the last backend thus waits for a
+    /// replacement, while a duplicate within a domain can be released however few domains exist.
     fn required_verified(&self, sorted: &ClassifiedCopies<'_>) -> usize {
         usize::from(self.policy.target).min(sorted.held.len())
     }
 
-    /// A proof that lets others go.
+    /// Returns whether `copy` is readable and verified recently enough to justify a release.
     fn is_fresh_verification(copy: &CopyRecord, place: &Candidate, moment: &Moment<'_>) -> bool {
         let fresh = place.id.is_local() || apart(copy.at, moment.now) <= moment.proof_age;
         copy.is_proven() && fresh && place.readable
     }
 
-    /// Domains with a proof, without the places in `gone`.
+    /// Returns the domains with a fresh verification, ignoring the locations in `gone`.
     fn proven(
         &self,
         sorted: &ClassifiedCopies<'_>,
@@ -189,7 +189,7 @@ impl<'c> Content<'c> {
         proven
     }
 
-    /// A tier asks for the copy there and has no more than it asks for.
+    /// Returns whether an active tier rule needs the replica at `place` and has none to spare.
     fn is_asked_for(
         &self,
         place: &Candidate,
@@ -205,12 +205,12 @@ impl<'c> Content<'c> {
         })
     }
 
-    /// Copies that are more than is wanted, the worst-placed first.
+    /// Returns the locations of the surplus replicas, worst placed first.
     fn surplus(&self, sorted: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
         let places = moment.places;
         let mut surplus = sorted.leaving.clone();
         let max = usize::from(self.policy.max);
-        // What is bad and not to be mended is in the way of nothing but the lists.
+        // A bad replica that will not be repaired only clutters the listings.
         surplus.extend(sorted.damaged.iter().filter(|number| {
             let place = &places.all[**number];
             let full = sorted.kept.len() >= max;
@@ -228,13 +228,13 @@ impl<'c> Content<'c> {
             .kept
             .iter()
             .map(|(number, _)| (*number, &places.all[*number]))
-            // Of what cannot be deleted, giving it up gains nothing.
+            // Releasing a replica that cannot be deleted gains nothing.
             .filter(|(_, place)| !place.id.is_local() && place.state != BackendState::ReadOnly)
             .filter(|(number, _)| !places.complete.contains(number))
             .map(|(number, place)| {
                 let listed = self.policy.tiers.iter().any(|rule| of_tier(place, &rule.tier));
                 let best = (
-                    // Else it would be made again.
+                    // Otherwise the tier rule would recreate it.
                     self.is_asked_for(place, sorted, moment),
                     self.policy.prefer.contains(&place.id),
                     listed,
@@ -244,7 +244,7 @@ impl<'c> Content<'c> {
             })
             .collect();
         ordered.sort_by(|a, b| a.1.cmp(&b.1).then(b.2.order(&a.2)).then(b.3.cmp(a.3)));
-        // A second copy in one domain counts for nothing: it goes first.
+        // A second replica in the same domain adds no redundancy, so release it first.
         let domain = |number| places.domain(number, self.policy.distinct);
         let mut seen = DomainSet::default();
         for (number, _) in &sorted.kept {
@@ -270,8 +270,8 @@ impl<'c> Content<'c> {
         surplus
     }
 
-    /// Whether a copy may be given up when the places in `confirmed` were just
-    /// asked and still have theirs.
+    /// Returns whether the replica at `place` may be released, given that the locations in
+    /// `confirmed` just confirmed their replicas.
     #[must_use]
     pub fn may_release(
         &self,
@@ -293,10 +293,12 @@ impl<'c> Content<'c> {
         self.proven(&sorted, &gone, moment).len() >= self.required_verified(&sorted)
     }
 
-    /// Whether the blocks of a copy that was given up may be deleted, when the places
-    /// in `confirmed` were just asked and still have theirs. Between the two the
-    /// others may have gone bad, and what lies there heals them: nothing may be
-    /// missing, and as much be proven as for giving it up.
+    /// Returns whether the blocks of a released replica may be deleted, given that the locations in
+    /// `confirmed` just confirmed their replicas.
+    ///
+    /// Other replicas may have been damaged since the release, and these blocks could repair them.
+    /// Deletion therefore requires that no replica is missing and as many are verified as for the
+    /// release.
     #[must_use]
     pub fn may_collect(
         &self,
@@ -318,16 +320,16 @@ impl<'c> Content<'c> {
         complete && self.proven(&sorted, &gone, moment).len() >= required_verified
     }
 
-    /// Distinct verified copies that must be elsewhere before a cache lets go of its
-    /// bytes: the min, and the target or as many as there are.
+    /// Returns how many distinct verified remote replicas eviction requires: the target or the
+    /// number that exist, whichever is lower, but at least the policy's minimum.
     fn required_remote(&self, sorted: &ClassifiedCopies<'_>) -> usize {
         let wanted = usize::from(self.policy.target).min(sorted.kept_domains.len());
         wanted.max(usize::from(self.policy.min)).max(1)
     }
 
-    /// Whether the local store, which is a cache, may let go of what it has of this
-    /// content, when the places in `confirmed` were just asked and still have theirs.
-    /// The same holds before they are asked, with all of them.
+    /// Returns whether this content may be evicted from the local cache, given that the locations
+    /// in `confirmed` just confirmed their replicas. Pass `None` to check beforehand, assuming that
+    /// all will confirm.
     #[must_use]
     pub fn may_evict(&self, confirmed: Option<&[BackendId]>, moment: &Moment<'_>) -> bool {
         let sorted = self.sorted(moment);
@@ -340,7 +342,7 @@ impl<'c> Content<'c> {
         moment.places.is_local_cache() && proven >= self.required_remote(&sorted)
     }
 
-    /// What a cache waits for before it lets go of this content.
+    /// Returns the reason why this content cannot be evicted, if any.
     #[must_use]
     pub fn dirty(&self, moment: &Moment<'_>) -> Option<Dirty> {
         if self.may_evict(None, moment) {
@@ -351,8 +353,8 @@ impl<'c> Content<'c> {
         Some(if short { Dirty::Copies } else { Dirty::Proof })
     }
 
-    /// Copies to be read back so that a cache may let go of this content: as few as
-    /// will do, the quickest to answer first.
+    /// Returns the fewest backends to verify so that this content can be evicted, lowest latency
+    /// first.
     #[must_use]
     pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
@@ -374,7 +376,7 @@ impl<'c> Content<'c> {
         asked
     }
 
-    /// Places whose copies stay and have no fresh proof.
+    /// Returns the readable locations whose replicas are kept but lack a fresh verification.
     #[must_use]
     pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
@@ -386,8 +388,8 @@ impl<'c> Content<'c> {
         .collect()
     }
 
-    /// Places whose copies counts and was not looked at for so long: it is asked for
-    /// before a content that is written again relies on it.
+    /// Returns the readable backends whose good replica was last checked more than `age` ago. These
+    /// are audited before a new write of the same content relies on them.
     #[must_use]
     pub fn aged(&self, age: Duration, moment: &Moment<'_>) -> Vec<BackendId> {
         let standing = |copy: &CopyRecord| moment.places.standing(copy);
@@ -402,7 +404,7 @@ impl<'c> Content<'c> {
             .collect()
     }
 
-    /// Places with a proof that may stand for a copy that goes.
+    /// Returns the locations whose fresh verification can justify releasing another replica.
     #[must_use]
     pub fn witnesses(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let sorted = self.sorted(moment);
@@ -415,7 +417,7 @@ impl<'c> Content<'c> {
     }
 }
 
-/// Plans for one content.
+/// Returns the replication state and the plan for one content.
 #[must_use]
 pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let (policy, record) = (content.policy, content.record);
@@ -436,7 +438,7 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let plan = if !jobs.is_empty() {
         Plan::Act(jobs)
     } else if let Some(reason) = work.missing() {
-        // What the policy itself leaves no room for never comes: nothing waits for it.
+        // Do not wait for a replica that the policy's own `max` makes impossible.
         match plan_releases(content, moment, &sorted) {
             act @ Plan::Act(_) if record.refs > 0 && work.is_blocked_by_max() => act,
             _ => Plan::Stuck(reason),
@@ -449,7 +451,7 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     Verdict { pin, copies, plan }
 }
 
-/// Why each place gets no copy of what has all that it gets now.
+/// Returns the reason why each backend gets no replica, for a content with no pending jobs.
 #[must_use]
 pub fn passed_over(content: &Content<'_>, moment: &Moment<'_>) -> Vec<(usize, &'static str)> {
     let sorted = content.sorted(moment);
@@ -458,20 +460,20 @@ pub fn passed_over(content: &Content<'_>, moment: &Moment<'_>) -> Vec<(usize, &'
     work.choose(copies, None).passed_over
 }
 
-/// The part of a plan that brings copies.
+/// Builds the part of a plan that adds replicas.
 struct PlanBuilder<'w> {
     content: &'w Content<'w>,
     moment: &'w Moment<'w>,
     sorted: &'w ClassifiedCopies<'w>,
-    /// Domains that have a copy, or will by the jobs so far.
+    /// Domains that have a replica, or will after the jobs planned so far.
     covered: DomainSet,
-    /// Places likewise.
+    /// Locations that have a replica, or will after the jobs planned so far.
     holding: Vec<usize>,
     jobs: Vec<(BackendId, Job)>,
     passed_over: Vec<(usize, &'static str)>,
-    /// A tier lacks copies.
+    /// Describes a tier that lacks replicas.
     short_tier: Option<String>,
-    /// One of them can get them.
+    /// Whether some tier that lacks replicas can eventually get them.
     tier_to_come: bool,
     /// A backend with `complete=1` that lacks a copy and cannot take one now.
     incomplete: Option<usize>,
@@ -504,8 +506,8 @@ impl<'w> PlanBuilder<'w> {
         self.jobs.push((places.all[number].id.clone(), job));
     }
 
-    /// Without a good copy anywhere there is nothing to bring here; a bad one may be
-    /// better than it seemed.
+    /// Restores the local replica. If no good replica exists to download, a damaged local one is
+    /// verified again in case it is intact after all.
     fn fetch_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
         let known = !self.sorted.held.is_empty();
@@ -514,7 +516,7 @@ impl<'w> PlanBuilder<'w> {
         }
     }
 
-    /// A copy that only lacks a proof is nearer than a new one.
+    /// Verifies stale replicas, which is cheaper than uploading new ones.
     fn reverify(&mut self) {
         let places = self.moment.places;
         for number in &self.sorted.stale {
@@ -530,7 +532,7 @@ impl<'w> PlanBuilder<'w> {
         }
     }
 
-    /// A copy that is to move is made at its new place first.
+    /// Creates a migrating replica at its destination, before the source is released.
     fn migrate(&mut self) {
         let Some((_, to, Stage::Send)) = self.content.way(self.moment) else { return };
         if self.holding.contains(&to) {
@@ -547,9 +549,9 @@ impl<'w> PlanBuilder<'w> {
 
     fn take(&mut self, choice: Choice) {
         for number in choice.selected {
-            // No good copy is known: what may lie there all the same (a recovery knows
-            // an earlier state of the rows) is found by sending, and a bad copy is
-            // looked at again, in case the fault was on the way.
+            // If no good replica is known, an upload discovers any unrecorded data (recovery
+            // restores older records), and a bad replica is verified again in case the fault
+            // occurred in transit.
             let nothing_known = self.sorted.held.is_empty() && self.sorted.stale.is_empty();
             let job = match self.sorted.damaged.contains(&number) {
                 true if nothing_known => Job::Verify,
@@ -563,7 +565,7 @@ impl<'w> PlanBuilder<'w> {
 
     fn choose(&self, copies: usize, tier: Option<&str>) -> Choice {
         let (content, now) = (self.content, self.moment.now);
-        // What would be given up at once is not made.
+        // Do not create a replica that would be released immediately.
         let all = self.moment.places.all.iter().enumerate();
         let untimely: Vec<usize> = if content.policy.tiers.is_empty() {
             Vec::new()
@@ -582,7 +584,7 @@ impl<'w> PlanBuilder<'w> {
         choose(&wanted, &self.covered, &self.sorted.damaged, self.moment.places)
     }
 
-    /// What stands in for a place that is replaced and has, or had, a copy.
+    /// Returns the successor of a replaced backend that has or had a replica.
     fn successor(&self) -> Option<usize> {
         let places = self.moment.places;
         let had = self.content.record.copies.iter();
@@ -591,7 +593,7 @@ impl<'w> PlanBuilder<'w> {
             .find_map(|id| places.number(id))
     }
 
-    /// The copies of each tier, in order; false when the next ones must wait.
+    /// Plans the replicas of each tier in order. Returns false if later replicas must wait.
     fn fill_tiers(&mut self) -> bool {
         let policy = self.content.policy;
         let in_order = matches!(policy.level, Level::Tiered | Level::Progressive);
@@ -624,7 +626,7 @@ impl<'w> PlanBuilder<'w> {
         true
     }
 
-    /// Domains with a copy in a tier.
+    /// Returns the domains with a replica in the rule's tier.
     fn in_tier(&self, rule: &TierRule) -> DomainSet {
         let (policy, places) = (self.content.policy, self.moment.places);
         let mut have = DomainSet::default();
@@ -634,8 +636,8 @@ impl<'w> PlanBuilder<'w> {
         have
     }
 
-    /// Copies that tiers may still ask for: what would be above max is trimmed again, and
-    /// asked for again. What no tier asks for makes room.
+    /// Returns how many more replicas tier rules may add. Any above `max` would be trimmed and
+    /// recreated forever. Replicas that no tier needs can be displaced, so they are not counted.
     fn tier_capacity(&self) -> usize {
         let (policy, places) = (self.content.policy, self.moment.places);
         let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
@@ -645,7 +647,7 @@ impl<'w> PlanBuilder<'w> {
         usize::from(policy.max).saturating_sub(asked_for.sum::<usize>() + local)
     }
 
-    /// The tier has a place that could have a copy, were it in reach.
+    /// Returns whether the tier has a backend that could take a replica if it were reachable.
     fn tier_has_candidate(&self, tier: &str, have: &DomainSet) -> bool {
         let (places, policy) = (self.moment.places, self.content.policy);
         places.all.iter().enumerate().any(|(number, place)| {
@@ -666,8 +668,8 @@ impl<'w> PlanBuilder<'w> {
         }
     }
 
-    /// A copy that is bad although there are enough is mended where it lies, as long as
-    /// there are fewer than the most: that costs no more than its bad blocks.
+    /// Repairs bad replicas in place even when the target is met, up to `max`. This costs only the
+    /// transfer of the bad blocks.
     fn repair(&mut self) {
         let (policy, places) = (self.content.policy, self.moment.places);
         for number in &self.sorted.damaged {
@@ -685,7 +687,7 @@ impl<'w> PlanBuilder<'w> {
         }
     }
 
-    /// Fewer copies than the target, and there could be more.
+    /// Returns whether the content is below its target and more replicas are possible.
     fn is_short(&self) -> bool {
         let (policy, places) = (self.content.policy, self.moment.places);
         let have = self.sorted.kept_domains.len();
@@ -693,12 +695,12 @@ impl<'w> PlanBuilder<'w> {
             && have < places.configured(&self.sorted.kept_domains, policy)
     }
 
-    /// All that is missing are copies of tiers that max leaves no room for.
+    /// Returns whether the only missing replicas are tier replicas that `max` rules out.
     fn is_blocked_by_max(&self) -> bool {
         !self.is_short() && !self.tier_to_come
     }
 
-    /// Why nothing can be done, when something should.
+    /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
     fn missing(&self) -> Option<String> {
         let (policy, places) = (self.content.policy, self.moment.places);
         let (have, target) = (self.sorted.kept_domains.len(), usize::from(policy.target));
@@ -718,7 +720,7 @@ impl<'w> PlanBuilder<'w> {
     }
 }
 
-/// The part of a plan that takes copies away.
+/// Builds the part of a plan that releases replicas.
 fn plan_releases(
     content: &Content<'_>,
     moment: &Moment<'_>,

@@ -1,10 +1,9 @@
-//! What is known in memory of the durable queue. Pure: the time is given.
+//! The in-memory window of the durable replication queue. The caller supplies the time.
 //!
-//! The rows themselves are in the metadata (table `Q`, written in the
-//! transaction of the new root). Here is a bounded window: roots that were just
-//! submitted, and tasks in the lane of each place, riskiest first ([`Risk`]: the order
-//! in which the rows are listed). What does not fit is left to the next scan of the rows.
-//! A slow place fills its own lane only.
+//! The queue rows are stored in metadata table `Q`, in the same transaction as the new root. This
+//! bounded window holds newly submitted roots and one task queue per backend, riskiest first
+//! ([`Risk`], which also orders the rows). Work that does not fit is left to the next scan of the
+//! rows. A slow backend fills only its own queue.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -18,86 +17,86 @@ use crate::metadata::Risk;
 use crate::replication::machine::planning::job::Job;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// Submitted roots that are not planned yet; more are found by a scan.
+/// Maximum submitted roots awaiting planning. A scan finds the rest.
 const MAX_INCOMING: usize = 16_384;
-/// Tasks of one lane; more are found by a scan.
+/// Maximum tasks per backend queue. A scan finds the rest.
 const MAX_QUEUE_LEN: usize = 8_192;
-/// Contents that a worker takes at once.
+/// Maximum contents per batch.
 const BATCH: usize = 64;
-/// Bytes of these; a content above goes by itself.
+/// Maximum bytes per batch. A larger content is processed alone.
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// What a worker gets.
+/// The response to a worker's request for tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// To be done now.
+    /// Tasks to run now.
     Tasks(Vec<Task>),
-    /// Nothing before this time: the limits of the place.
+    /// No tasks before this time, because of the backend's rate limit or batching delay.
     Later(Timestamp),
-    /// Nothing.
+    /// No tasks are available.
     Empty,
 }
 
-/// Riskiest first; of the same risk in the order of the rows' keys.
+/// Orders tasks riskiest first, then by row key.
 type Key = (Risk, Cid);
 type Tasks = BTreeMap<Key, Task>;
 
-/// A content in lanes or with workers.
+/// A content that has queued or running tasks.
 #[derive(Debug, Clone, Copy)]
 struct Busy {
-    /// Its key in all lanes.
+    /// The content's key in all queues.
     key: Key,
-    /// In how many it is, or with how many workers.
+    /// Number of its queued and running tasks.
     lanes: usize,
 }
 
 #[derive(Debug, Default)]
 struct BackendQueue {
     small: Tasks,
-    /// One at a time: large contents, repairs, proofs and releases.
+    /// Tasks that run one at a time: large uploads, repairs, verifications and releases.
     large: Tasks,
-    /// A task found no room: scan when there is some.
+    /// Whether a task was dropped for lack of space. Triggers a scan once the queue drains.
     overflowed: bool,
     paused: bool,
     batcher: Batcher,
-    /// Bytes a second, by the place's settings.
+    /// Configured bandwidth limit in bytes per second.
     bandwidth: Option<u64>,
     pub(super) bytes: Option<Bucket>,
-    /// Bytes that wait.
+    /// Total bytes of the queued tasks.
     waiting: u64,
-    /// Bytes a second of one worker, as a moving average.
+    /// Moving average of one worker's throughput, in bytes per second.
     rate: f64,
-    /// With workers: in how many batches, and which.
+    /// Number of running batches. `in_hand` holds their tasks.
     batches: usize,
     in_hand: HashMap<Cid, Task>,
 }
 
-/// Where the work for a content is.
+/// Status of a content's task at one location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Work {
-    /// At which place.
+    /// Location at which the task runs.
     pub place: BackendId,
-    /// What is to be done.
+    /// Kind of job.
     pub job: Job,
-    /// A worker has it; else it waits in the lane.
+    /// Whether the task is running, as opposed to queued.
     pub in_hand: bool,
-    /// When it should be done: the bytes before it and its own over what the lane's
-    /// workers move. `None` before the first was measured.
+    /// Estimated time to completion: the bytes ahead of the task plus its own, divided by the
+    /// queue's throughput. `None` until throughput has been measured.
     pub eta: Option<Duration>,
 }
 
-/// How fast a lane is, and what is in it.
+/// Backlog and throughput of one backend queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Pace {
-    /// Bytes that wait or are under way.
+    /// Bytes queued or in flight.
     before: u64,
-    /// Of all its workers, at most what the user lets them.
+    /// Throughput of all workers, capped at the bandwidth limit.
     bytes_per_second: f64,
 }
 
 impl Pace {
-    /// Until so many bytes are done that come after all that is there; `None` before
-    /// anything was measured.
+    /// Estimates the time to finish the backlog plus `bytes` more. Returns `None` until throughput
+    /// has been measured.
     #[must_use]
     pub fn until(&self, bytes: u64) -> Option<Duration> {
         #[expect(clippy::cast_precision_loss, reason = "an estimate")]
@@ -106,27 +105,26 @@ impl Pace {
     }
 }
 
-/// The window of the queue.
+/// The in-memory window of the queue: submitted roots and the per-backend task queues.
 #[derive(Debug, Default)]
 pub struct Lanes {
     incoming: VecDeque<Cid>,
     known: HashSet<Cid>,
     of_place: HashMap<BackendId, BackendQueue>,
-    /// Contents in lanes or with a worker.
+    /// Contents with queued or running tasks.
     busy: HashMap<Cid, Busy>,
-    /// Submitted again while busy: planned again after that.
+    /// Contents resubmitted while busy, to be replanned afterwards.
     again: HashSet<Cid>,
-    /// By its last result more is to be done for it: planned when the last worker is
-    /// done.
+    /// Contents whose last result calls for more work, to be planned when their last task ends.
     follow: HashSet<Cid>,
     waited_for: AwaitedContents,
-    /// The scheduler has roots or rows in hand.
+    /// Whether the scheduler is currently planning roots or rows.
     planning: bool,
     scans: Scans,
 }
 
 impl Lanes {
-    /// Roots whose rows were just written, or who should not wait for theirs.
+    /// Submits roots for planning, because their rows are new or should not wait for a scan.
     pub fn submit(&mut self, roots: &[Cid]) {
         for root in roots {
             if self.busy.contains_key(root) {
@@ -140,22 +138,22 @@ impl Lanes {
         }
     }
 
-    /// Asks for a scan of the rows; `hurry` ends all pauses.
+    /// Requests a scan of the queue rows. With `hurry`, the scan ignores retry delays.
     pub fn request_scan(&mut self, hurry: bool) {
         self.scans.request(hurry);
     }
 
-    /// Somebody waits for a content: it is not held back so that others come with it.
+    /// Exempts a content from the batching delay, because a caller is waiting for it.
     pub fn hurry(&mut self, root: &Cid) {
         self.waited_for.add(*root);
     }
 
-    /// A row is not to be tried before `time`.
+    /// Schedules a scan for `time`, when a row's retry delay ends.
     pub fn due_at(&mut self, time: Timestamp) {
         self.scans.due_at(time);
     }
 
-    /// The scheduler takes submitted roots in hand.
+    /// Takes up to `limit` submitted roots and marks planning as in progress.
     pub fn take_incoming(&mut self, limit: usize) -> Vec<Cid> {
         self.planning = true;
         let count = self.incoming.len().min(limit);
@@ -166,66 +164,66 @@ impl Lanes {
         roots
     }
 
-    /// The scheduler has nothing in hand any more.
+    /// Marks planning as finished.
     pub fn planned(&mut self) {
         self.planning = false;
     }
 
-    /// Whether submitted roots wait.
+    /// Returns whether submitted roots are waiting to be planned.
     #[must_use]
     pub fn has_incoming(&self) -> bool {
         !self.incoming.is_empty()
     }
 
-    /// When the rows are looked through.
+    /// Returns the scan schedule.
     pub(crate) fn scans(&mut self) -> &mut Scans {
         &mut self.scans
     }
 
-    /// Rows were left out, to be found when a lane has room.
+    /// Records that a scan skipped rows, so that another starts when a queue drains.
     pub fn left_out(&mut self) {
         self.of_place.values_mut().for_each(|lane| lane.overflowed = true);
     }
 
-    /// Whether the content is in hand somewhere.
+    /// Returns whether the content is submitted, queued or running.
     #[must_use]
     pub fn is_busy(&self, root: &Cid) -> bool {
         self.busy.contains_key(root) || self.known.contains(root)
     }
 
-    /// All contents that are in hand somewhere.
+    /// Returns all contents that are submitted, queued or running.
     #[must_use]
     pub fn all_in_hand(&self) -> Vec<Cid> {
         self.busy.keys().chain(&self.known).copied().collect()
     }
 
-    /// In how many lanes, or with how many workers, the content is.
+    /// Returns the number of queued and running tasks for the content.
     #[must_use]
     pub fn in_hand(&self, root: &Cid) -> usize {
         self.busy.get(root).map_or(0, |busy| busy.lanes)
     }
 
-    /// Room in the emptiest lane, or for the riskiest in the place of what is less so:
-    /// what a scan should bring.
+    /// Returns how many rows a scan should enqueue: the free slots of the emptiest queue, with a
+    /// floor so that riskier rows can displace queued ones.
     #[must_use]
     pub fn room(&self) -> usize {
         let fullest = self.of_place.values().map(BackendQueue::len).min().unwrap_or(0);
         MAX_QUEUE_LEN - fullest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
     }
 
-    /// Tasks in all lanes.
+    /// Returns the number of tasks in all queues.
     #[must_use]
     pub fn len(&self) -> usize {
         self.of_place.values().map(BackendQueue::len).sum()
     }
 
-    /// No task in any lane.
+    /// Returns whether all queues are empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Puts the tasks of one content into their lanes.
+    /// Adds the tasks of one content to their backends' queues.
     pub fn assign(&mut self, risk: Risk, tasks: &[(BackendId, Task)]) {
         if let Some((_, task)) = tasks.first()
             && self.busy.contains_key(&task.root)
@@ -238,14 +236,14 @@ impl Lanes {
             let key = (risk, task.root);
             let lane = self.of_place.entry(id.clone()).or_default();
             if lane.paused {
-                // Held since it was planned: the end of the pause brings it back.
+                // Paused since planning. Resuming the backend replans the content.
                 continue;
             }
             if lane.waits(&key) {
                 continue;
             }
             if lane.len() >= MAX_QUEUE_LEN {
-                // The least urgent has no room: it is left to a scan.
+                // Drop the least urgent task and leave it to a scan.
                 lane.overflowed = true;
                 match lane.last().filter(|last| key < *last).and_then(|last| lane.remove(&last)) {
                     Some(least) => left.push(least.root),
@@ -260,7 +258,7 @@ impl Lanes {
         self.finished(&left);
     }
 
-    /// What waits for a content is as urgent as its row says now.
+    /// Reprioritizes a content's queued tasks to match its current risk.
     pub fn reorder(&mut self, root: &Cid, risk: Risk) {
         let Some(busy) = self.busy.get_mut(root) else { return };
         let (old, new) = (busy.key, (risk, *root));
@@ -277,24 +275,24 @@ impl Lanes {
         }
     }
 
-    /// The limits of a place, as its settings have them now.
+    /// Applies a backend's current bandwidth limit and batching delay.
     pub fn limit(&mut self, id: &BackendId, settings: &PlaceSettings, now: Timestamp) {
         let lane = self.of_place.entry(id.clone()).or_default();
         lane.batcher.most = settings.gather.unwrap_or_default();
-        // What was used of the same limit stays used.
+        // Keep the token bucket's level if the limit is unchanged.
         if lane.bandwidth != settings.bandwidth {
             lane.bandwidth = settings.bandwidth;
             lane.bytes = settings.bandwidth.map(|rate| Bucket::new(rate, now));
         }
     }
 
-    /// Holds a lane, or lets it go on.
+    /// Pauses or resumes a backend's queue.
     pub fn pause(&mut self, id: &BackendId, paused: bool) {
         self.of_place.entry(id.clone()).or_default().paused = paused;
     }
 
-    /// A result was recorded: whether more is to be done by the row as it is now. The
-    /// last worker that has the content brings it back, whoever that will be.
+    /// Records whether a content needs more work after a result. If so, it is replanned when its
+    /// last task ends, whichever worker runs that task.
     pub fn follows(&mut self, root: &Cid, due: bool) {
         match (self.busy.contains_key(root), due) {
             (false, true) => self.submit(&[*root]),
@@ -307,7 +305,7 @@ impl Lanes {
         }
     }
 
-    /// Work that waits in a lane is planned again: somewhere else, perhaps.
+    /// Empties a backend's queue and replans its contents, possibly for other backends.
     pub fn empty(&mut self, id: &BackendId) {
         let Some(lane) = self.of_place.get_mut(id) else { return };
         let (small, large) = (std::mem::take(&mut lane.small), std::mem::take(&mut lane.large));
@@ -318,7 +316,7 @@ impl Lanes {
         self.submit(&roots);
     }
 
-    /// Work for a content that waits goes; what a worker has is done.
+    /// Removes a content's queued tasks. Running tasks continue to completion.
     pub fn withdraw(&mut self, root: &Cid) {
         let mut gone = Vec::new();
         if let Some(Busy { key, .. }) = self.busy.get(root) {
@@ -331,7 +329,7 @@ impl Lanes {
         self.finished(&gone);
     }
 
-    /// Where the work for these contents is.
+    /// Returns the queued and running tasks of each of `roots`.
     #[must_use]
     pub fn work(&self, roots: &[Cid]) -> HashMap<Cid, Vec<Work>> {
         let mut asked: HashMap<Cid, Vec<Work>> = HashMap::new();
@@ -366,8 +364,8 @@ impl Lanes {
         asked
     }
 
-    /// Lanes that have something for a worker now. One that holds small contents back
-    /// begins to count how long.
+    /// Returns the backends with tasks ready to run. Starts the batching timer of any queue that is
+    /// holding back small contents.
     pub fn ready(&mut self, now: Timestamp) -> Vec<BackendId> {
         let waited_for = &self.waited_for;
         let has_some = |(id, lane): (&BackendId, &mut BackendQueue)| {
@@ -379,8 +377,8 @@ impl Lanes {
         self.of_place.iter_mut().filter_map(has_some).collect()
     }
 
-    /// The next tasks of a lane: many small ones, or a large one. The first
-    /// worker (0) takes small ones only, so that large ones never hold them up.
+    /// Takes a backend's next tasks: a batch of small ones or a single large one. Worker 0 takes
+    /// only small tasks, so that large ones never block them.
     pub fn take(&mut self, id: &BackendId, worker: usize, now: Timestamp) -> Taken {
         let Some(lane) = self.of_place.get_mut(id) else { return Taken::Empty };
         if lane.paused {
@@ -414,14 +412,14 @@ impl Lanes {
         }
     }
 
-    /// Whether a scan was asked for.
+    /// Returns whether a scan has been requested.
     #[must_use]
     pub fn wants_scan(&self) -> bool {
         self.scans.is_wanted()
     }
 
-    /// A worker of a lane is done with these, well or not; true when some are to be
-    /// planned again.
+    /// Records that a worker finished a batch, successfully or not. Returns true if any of its
+    /// contents must be replanned.
     pub fn done(&mut self, id: &BackendId, roots: &[Cid]) -> bool {
         if let Some(lane) = self.of_place.get_mut(id) {
             lane.batches = lane.batches.saturating_sub(1);
@@ -450,7 +448,7 @@ impl Lanes {
         again
     }
 
-    /// So many bytes went to a place in that time.
+    /// Updates a backend's throughput estimate with a transfer of `bytes` bytes.
     pub fn moved(&mut self, id: &BackendId, bytes: u64, took: Duration) {
         let lane = self.of_place.entry(id.clone()).or_default();
         #[expect(clippy::cast_precision_loss, reason = "a rate is rounded for people")]
@@ -458,13 +456,13 @@ impl Lanes {
         lane.rate = if lane.rate == 0.0 { rate } else { lane.rate * 0.9 + rate * 0.1 };
     }
 
-    /// Tasks and bytes that wait in a lane, and bytes a second (0: not known).
+    /// Returns a backend's queued tasks, queued bytes and bytes per second (0 if unknown).
     #[must_use]
     pub fn lane(&self, id: &BackendId) -> (usize, u64, f64) {
         self.of_place.get(id).map_or((0, 0, 0.0), |lane| (lane.len(), lane.waiting, lane.rate))
     }
 
-    /// Of each lane.
+    /// Returns the backlog and throughput of each backend queue.
     #[must_use]
     pub fn paces(&self) -> HashMap<BackendId, Pace> {
         let pace = |lane: &BackendQueue| {
@@ -475,7 +473,7 @@ impl Lanes {
         self.of_place.iter().map(|(id, lane)| (id.clone(), pace(lane))).collect()
     }
 
-    /// Whether nothing is planned, sent or looked for.
+    /// Returns whether no planning, task or scan is pending or running.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.incoming.is_empty()
@@ -484,7 +482,7 @@ impl Lanes {
             && !self.planning
     }
 
-    /// Places that are not the volume's any more: what waits for them is planned again.
+    /// Drops the queues of removed backends and replans their contents.
     pub fn forget_all_but(&mut self, known: impl Fn(&BackendId) -> bool) {
         let gone: Vec<BackendId> = self.of_place.keys().filter(|id| !known(id)).cloned().collect();
         for id in gone {
@@ -501,12 +499,12 @@ impl Lanes {
 }
 
 impl BackendQueue {
-    /// For so many bytes.
+    /// Estimates the time to transfer `bytes` bytes.
     fn eta(&self, bytes: u64) -> Option<Duration> {
         Pace { before: 0, bytes_per_second: self.bytes_per_second() }.until(bytes)
     }
 
-    /// What its workers move together, at most what the user lets them.
+    /// Returns the throughput of all workers, capped at the bandwidth limit.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     fn bytes_per_second(&self) -> f64 {
         let rate = self.rate * self.batches.max(1) as f64;
@@ -521,7 +519,7 @@ impl BackendQueue {
         self.small.contains_key(key) || self.large.contains_key(key)
     }
 
-    /// The least urgent.
+    /// Returns the key of the least urgent task.
     fn last(&self) -> Option<Key> {
         let last = |tasks: &Tasks| tasks.last_key_value().map(|(key, _)| *key);
         last(&self.small).max(last(&self.large))
@@ -557,7 +555,7 @@ mod tests {
 
     const NOW: Timestamp = Timestamp { seconds: 1_000_000, nanoseconds: 0 };
 
-    /// With so many verified copies of more.
+    /// Returns the risk of a content with `verified` verified replicas that needs more.
     fn risk(verified: u8) -> Risk {
         Risk::new(verified, false, 0)
     }
@@ -576,13 +574,13 @@ mod tests {
     #[test]
     fn the_content_with_fewest_verified_copies_goes_first_then_the_oldest() {
         let (mut lanes, id) = (Lanes::default(), BackendId::local());
-        // What lacks nothing comes last; what came late and is older first.
+        // A complete content is last. An older one is first, even if it was enqueued later.
         let risks = [(1, 2, false, 5), (2, 1, true, 1), (3, 1, false, 7), (4, 1, false, 6)];
         for (n, verified, complete, since) in risks {
             lanes.assign(Risk::new(verified, complete, since), &[(id.clone(), task(n, 10))]);
         }
         lanes.assign(Risk::new(3, false, 0), &[(id.clone(), task(5, 10))]);
-        // One of them lost copies since.
+        // One content has lost replicas since it was enqueued.
         lanes.reorder(&task(5, 0).root, Risk::new(0, false, 9));
         lanes.reorder(&task(6, 0).root, Risk::new(0, false, 9));
         let order: Vec<Cid> = take(&mut lanes, &id, 0).iter().map(|t| t.root).collect();
@@ -660,7 +658,7 @@ mod tests {
         lanes.assign(risk(1), &[(id.clone(), task(1, 1))]);
         lanes.pause(&id, true);
         lanes.empty(&id);
-        // Planned before, and late.
+        // A task planned before the pause arrives late.
         lanes.assign(risk(1), &[(id.clone(), task(2, 1))]);
         assert!(lanes.is_empty() && lanes.busy.is_empty());
         lanes.pause(&id, false);
@@ -679,7 +677,7 @@ mod tests {
         let in_hand = take(&mut lanes, &gone, 0);
         lanes.assign(risk(1), &[(gone.clone(), task(3, 1))]);
         lanes.forget_all_but(|id| *id == here);
-        // What a worker has comes back by the worker, what another lane has by that one.
+        // Contents that are running or in another queue are left to that worker or queue.
         assert_eq!(lanes.take_incoming(9), [task(3, 1).root]);
         let roots: Vec<Cid> = in_hand.iter().map(|task| task.root).collect();
         lanes.done(&gone, &roots);
@@ -688,7 +686,7 @@ mod tests {
         lanes.done(&here, &[others[0].root]);
         lanes.planned();
         assert!(lanes.busy.is_empty());
-        // Under the same name again it has its limits again.
+        // A backend added again under the same name gets its limits again.
         lanes.limit(&gone, &settings, NOW);
         lanes.assign(risk(1), &[(gone.clone(), task(4, 5))]);
         assert_eq!(take(&mut lanes, &gone, 0).len(), 1);
@@ -719,7 +717,7 @@ mod tests {
         assert_eq!(found.iter().map(seconds).collect::<Vec<_>>(), [2, 4, 6].map(Some));
         let in_hand = |work: &Option<Work>| work.as_ref().is_some_and(|work| work.in_hand);
         assert_eq!(found.iter().map(in_hand).collect::<Vec<_>>(), [true, false, false]);
-        // Two workers move twice as much.
+        // Two workers double the throughput.
         take(&mut lanes, &id, 2);
         assert_eq!(seconds(&etas(&lanes)[2]), Some(3));
         lanes.done(&id, &roots[..1]);

@@ -1,5 +1,7 @@
-//! Small contents that nobody waits for are held back for a moment where they share an
-//! object: each request is paid for, and carries one file when they go as they come.
+//! Batches small uploads for backends that pack several contents into one object.
+//!
+//! Every request costs money, and without a delay each would carry a single file. Small contents
+//! are therefore held back briefly, unless a caller is waiting for one of them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -8,23 +10,23 @@ use super::task::Task;
 use crate::replication::machine::time::{plus, since};
 use crate::types::{Cid, Timestamp};
 
-/// Contents that somebody waits for. More hold nothing back for anybody: who waits then
-/// waits no longer than others.
+/// Maximum contents tracked as awaited. Further contents get the normal batching delay.
 const MAX_AWAITED: usize = 4096;
-/// Contents of one request.
+/// Maximum contents per request.
 pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;
 
-/// Of a place: for how long it gathers.
+/// Batching timer of one backend.
 #[derive(Debug, Default)]
 pub(crate) struct Batcher {
-    /// At most; zero: not at all.
+    /// Maximum delay; zero disables batching.
     pub most: Duration,
-    /// When what is gathered began to be.
+    /// Start time of the current batch.
     since: Option<Timestamp>,
 }
 
 impl Batcher {
-    /// Until when these are held back; `None`: they go now, and who comes then begins anew.
+    /// Returns the time until which `small` is held back. `None` means that the batch is due now,
+    /// and resets the timer for the next batch.
     pub fn until<'t>(
         &mut self,
         small: impl ExactSizeIterator<Item = &'t Task>,
@@ -39,7 +41,7 @@ impl Batcher {
         until
     }
 
-    /// The same for who takes none.
+    /// Like `until`, but does not reset the timer.
     pub fn peek<'t>(
         &mut self,
         mut small: impl ExactSizeIterator<Item = &'t Task>,
@@ -54,7 +56,7 @@ impl Batcher {
         let mut bytes = 0u64;
         let ready = small.len() >= MAX_BATCH_CONTENTS
             || since(begun, now) >= self.most
-            // A clock that went back must not hold them for longer.
+            // A clock that was set back must not extend the delay.
             || begun > now
             || small.any(|task| {
                 bytes = bytes.saturating_add(task.bytes);
@@ -64,7 +66,8 @@ impl Batcher {
     }
 }
 
-/// The first of these for one request: so many at most, and so many bytes unless one has more.
+/// Removes the first tasks for one request: at most `most` tasks, and at most `most_bytes` bytes
+/// unless a single task is larger.
 pub(crate) fn take_batch<K: Ord>(
     small: &mut BTreeMap<K, Task>,
     most: usize,
@@ -81,7 +84,7 @@ pub(crate) fn take_batch<K: Ord>(
     taken
 }
 
-/// See [`MAX_AWAITED`].
+/// Contents that a caller is waiting for, bounded by [`MAX_AWAITED`].
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedContents(HashSet<Cid>);
 
@@ -126,7 +129,7 @@ mod tests {
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, later), Some(end));
         assert_eq!(gather.peek(few.iter(), 1000, &waited_for, end), None, "who only looks");
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
-        // What comes then begins anew.
+        // Later tasks start a new batch.
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), Some(plus(end, second)));
         assert_eq!(gather.until(few.iter(), 30, &waited_for, end), None, "they are enough");
         assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &waited_for, end), None);
@@ -134,9 +137,9 @@ mod tests {
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
         waited_for.remove(&few[1].root);
         assert!(gather.until(few.iter(), 1000, &waited_for, end).is_some());
-        // The clock goes back.
+        // The clock is set back.
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), None);
-        // None, and a place that does not gather.
+        // An empty queue, then a backend without batching.
         assert_eq!(gather.until([].iter(), 1000, &waited_for, end), None);
         gather.most = Duration::ZERO;
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);

@@ -1,4 +1,4 @@
-//! Limits of a place: bytes and contents a second. Pure.
+//! Per-backend rate limiting. The caller supplies the time.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use crate::replication::machine::time::{plus, since};
 use crate::runtime::TokenBucket;
 use crate::types::Timestamp;
 
-/// A token bucket that holds one second's worth. What is taken may overdraw it,
-/// so that a content larger than a second's worth gets through at the rate.
+/// A token bucket with a burst of one second. It can be overdrawn, so that a content larger than
+/// the burst still passes at the configured rate.
 #[derive(Debug, Clone, Copy)]
 pub struct Bucket {
     tokens: TokenBucket,
@@ -15,7 +15,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// So many tokens a second; full.
+    /// Creates a full bucket that refills at `rate` tokens per second.
     #[must_use]
     pub fn new(rate: u64, now: Timestamp) -> Self {
         let rate = rate.max(1);
@@ -29,7 +29,7 @@ impl Bucket {
         self.filled = now;
     }
 
-    /// When something may be taken; `None` is now.
+    /// Returns the time at which tokens become available, or `None` if they are available now.
     pub fn wait(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.fill(now);
         if !self.tokens.is_empty() {
@@ -39,7 +39,7 @@ impl Bucket {
         Some(plus(now, Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))))
     }
 
-    /// Takes so many.
+    /// Consumes `tokens`, overdrawing the bucket if necessary.
     pub fn take(&mut self, tokens: u64) {
         self.tokens.take(tokens);
     }

@@ -1,86 +1,87 @@
-//! When the rows of the queue are looked through for what no lane has. Pure: the time is
-//! given.
+//! Schedules scans of the durable queue for rows that are not in memory. The caller supplies the
+//! time.
 //!
-//! A lane that runs dry is refilled at once with the riskiest that wait; that ends where it
-//! brings nothing any more, so it costs the same however many rows there are. A whole look
-//! finds what lies behind work that full lanes cannot take.
+//! When a backend queue runs low, a partial scan refills it with the riskiest rows. That scan stops
+//! once it yields no more tasks, so its cost is independent of the number of rows. A full scan
+//! finds the rows behind work that full queues cannot accept.
 
 use std::time::Duration;
 
 use crate::replication::machine::time::{plus, since};
 use crate::types::Timestamp;
 
-/// Between two scans at least; and ten times as long as one looked in vain.
+/// Minimum pause between scans. The pause is also at least ten times a scan's wasted time.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
-/// The pauses of rows that a scan left out are looked for after so long at the latest.
+/// Maximum delay before rescanning for skipped rows, whose retry times are unknown.
 const MAX_RESCAN_DELAY: Duration = Duration::from_secs(10);
 
-/// A scan that begins.
+/// Parameters of a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scan {
-    /// Through all rows, unless the lanes are full before; else until it brings nothing.
+    /// Whether to scan until the rows end or the queues fill, instead of stopping at the first page
+    /// that yields nothing.
     pub whole: bool,
-    /// All pauses are over.
+    /// Whether to ignore retry delays.
     pub hurry: bool,
 }
 
-/// What a scan found.
+/// Result of a scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// Rows that were not in hand.
+    /// Number of rows examined, excluding those already in memory.
     pub looked: usize,
-    /// Of these, those that are in a lane now.
+    /// Number of examined rows that were enqueued.
     pub taken: usize,
-    /// Rows were left out, to be found when a lane has room.
+    /// Whether rows were skipped, to be found once a queue has space.
     pub incomplete: bool,
-    /// It ended because it brought nothing: only a whole one tells what comes after that.
+    /// Whether the scan stopped because it yielded nothing. Only a full scan reaches later rows.
     pub cut: bool,
 }
 
 impl Scanned {
-    /// Of so much time the part that brought nothing.
+    /// Returns the share of `took` spent on rows that were not enqueued.
     fn wasted_time(&self, took: Duration) -> Duration {
         let part = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         took / part(self.looked).max(1) * part(self.looked - self.taken)
     }
 }
 
-/// When one ended, and for how long it looked in vain.
+/// End time and wasted time of a scan.
 type LastScan = Option<(Timestamp, Duration)>;
 
 fn is_pause_over(last: LastScan, now: Timestamp) -> bool {
     last.is_none_or(|(ended, wasted_time)| {
-        // A clock that went back must not hold scans off.
+        // A clock that was set back must not delay scans.
         ended > now || since(ended, now) >= (wasted_time * 10).max(MIN_INTERVAL)
     })
 }
 
-/// Scans that are wanted, and the last ones.
+/// Pending scan requests and the timing of the previous scans.
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     wanted: bool,
     hurry: bool,
-    /// A lane that left rows out has room.
+    /// Whether a queue that overflowed has space again.
     refill: bool,
-    /// When the next pause of a row ends.
+    /// Earliest time at which a row's retry delay ends.
     next_due: Option<Timestamp>,
     last_part: LastScan,
     last_whole: LastScan,
 }
 
 impl Scans {
-    /// Asks for a whole one; `hurry` ends all pauses.
+    /// Requests a full scan. With `hurry`, the scan ignores retry delays.
     pub fn request(&mut self, hurry: bool) {
         self.wanted = true;
         self.hurry |= hurry;
     }
 
-    /// A lane runs dry that had no room for all.
+    /// Requests a partial scan, because a queue that overflowed is running low.
     pub fn refill(&mut self) {
         self.refill = true;
     }
 
-    /// A row is not to be tried before `time`.
+    /// Schedules a scan for `time`, when a row's retry delay ends.
     pub fn due_at(&mut self, time: Timestamp) {
         self.next_due = Some(self.next_due.map_or(time, |due| due.min(time)));
     }
@@ -89,7 +90,7 @@ impl Scans {
         self.wanted || self.refill
     }
 
-    /// The one that should begin now.
+    /// Returns the scan to start now, if any.
     pub fn begin(&mut self, now: Timestamp) -> Option<Scan> {
         let due = self.wanted || self.next_due.is_some_and(|due| due <= now);
         let whole = due && is_pause_over(self.last_whole, now);
@@ -107,14 +108,14 @@ impl Scans {
     pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &Scanned) {
         let last = if scan.whole { &mut self.last_whole } else { &mut self.last_part };
         *last = Some((now, scanned.wasted_time(took)));
-        // What is at the front is not what the lanes with room take.
+        // The leading rows are mostly for full queues, so a full scan is needed.
         self.wanted |= scanned.cut && scanned.taken < scanned.looked / 2;
         if scanned.incomplete {
             self.due_at(plus(now, MAX_RESCAN_DELAY));
         }
     }
 
-    /// One that could not go on, for so long; it is wanted again.
+    /// Records a scan that failed after `took`, and requests another.
     pub fn failed(&mut self, scan: Scan, now: Timestamp, took: Duration) {
         (self.last_part, self.last_whole) = (Some((now, took)), Some((now, took)));
         self.request(scan.hurry);
@@ -159,7 +160,7 @@ mod tests {
         let mut scans = Scans::default();
         scans.request(false);
         assert_eq!(scans.begin(NOW), Some(WHOLE));
-        // A million rows, of which the lanes took few.
+        // A million rows, of which few were enqueued.
         let scanned = Scanned { looked: 1_000_000, taken: 8192, incomplete: true, cut: false };
         scans.end(WHOLE, NOW, Duration::from_mins(1), &scanned);
         assert_eq!(scans.begin(after(500_000)), None, "what was left out is not due yet, by far");
@@ -168,7 +169,7 @@ mod tests {
         assert_eq!(scans.begin(after(500_000)), Some(PART));
         assert!(!scans.is_wanted());
         assert_eq!(scans.begin(after(500_000)), None);
-        // It met what full lanes cannot take: only a whole one tells what comes after.
+        // The scan hit rows for full queues; only a full scan reaches the later ones.
         let scanned = Scanned { looked: 1000, taken: 400, incomplete: true, cut: true };
         scans.end(PART, after(500_000), Duration::from_millis(10), &scanned);
         scans.refill();
@@ -187,12 +188,12 @@ mod tests {
         scans.failed(Scan { whole: true, hurry: true }, after(3000), Duration::from_secs(1));
         assert_eq!(scans.begin(after(12_999)), None);
         assert_eq!(scans.begin(after(13_000)), Some(Scan { whole: true, hurry: true }));
-        // Rows that were left out may have pauses that nobody saw.
+        // Skipped rows may have unknown retry times.
         let scanned = Scanned { looked: 9, taken: 9, incomplete: true, cut: false };
         scans.end(WHOLE, after(13_000), Duration::ZERO, &scanned);
         assert_eq!(scans.begin(after(22_999)), None);
         assert_eq!(scans.begin(after(23_000)), Some(WHOLE));
-        // A clock that went back holds none off.
+        // A clock that was set back does not delay a scan.
         scans.failed(WHOLE, after(90_000), Duration::from_hours(1));
         assert_eq!(scans.begin(after(23_000)), Some(WHOLE));
     }

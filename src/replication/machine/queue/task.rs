@@ -3,13 +3,13 @@
 use crate::replication::machine::planning::job::Job;
 use crate::types::Cid;
 
-/// One content and its work at one place.
+/// A job for one content at one location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Task {
-    /// The content.
+    /// Root CID of the content.
     pub root: Cid,
-    /// Bytes that it takes at most.
+    /// Upper bound on the bytes to transfer.
     pub bytes: u64,
-    /// What is to be done.
+    /// Kind of job.
     pub job: Job,
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::replication::machine::time::apart;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// Copies that are remembered; a search finds more.
+/// Maximum replicas queued in memory. A search finds the rest.
 pub(crate) const MAX_QUEUED: usize = 16_384;
 
-/// So often it is looked whether one is due.
+/// Interval between checks for a due sample.
 const SAMPLE_CHECK_INTERVAL: Duration = Duration::from_mins(10);
 
-/// When the next sample of each place is due.
+/// Time of the next sample at each location.
 #[derive(Debug, Default)]
 pub(crate) struct SampleSchedule {
     pub(crate) next: HashMap<BackendId, Timestamp>,
@@ -29,14 +29,14 @@ impl SampleSchedule {
     }
 }
 
-/// Copies to be proven, bounded.
+/// A bounded queue of replicas to verify.
 #[derive(Debug, Default)]
 pub(crate) struct VerificationQueue {
     pub(crate) due: VecDeque<(BackendId, Cid)>,
     known: HashSet<(BackendId, Cid)>,
-    /// Some found no room.
+    /// Whether a replica was dropped because the queue was full.
     pub(crate) overflowed: bool,
-    /// Those are searched for, and after which content that goes on.
+    /// Whether a search for dropped replicas is running. `after` is its cursor.
     pub(crate) searching: bool,
     pub(crate) after: Option<Cid>,
 }
@@ -55,7 +55,7 @@ impl VerificationQueue {
         self.due.push_back(copy);
     }
 
-    /// Taken, and not looked at: first again, the last one first.
+    /// Returns an unprocessed replica to the front of the queue. Call in reverse order.
     pub(crate) fn put_back(&mut self, copy: (BackendId, Cid)) {
         if self.known.insert(copy.clone()) {
             self.due.push_front(copy);

@@ -1,4 +1,4 @@
-//! What a fleet says of its places, and what they cost.
+//! Tests of the backend table: snapshots, usage and cost accounting.
 
 use super::*;
 use crate::backends::ErrorKind;
@@ -22,14 +22,14 @@ fn what_is_read_and_asked_counts_for_the_ceiling_over_restarts_until_the_month_e
     assert_eq!((first.costs().0, first.used_up()), (Micros(185_000), Micros(185_000)));
     assert_eq!(first.forecast(middle), Micros(370_000));
     assert!(!first.places().thrifty);
-    // Another life goes on with it, and comes above.
+    // A later session resumes the count and exceeds the ceiling.
     let mut second = fleet();
     second.resume_spent(&first.spent(), middle);
     assert!(!second.places().thrifty);
     second.spend(&[(a.clone(), (3001, 0))], middle);
     assert_eq!(second.costs().0, Micros(200_005));
     assert!(second.places().thrifty);
-    // A new month begins at zero, in the same life and in another.
+    // A new month starts at zero, both within a session and after a restart.
     let mut third = fleet();
     third.resume_spent(&second.spent(), next);
     second.spend(&[], next);
@@ -66,7 +66,7 @@ fn a_place_that_is_away_at_the_start_shares_the_domain_that_it_had() {
     second.opened(&b, facts("disk"), now);
     assert_eq!(second.domain_of(&a), Some("disk"));
     assert!(second.take_unsaved().iter().all(|(id, _)| *id != b), "nothing new");
-    // It comes back on another disk.
+    // The backend returns on a different disk.
     second.opened(&a, facts("other"), now);
     assert_eq!(second.take_unsaved()[0].1.domain, "other");
 }
