@@ -1,4 +1,5 @@
-//! Which alarms hold, and how often they are told. No I/O; the time is passed in.
+//! Tracks active alarms and rate-limits their delivery to hooks. Performs no I/O; the caller
+//! supplies the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,37 +8,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Timestamp;
 
-/// Subjects of one kind that are kept apart.
+/// Maximum subjects tracked individually per alarm kind.
 const MAX_SUBJECTS: usize = 128;
-/// Stands for the subjects beyond them.
+/// Subject of the single alarm that stands for all subjects beyond the per-kind limit.
 pub const OTHERS: &str = "others";
-/// Alarms that a limit remembers.
+/// Maximum alarms tracked by a rate limiter.
 const MAX_TRACKED_ALARMS: usize = 1024;
 
-/// What somebody has to act on.
+/// A condition that requires an operator's attention.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
-    /// Contents have fewer copies than their policy's min.
+    /// Some contents have fewer replicas than their policy's minimum.
     BelowMin,
-    /// No good copy of a content is known.
+    /// A content has no known good replica.
     Corrupt,
-    /// A backend has not answered for a while.
+    /// A backend has been unreachable for some time.
     BackendDown,
-    /// A place is nearly full.
+    /// A backend or the local store is nearly full.
     Capacity,
-    /// Costs are above their ceiling.
+    /// Costs exceed the ceiling.
     Cost,
-    /// Nothing is wrong: `cairn hooks test`.
+    /// A test alarm sent by `cairn hooks test`.
     Test,
 }
 
 impl AlarmKind {
-    /// All that a hook can wait for.
+    /// All kinds that a hook can subscribe to.
     pub const ALL: [Self; 6] =
         [Self::BelowMin, Self::Corrupt, Self::BackendDown, Self::Capacity, Self::Cost, Self::Test];
 
-    /// As in JSON and settings.
+    /// Returns the name used in JSON and in settings.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -50,13 +51,13 @@ impl AlarmKind {
         }
     }
 
-    /// The reverse of [`AlarmKind::as_str`].
+    /// Parses a name produced by [`AlarmKind::as_str`].
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.as_str() == name)
     }
 
-    /// What to do about it, for people.
+    /// Returns a human-readable remedy.
     #[must_use]
     pub fn advice(self) -> &'static str {
         match self {
@@ -76,39 +77,39 @@ impl AlarmKind {
     }
 }
 
-/// An alarm that holds.
+/// An active alarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarm {
-    /// Which.
+    /// Kind of alarm.
     pub kind: AlarmKind,
-    /// About what: a backend, a CID, `volume`.
+    /// The affected object: a backend ID, a CID or `volume`.
     pub subject: String,
-    /// For people.
+    /// Human-readable description.
     pub detail: String,
-    /// Since when it is known.
+    /// Time at which the alarm was raised.
     pub since: Timestamp,
-    /// A hook was told of it.
+    /// Whether a hook has been notified.
     #[serde(default)]
     pub told: bool,
 }
 
-/// An alarm that was just raised, or cleared.
+/// An alarm transition: raised or cleared.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fire {
-    /// Which one.
+    /// The alarm that changed.
     pub alarm: Alarm,
-    /// Its cause is gone.
+    /// Whether the alarm was cleared, as opposed to raised.
     pub cleared: bool,
 }
 
 type Key = (AlarmKind, String);
 
-/// The alarms of a volume. Each is raised once and cleared once, however often its
-/// cause is seen.
+/// The active alarms of a volume. Each is raised once and cleared once, however often its cause is
+/// observed.
 #[derive(Debug, Default)]
 pub struct Alarms {
     active: BTreeMap<Key, Alarm>,
-    /// Causes that do not hold for long enough, and since when they do.
+    /// Start time of each observed cause, used to delay raising its alarm.
     pending: BTreeMap<Key, Timestamp>,
 }
 
@@ -118,7 +119,7 @@ fn since(start: Timestamp, now: Timestamp) -> Duration {
 }
 
 impl Alarms {
-    /// Goes on with the alarms of the last life.
+    /// Restores the alarms that were active in the previous session.
     #[must_use]
     pub fn from_active(active: Vec<Alarm>) -> Self {
         let active =
@@ -126,7 +127,7 @@ impl Alarms {
         Self { active, pending: BTreeMap::new() }
     }
 
-    /// Those that hold, by kind.
+    /// Returns the active alarms, ordered by kind.
     #[must_use]
     pub fn active(&self) -> Vec<Alarm> {
         self.active.values().cloned().collect()
@@ -136,7 +137,7 @@ impl Alarms {
         self.active.keys().filter(|(of, subject)| *of == kind && subject != OTHERS).count()
     }
 
-    /// A cause is there. `None` when that is known; then the words are renewed.
+    /// Raises an alarm. If it is already active, updates its description and returns `None`.
     pub fn raise(
         &mut self,
         kind: AlarmKind,
@@ -164,27 +165,26 @@ impl Alarms {
         Some(Fire { alarm, cleared: false })
     }
 
-    /// A hook was told that it holds. True when that is new.
+    /// Records that a hook was notified of the alarm. Returns true the first time.
     pub fn mark_told(&mut self, kind: AlarmKind, subject: &str) -> bool {
         let alarm = self.active.get_mut(&(kind, subject.to_owned()));
         alarm.is_some_and(|alarm| !std::mem::replace(&mut alarm.told, true))
     }
 
-    /// The cause is gone. `None` when there was no such alarm.
+    /// Clears an alarm. Returns `None` if it was not active.
     pub fn clear(&mut self, kind: AlarmKind, subject: &str) -> Option<Fire> {
         self.pending.remove(&(kind, subject.to_owned()));
         let alarm = self.active.remove(&(kind, subject.to_owned()))?;
         Some(Fire { alarm, cleared: true })
     }
 
-    /// Those beyond the subjects that are kept apart are over when none of these is
-    /// left.
+    /// Clears the overflow alarm of `kind` once no individual alarm of that kind remains.
     pub fn clear_others(&mut self, kind: AlarmKind) -> Option<Fire> {
         if self.count(kind) > 0 { None } else { self.clear(kind, OTHERS) }
     }
 
-    /// A cause that was looked at: there (with words), or not. The alarm is raised
-    /// when it has been there at every look for `after`.
+    /// Records an observation. `cause` describes the problem, or is `None` if it is absent, which
+    /// clears the alarm. The alarm is raised once every observation for `after` has had a cause.
     pub fn observe(
         &mut self,
         kind: AlarmKind,
@@ -196,7 +196,7 @@ impl Alarms {
         let Some(detail) = cause else { return self.clear(kind, subject) };
         let key = (kind, subject.to_owned());
         let start = self.pending.entry(key.clone()).or_insert(now);
-        // The clock was set back: it is counted anew.
+        // If the clock was set back, restart the delay.
         *start = (*start).min(now);
         let long = since(*start, now) >= after;
         if !long && !self.active.contains_key(&key) {
@@ -206,12 +206,12 @@ impl Alarms {
     }
 }
 
-/// What a hook is told.
+/// A notification for a hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
-    /// What happened.
+    /// The alarm transition.
     pub fire: Fire,
-    /// How often it was raised since the last time it was told, and not told.
+    /// Number of occurrences suppressed since the last notification.
     pub held_back: u64,
 }
 
@@ -219,14 +219,14 @@ pub struct Notice {
 struct Delivery {
     at: Timestamp,
     held_back: u64,
-    /// Raised, and to be told when the interval is over.
+    /// A suppressed alarm to deliver when the interval ends.
     waiting: Option<Alarm>,
-    /// The last that was told is that it holds.
+    /// Whether the last notification reported the alarm as active.
     holds: bool,
 }
 
-/// Lets an alarm of one kind and subject through once an interval. What is held back
-/// is counted, and what still holds at the end of the interval is told then.
+/// Limits notifications to one per interval for each kind and subject. Suppressed alarms are
+/// counted, and one that is still active when the interval ends is delivered then.
 #[derive(Debug)]
 pub struct RateLimit {
     interval: Duration,
@@ -234,26 +234,26 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// At most one in `interval`.
+    /// Creates a limiter that allows one notification per `interval`.
     #[must_use]
     pub fn new(interval: Duration) -> Self {
         Self { interval, told: BTreeMap::new() }
     }
 
-    /// The last life of the volume told of it, and it still holds.
+    /// Restores an active alarm that was delivered in the previous session.
     pub fn resume(&mut self, alarm: &Alarm) {
         let told = Delivery { at: alarm.since, held_back: 0, waiting: None, holds: true };
         self.told.insert((alarm.kind, alarm.subject.clone()), told);
     }
 
-    /// What is to be told at once, if anything.
+    /// Submits a transition, and returns the notification to deliver now, if any.
     pub fn offer(&mut self, fire: &Fire, now: Timestamp) -> Option<Notice> {
         let key = (fire.alarm.kind, fire.alarm.subject.clone());
         if fire.cleared {
             let told = self.told.get_mut(&key)?;
             let held = std::mem::take(&mut told.holds);
             if told.waiting.take().is_some() || !held {
-                // Nobody was told that it holds.
+                // The hook was never notified that the alarm was active.
                 return None;
             }
             return Some(Notice { fire: fire.clone(), held_back: 0 });
@@ -273,8 +273,8 @@ impl RateLimit {
         Some(Notice { fire: fire.clone(), held_back })
     }
 
-    /// What was to be told could not be: while it holds, it is told again when the
-    /// interval is over.
+    /// Records a failed delivery. It is retried when the interval ends, if the alarm is still
+    /// active.
     pub fn failed(&mut self, fire: &Fire) {
         let key = (fire.alarm.kind, fire.alarm.subject.clone());
         if let Some(told) = self.told.get_mut(&key).filter(|told| told.holds && !fire.cleared)
@@ -285,7 +285,7 @@ impl RateLimit {
         }
     }
 
-    /// What was held back, still holds, and may be told now.
+    /// Returns the suppressed alarms that are still active and whose interval has ended.
     pub fn due(&mut self, now: Timestamp) -> Vec<Notice> {
         let interval = self.interval;
         let over = |told: &&mut Delivery| since(told.at, now) >= interval;
@@ -298,7 +298,7 @@ impl RateLimit {
         self.told.values_mut().filter(over).filter_map(notice).collect()
     }
 
-    /// What has nothing to say any more goes; of too many, the oldest.
+    /// Drops expired entries, then the oldest ones if too many remain.
     fn forget(&mut self, now: Timestamp) {
         let interval = self.interval;
         self.told
@@ -504,7 +504,8 @@ mod tests {
                     }
                 }
             }
-            // After one more interval, what holds was told, and all are accounted for.
+            // After one more interval, an active alarm has been delivered with every occurrence
+            // counted.
             for notice in limit.due(at(now + 3600)) {
                 known = true;
                 accounted += 1 + notice.held_back;

@@ -1,10 +1,12 @@
-//! What happens, on its way to the tree: a handle that every thread may hold.
+//! The event emitter: a handle, shared between threads, that writes events to the metadata store.
 //!
-//! Events gather in memory and are written by one transaction a second, or sooner
-//! when somebody waits for them. Copies of one second, kind and backend become one
-//! event when they are many. What does not fit is counted, and said; an alarm is
-//! never left out. Locks: `waiting`, `writing` (over a transaction), `alarms`; a
-//! thread that holds one takes only those behind it.
+//! Events are buffered and written in one transaction per second, or sooner on request. Many
+//! replica events with the same kind and backend in one second are coalesced into one. Events that
+//! overflow the buffer are counted and reported. Alarms have a much larger limit, which is reached
+//! only while the store cannot be written.
+//!
+//! Lock order: `writing` (held across a transaction), then `waiting`. `alarms` is not held together
+//! with either.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,17 +24,17 @@ use crate::runtime::{Activity, Clock};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// Single events that wait at most.
+/// Maximum individual events in the buffer.
 const MAX_PENDING_EVENTS: usize = 4096;
-/// Copies of one second, kind and backend that are events of their own; of more, as
-/// many are named in one event.
+/// Maximum replica events per second, kind and backend that are recorded individually. More are
+/// coalesced into one event, which lists this many CIDs.
 const MAX_LISTED_CIDS: usize = 16;
-/// Alarms that wait at most: they do so only while the tree cannot be written.
+/// Buffer limit for alarm events, which accumulate only while the metadata cannot be written.
 const MAX_PENDING_ALARMS: usize = 65_536;
-/// Alarms that wait to be told at most.
+/// Maximum alarm transitions awaiting delivery to hooks.
 const MAX_PENDING_FIRES: usize = 1024;
 
-/// Takes what happens. The default takes it and forgets it.
+/// Event emitter. The default value discards all events.
 #[derive(Clone, Default)]
 pub struct Events(Option<Arc<Inner>>);
 
@@ -50,7 +52,7 @@ struct Inner {
     writing: Mutex<()>,
     alarms: Mutex<Alarms>,
     fires: Mutex<VecDeque<Fire>>,
-    /// The last write failed: that is said once.
+    /// Whether the last write failed, so that the failure is logged only once.
     failing: AtomicBool,
     activity: Activity,
 }
@@ -60,7 +62,7 @@ struct PendingEvents {
     single: Vec<EventRecord>,
     many: BTreeMap<(EventKind, BackendId), EventGroup>,
     dropped: u64,
-    /// Somebody wants them written now.
+    /// Whether an immediate flush was requested.
     urgent: bool,
 }
 
@@ -129,13 +131,13 @@ impl Inner {
             full
         };
         if full {
-            // An alarm waits for its place.
+            // Alarms are not dropped; flush to make room.
             self.flush();
         }
         self.changed.notify_all();
     }
 
-    /// Writes all that waits. What cannot be written waits on, as far as it fits.
+    /// Writes all buffered events. On failure they return to the buffer, up to its limit.
     fn flush(&self) {
         let _one = self.writing.lock();
         let events = {
@@ -158,7 +160,7 @@ impl Inner {
 
     fn put_back(&self, events: Vec<EventRecord>, error: &MetadataError) {
         if !self.failing.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "events cannot be written; it is tried again each second");
+            tracing::error!(%error, "cannot write the event log; retrying every second");
         }
         let mut waiting = self.waiting.lock();
         let later = std::mem::take(&mut waiting.single);
@@ -181,7 +183,7 @@ impl Inner {
         let Alarm { kind, subject, detail, .. } = &fire.alarm;
         let label = kind.as_str();
         let event = if fire.cleared {
-            tracing::info!(alarm = label, subject, "an alarm is over");
+            tracing::info!(alarm = label, subject, "alarm cleared");
             EventKind::AlarmCleared
         } else {
             tracing::error!(alarm = label, subject, detail, "alarm");
@@ -196,7 +198,7 @@ impl Inner {
         self.emit(event);
         let mut fires = self.fires.lock();
         if fires.len() == MAX_PENDING_FIRES {
-            tracing::error!("alarms come faster than hooks can tell them; the oldest is left out");
+            tracing::error!("the alarm notification queue is full; dropping the oldest notification");
             fires.pop_front();
         }
         fires.push_back(fire);
@@ -216,13 +218,13 @@ impl Inner {
         self.told(fire);
     }
 
-    /// Under the lock of `alarms`: a later change is written later.
+    /// Persists the active alarms. The caller holds the `alarms` lock, which orders the writes.
     fn store(&self, alarms: &Alarms) {
         let stored = serde_json::to_vec(&alarms.active())
             .map_err(|e| MetadataError::Checkpoint(e.to_string()))
             .and_then(|text| self.namespace.store_alarms(&text));
         if let Err(error) = stored {
-            tracing::error!(%error, "alarms cannot be stored; the next mount may raise them again");
+            tracing::error!(%error, "cannot store the active alarms; the next mount may raise them again");
         }
     }
 }
@@ -234,10 +236,10 @@ impl Drop for Inner {
 }
 
 impl Events {
-    /// Into this tree. Alarms of its last life go on.
+    /// Creates an emitter that writes to `namespace`, restoring the alarms of the previous session.
     ///
     /// # Errors
-    /// `Storage`.
+    /// Fails with `Storage` if the stored alarms cannot be read.
     pub fn new(namespace: Arc<Namespace>, clock: Arc<dyn Clock>) -> Result<Self, MetadataError> {
         Self::with_activity(namespace, clock, Activity::default())
     }
@@ -249,7 +251,7 @@ impl Events {
         activity: Activity,
     ) -> Result<Self, MetadataError> {
         let stored = namespace.stored_alarms()?.unwrap_or_default();
-        // What is of a newer version, or damaged, is raised again.
+        // Skip alarms that are damaged or from a newer version; they will be raised again.
         let stored: Vec<serde_json::Value> = serde_json::from_slice(&stored).unwrap_or_default();
         let active: Vec<Alarm> =
             stored.into_iter().filter_map(|alarm| serde_json::from_value(alarm).ok()).collect();
@@ -266,14 +268,14 @@ impl Events {
         }))))
     }
 
-    /// Something happened.
+    /// Records an event.
     pub fn emit(&self, kind: EventKind, subject: &str, detail: &str) {
         if let Some(inner) = &self.0 {
             inner.emit(EventRecord::new(inner.clock.now(), kind, subject).detail(detail));
         }
     }
 
-    /// Something happened at a backend.
+    /// Records an event that concerns a backend.
     pub fn emit_at(&self, kind: EventKind, backend: &BackendId, subject: &str, detail: &str) {
         if let Some(inner) = &self.0 {
             let event = EventRecord::new(inner.clock.now(), kind, subject).detail(detail);
@@ -281,8 +283,8 @@ impl Events {
         }
     }
 
-    /// Something happened to contents (or blocks) at a backend; of many in a second,
-    /// the number and the first are kept.
+    /// Records an event for each of `cids` (contents or blocks) on a backend. If there are many
+    /// within a second, only their count and the first CIDs are kept.
     pub fn emit_many<'c>(
         &self,
         kind: EventKind,
@@ -311,14 +313,14 @@ impl Events {
         }
     }
 
-    /// Returns when all that was emitted before is in the tree.
+    /// Writes all previously emitted events to the metadata store before returning.
     pub fn flush(&self) {
         if let Some(inner) = &self.0 {
             inner.flush();
         }
     }
 
-    /// Wakes who waits in [`Events::wait_for_urgent`]: the end has begun.
+    /// Wakes the threads in [`Events::wait_for_urgent`], for shutdown.
     pub fn hurry(&self) {
         if let Some(inner) = &self.0 {
             inner.waiting.lock().urgent = true;
@@ -326,7 +328,7 @@ impl Events {
         }
     }
 
-    /// Waits until somebody wants events written, or for `time`.
+    /// Blocks until a flush is requested or `time` elapses.
     pub fn wait_for_urgent(&self, time: Duration) {
         let Some(inner) = &self.0 else { return };
         let start = Instant::now();
@@ -339,7 +341,7 @@ impl Events {
         }
     }
 
-    /// Waits until there is an event after `number`, or for `time`.
+    /// Blocks until an event after `number` is stored or `time` elapses.
     pub fn wait_beyond(&self, number: u64, time: Duration) {
         let Some(inner) = &self.0 else { return };
         let start = Instant::now();
@@ -353,14 +355,14 @@ impl Events {
         }
     }
 
-    /// A cause for an alarm is there; told once, until it is cleared.
+    /// Raises an alarm. It is reported only once until it is cleared.
     pub fn raise(&self, kind: AlarmKind, subject: &str, detail: &str) {
         if let Some(inner) = &self.0 {
             inner.change(|alarms, now| alarms.raise(kind, subject, detail, now));
         }
     }
 
-    /// The cause is gone.
+    /// Clears an alarm.
     pub fn clear(&self, kind: AlarmKind, subject: &str) {
         if let Some(inner) = &self.0 {
             inner.change(|alarms, _| alarms.clear(kind, subject));
@@ -368,21 +370,21 @@ impl Events {
         }
     }
 
-    /// A cause that was looked at: raised when it is there for `after`, and cleared
-    /// when it is not.
+    /// Records an observation. The alarm is raised once `cause` has persisted for `after`, and
+    /// cleared when `cause` is `None`.
     pub fn observe(&self, kind: AlarmKind, subject: &str, cause: Option<&str>, after: Duration) {
         if let Some(inner) = &self.0 {
             inner.change(|alarms, now| alarms.observe(kind, subject, cause, after, now));
         }
     }
 
-    /// The alarms that hold.
+    /// Returns the active alarms.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.0.as_ref().map(|inner| inner.alarms.lock().active()).unwrap_or_default()
     }
 
-    /// A hook was told of an alarm.
+    /// Records that a hook was notified of an alarm.
     pub fn mark_told(&self, kind: AlarmKind, subject: &str) {
         let Some(inner) = &self.0 else { return };
         let mut alarms = inner.alarms.lock();
@@ -391,32 +393,32 @@ impl Events {
         }
     }
 
-    /// Alarms that were raised or cleared since the last call.
+    /// Takes the alarm transitions since the last call.
     #[must_use]
     pub fn take_fires(&self) -> Vec<Fire> {
         self.0.as_ref().map(|inner| inner.fires.lock().drain(..).collect()).unwrap_or_default()
     }
 
-    /// What is noted while results of a backend are recorded.
+    /// Returns a collector for the events that arise while a backend's outcomes are recorded.
     pub(crate) fn note<'e>(&'e self, backend: &'e BackendId) -> OutcomeEvents<'e> {
         OutcomeEvents { events: self, backend, seen: HashMap::new() }
     }
 }
 
-/// Results of one backend, as the rows say what they mean.
+/// Derives events from the record changes that one backend's outcomes cause.
 pub(crate) struct OutcomeEvents<'e> {
     events: &'e Events,
     backend: &'e BackendId,
     seen: HashMap<Cid, (Option<EventKind>, bool)>,
 }
 
-/// The state of a backend's copy.
+/// Returns the state of the content's replica on `backend`.
 pub(crate) fn state_at(record: &ContentRecord, backend: &BackendId) -> Option<CopyState> {
     record.copies.iter().find(|copy| copy.backend == *backend).map(|copy| copy.state)
 }
 
 impl OutcomeEvents<'_> {
-    /// A row was changed. A transaction that is repeated says it again.
+    /// Notes a record change. A retried transaction overwrites the earlier note.
     pub fn observe_row(&mut self, root: &Cid, before: Option<CopyState>, record: &ContentRecord) {
         if self.events.0.is_none() {
             return;
@@ -444,7 +446,7 @@ impl OutcomeEvents<'_> {
         self.seen.insert(*root, (kind, last));
     }
 
-    /// The rows are committed.
+    /// Emits the collected events. Call this after the transaction has committed.
     pub fn emit_outcomes(self, outcomes: &[(Cid, Outcome)]) {
         let mut by_kind: BTreeMap<EventKind, Vec<&Cid>> = BTreeMap::new();
         for (root, (kind, _)) in &self.seen {
@@ -467,7 +469,8 @@ impl OutcomeEvents<'_> {
 }
 
 impl Events {
-    /// The last good copy that was known of a content was found bad at a backend.
+    /// Emits an event and raises an alarm because a content's last known good replica, on
+    /// `backend`, was found to be bad.
     pub fn at_risk(&self, root: &Cid, backend: &BackendId) {
         let subject = root.to_string();
         let detail = format!("the copy at {backend} is bad, and no good one is known");

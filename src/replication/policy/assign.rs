@@ -1,4 +1,4 @@
-//! Which policies a content has, as files come and go.
+//! Assigns policies to contents as the files that reference them change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,37 +9,38 @@ use crate::replication::error::ReplicationError;
 use crate::replication::replicator::Replicator;
 use crate::types::Cid;
 
-/// What a content's policies are to be.
+/// The policies to assign to one content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
-    /// Numbers of the policies; none is the volume's own.
+    /// Policy numbers; empty means the volume's default policy.
     pub numbers: Vec<u32>,
-    /// These are all. Otherwise a content that several files have keeps what it has,
-    /// too: who else asks for it is not known.
+    /// Whether `numbers` is the complete set. If not, a content shared by several files also keeps
+    /// its current policies, because the other files' requirements are unknown.
     pub whole: bool,
 }
 
 impl Replicator {
-    /// The volume's policies by name and number.
+    /// Returns the volume's policies, indexed by name and number.
     pub fn policies(&self) -> &Arc<PolicyBook> {
         &self.shared.policies
     }
 
-    /// The number of an expression, kept before it is used.
+    /// Returns the number of a policy expression. A new number is persisted before it is used.
     ///
     /// # Errors
-    /// `TooManyPolicies`; of the metadata.
+    /// Fails with `TooManyPolicies` if the volume has no room for another expression, or if the
+    /// metadata cannot be written.
     pub fn policy_number(&self, expression: &str) -> Result<u32, ReplicationError> {
         self.shared.policies.number_of(expression, |number, text| {
             Ok(self.shared.namespace.keep_policy(number, text)?)
         })
     }
 
-    /// Gives contents their policies, judges them and queues what is missing, in one
-    /// transaction; returns those that several files have.
+    /// Assigns policies to contents, updates their pin states and queues missing replicas, all in
+    /// one transaction. Returns the contents that several files share.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn assign(&self, batch: &HashMap<Cid, Assignment>) -> Result<Vec<Cid>, ReplicationError> {
         let (shared, roots) = (&self.shared, batch.keys().copied().collect::<Vec<Cid>>());
         let places = shared.registry.places();

@@ -1,11 +1,12 @@
-//! Which policy each number in a content's record stands for.
+//! Maps the policy numbers in content records to effective policies.
 //!
-//! A *rule* is what is set at a file or directory: parts of a policy, or the NAME of
-//! a definition with parts after it. An *expression* is the rules from the root
-//! down, with `;` between them; one that a mount's options put before all begins with
-//! `@`. Records hold numbers of expressions, so that a definition that changes, or
-//! the volume's own policy, changes the policy of all contents at once and no tree
-//! is walked. Pure: who asks for a new number keeps it.
+//! A *rule* is the setting on a file or directory: a list of `key=value` parts, optionally preceded
+//! by the name of a definition. An *expression* is the `;`-separated list of rules from the root
+//! down. A rule from the mount options is listed first and starts with `@`.
+//!
+//! Records store expression numbers, so changing a definition or the volume's default policy
+//! affects all contents at once, without a tree walk. This module performs no I/O: the caller that
+//! requests a new number persists it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -16,46 +17,47 @@ use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
 use crate::types::printable;
 
-/// Expressions at most: each is in memory.
+/// Maximum number of expressions, all of which are held in memory.
 const MAX_EXPRESSIONS: usize = 16_384;
-/// Bytes of all expressions.
+/// Maximum total size of all expressions, in bytes.
 const MAX_TOTAL_BYTES: usize = 8 << 20;
-/// Bytes of one expression; a longer one loses the rules that a name resets.
+/// Maximum size of one expression, in bytes. A longer one first drops the rules that a later named
+/// policy overrides.
 const MAX_EXPRESSION_BYTES: usize = 8 << 10;
-/// Merged policies that are kept.
+/// Capacity of the cache of merged policies.
 const MAX_MERGED: usize = 4096;
-/// Numbers of one content; then the strictest are kept.
+/// Maximum policy numbers per content. Beyond it, only the strictest are kept.
 pub(crate) const MAX_NUMBERS: usize = 16;
-/// Names that were logged as not defined: each once.
+/// Maximum number of rules with a problem that are logged, once each.
 const MAX_LOGGED_NAMES: usize = 256;
-/// Definitions of a volume.
+/// Maximum named policies per volume.
 const MAX_DEFINITIONS: usize = 1024;
-/// Bytes of a name.
+/// Maximum length of a policy name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
 /// A named policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Definition {
-    /// As it was written.
+    /// The definition's source text.
     pub text: String,
-    /// With the volume's own policy below it.
+    /// The definition applied on top of the volume's default policy.
     pub policy: Policy,
 }
 
-/// There are too many different policies for one more.
+/// Error returned when the volume cannot store another distinct policy expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the volume has too many different policies ({MAX_EXPRESSIONS}); define one by name (`cairn policy define`) and use it in several places"
 )]
 pub struct TooManyPolicies;
 
-/// What rules come to.
+/// The result of applying a sequence of rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
-    /// The policy in force.
+    /// The effective policy.
     pub policy: Policy,
-    /// After each rule: the policy so far, and why the rule holds in part or not at
-    /// all.
+    /// For each rule, the policy after applying it, and the reason if the rule was partly or wholly
+    /// ignored.
     pub steps: Vec<(Policy, Option<String>)>,
 }
 
@@ -72,7 +74,7 @@ struct Inner {
     numbers: HashMap<String, u32>,
     bytes: usize,
     merged: HashMap<Vec<u32>, Arc<Policy>>,
-    /// A policy has tiers by access.
+    /// Whether any policy has a tier rule based on access time.
     by_access: bool,
 }
 
@@ -80,16 +82,16 @@ fn counts_access(policy: &Policy) -> bool {
     policy.tiers.iter().any(|rule| rule.by == TierClock::Access)
 }
 
-/// The policies of a volume by name and by number.
+/// A volume's policies, indexed by name and by number.
 #[derive(Default)]
 pub struct PolicyBook {
     inner: RwLock<Inner>,
-    /// Numbers are given one at a time.
+    /// Serializes the allocation of numbers.
     adding: Mutex<()>,
     logged: Mutex<BTreeSet<String>>,
 }
 
-/// The name that a rule begins with, and its parts.
+/// Splits a rule into its leading policy name, if any, and its `key=value` parts.
 #[must_use]
 pub fn split_rule(rule: &str) -> (Option<&str>, &str) {
     let (first, rest) = rule.split_once(',').unwrap_or((rule, ""));
@@ -97,10 +99,10 @@ pub fn split_rule(rule: &str) -> (Option<&str>, &str) {
     if first.is_empty() || first.contains('=') { (None, rule) } else { (Some(first), rest) }
 }
 
-/// Whether this can name a policy.
+/// Checks that `name` is a valid policy name.
 ///
 /// # Errors
-/// What to write.
+/// Returns an error that describes the accepted syntax.
 pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     let allowed =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.');
@@ -116,10 +118,11 @@ pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     })
 }
 
-/// A definition's policy over the volume's own.
+/// Validates a definition and returns it applied on top of `base`.
 ///
 /// # Errors
-/// `InvalidPolicy`: it names another, or does not hold.
+/// Returns `InvalidPolicy` if the name is invalid, or if the text refers to another definition or
+/// is not a valid policy.
 pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy, InvalidPolicy> {
     check_name(name)?;
     if let (Some(other), _) = split_rule(text) {
@@ -130,18 +133,18 @@ pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy,
     base.overridden_by(text)
 }
 
-/// Blanks away, and parts that are empty.
+/// Removes empty parts and the whitespace around parts.
 fn normalize_rule(rule: &str) -> String {
     let parts = rule.split(',').map(str::trim).filter(|part| !part.is_empty());
     parts.collect::<Vec<_>>().join(",")
 }
 
-/// The rules from the root down as one text.
+/// Joins the mount's rule and the rules from the root down into one expression.
 #[must_use]
 pub fn expression(mount: &str, rules: &[String]) -> String {
     let mount =
         Some(normalize_rule(mount)).filter(|rule| !rule.is_empty()).map(|rule| format!("@{rule}"));
-    // No rule that was ever accepted has the separator in it.
+    // A valid rule never contains a separator.
     let rules =
         rules.iter().filter(|rule| !rule.contains([';', '@'])).map(|rule| normalize_rule(rule));
     let mut all: Vec<String> =
@@ -155,7 +158,7 @@ pub fn expression(mount: &str, rules: &[String]) -> String {
         all.drain(first..reset);
     }
     while length(&all) > MAX_EXPRESSION_BYTES && all.len() > 1 {
-        // The parts of two rules in one: those that both name are the later one's.
+        // Merge the last two rules; the later one wins for keys that both set.
         let last = all.pop().unwrap_or_default();
         if let Some(rule) = all.last_mut() {
             *rule = join_rules(rule, &last);
@@ -172,8 +175,8 @@ fn join_rules(first: &str, second: &str) -> String {
 }
 
 impl Inner {
-    /// What is inherited with a rule over it. With a problem, as much of the rule as
-    /// holds.
+    /// Applies a rule to the inherited policy. If the rule has a problem, applies its valid portion
+    /// and returns a description of the problem.
     fn apply_rule(
         &self,
         base: &Policy,
@@ -218,7 +221,7 @@ impl Inner {
         }
     }
 
-    /// The strictest first.
+    /// Returns the policies of `numbers`, strictest first.
     fn by_strictness(&self, numbers: &[u32]) -> Vec<(u32, Arc<Policy>)> {
         let mut all: Vec<_> = numbers.iter().filter_map(|n| Some((*n, self.of_one(*n)?))).collect();
         all.sort_by_key(|(n, policy)| (std::cmp::Reverse((policy.min, policy.target)), *n));
@@ -245,7 +248,7 @@ impl Inner {
 }
 
 impl PolicyBook {
-    /// With the expressions that were kept.
+    /// Creates a book from the persisted expressions.
     #[must_use]
     pub fn new(kept: Vec<(u32, String)>) -> Self {
         let mut inner = Inner::default();
@@ -259,11 +262,12 @@ impl PolicyBook {
         Self { inner: RwLock::new(inner), ..Self::default() }
     }
 
-    /// The volume's own policy and its definitions from now on; every number means
-    /// what they say.
+    /// Replaces the volume's default policy and its definitions, and resolves every expression
+    /// again.
     ///
     /// # Errors
-    /// `InvalidPolicy`: nothing changed then.
+    /// Returns `InvalidPolicy` if a definition is invalid or there are too many. The book is then
+    /// unchanged.
     pub fn define(
         &self,
         base: &Policy,
@@ -300,10 +304,11 @@ impl PolicyBook {
         Ok(())
     }
 
-    /// The same expressions over another policy of the volume: what it would mean.
+    /// Returns a copy of the book with a different default policy and definitions, to preview a
+    /// change.
     ///
     /// # Errors
-    /// As [`PolicyBook::define`].
+    /// Fails like [`PolicyBook::define`].
     pub fn tried(
         &self,
         base: &Policy,
@@ -316,20 +321,20 @@ impl PolicyBook {
         Ok(book)
     }
 
-    /// The volume's own policy.
+    /// Returns the volume's default policy.
     #[must_use]
     pub fn base(&self) -> Arc<Policy> {
         Arc::clone(&self.inner.read().base)
     }
 
-    /// The named policies.
+    /// Returns the named policies.
     #[must_use]
     pub fn definitions(&self) -> BTreeMap<String, Definition> {
         self.inner.read().definitions.clone()
     }
 
-    /// Names that expressions use and nobody defines. Some of them may be of the
-    /// past: an expression is kept when no file has it any more.
+    /// Returns the names that expressions use but that have no definition. Some may be obsolete,
+    /// because an expression is retained after no file uses it.
     #[must_use]
     pub fn undefined(&self) -> BTreeSet<String> {
         let inner = self.inner.read();
@@ -338,29 +343,31 @@ impl PolicyBook {
         names.filter(|name| !inner.definitions.contains_key(*name)).map(str::to_owned).collect()
     }
 
-    /// Whether no rule was ever met: every content has the volume's own policy.
+    /// Returns whether no rule has ever been used, so that every content has the default policy.
     #[must_use]
     pub fn is_plain(&self) -> bool {
         self.inner.read().entries.is_empty()
     }
 
-    /// Whether it matters to any policy when contents were last read.
+    /// Returns whether any policy depends on access times.
     #[must_use]
     pub fn counts_access(&self) -> bool {
         self.inner.read().by_access
     }
 
-    /// What a content with these numbers wants; none is the volume's own.
-    /// Of several: the highest min, target and max, the widest domain, all that is
-    /// preferred, what all exclude; the rest is the strictest one's by (min, target),
-    /// of equal ones that with the lowest number.
+    /// Returns the effective policy for a content's policy numbers. An empty list yields the
+    /// default policy.
+    ///
+    /// Several policies merge into the highest `min`, `target` and `max`, the widest failure
+    /// domain, the union of `prefer` and the intersection of `exclude`. The other fields are taken
+    /// from the strictest policy by `(min, target)`, with ties resolved by the lowest number.
     #[must_use]
     pub fn of(&self, numbers: &[u32]) -> Arc<Policy> {
         let inner = self.inner.read();
         match numbers {
             [] => return Arc::clone(&inner.base),
             [one] => {
-                // A number that nothing is known of: as if nothing had been set.
+                // Treat an unknown number as if no policy were set.
                 return inner.of_one(*one).unwrap_or_else(|| Arc::clone(&inner.base));
             }
             _ => {}
@@ -378,7 +385,7 @@ impl PolicyBook {
         merged
     }
 
-    /// The expression of a number.
+    /// Returns the expression that `number` stands for.
     #[must_use]
     pub fn expression_of(&self, number: u32) -> Option<String> {
         match number {
@@ -387,12 +394,12 @@ impl PolicyBook {
         }
     }
 
-    /// The number of an expression; a new one is kept by `keep` before anybody
-    /// sees it.
+    /// Returns the number of an expression. A new number is persisted through `keep` before it
+    /// becomes visible.
     ///
     /// # Errors
-    /// `TooManyPolicies`, unless another number stands for the same policy; of
-    /// `keep`.
+    /// Fails with `TooManyPolicies` if the book is full and no existing number has the same
+    /// effective policy. Also returns any error from `keep`.
     pub fn number_of<E: From<TooManyPolicies>>(
         &self,
         expression: &str,
@@ -430,7 +437,7 @@ impl PolicyBook {
         Ok(number)
     }
 
-    /// Keeps the strictest numbers of too many; true when some went.
+    /// Truncates an overlong list to the strictest policies. Returns true if it was truncated.
     pub fn keep_strictest(&self, numbers: &mut Vec<u32>) -> bool {
         if numbers.len() <= MAX_NUMBERS {
             return false;
@@ -442,8 +449,8 @@ impl PolicyBook {
         true
     }
 
-    /// What these rules, the root's first, make of `base` (the volume's own with a
-    /// mount's options over it). What does not hold is logged once.
+    /// Applies `rules`, root first, to `base` (the default policy plus the mount options). Each
+    /// rule that cannot be applied is logged once.
     #[must_use]
     pub fn resolve(&self, base: &Policy, rules: &[String]) -> Resolved {
         let inner = self.inner.read();
@@ -462,14 +469,14 @@ impl PolicyBook {
     fn log_once(&self, rule: &str, problem: &str) {
         let mut logged = self.logged.lock();
         if logged.len() < MAX_LOGGED_NAMES && logged.insert(rule.to_owned()) {
-            tracing::warn!(rule, problem, "not all policies hold as they are written");
+            tracing::warn!(rule, problem, "cannot apply a policy in full; ignoring part of it");
         }
     }
 
-    /// What is inherited with a new rule over it.
+    /// Validates a new rule and returns it applied to the inherited policy.
     ///
     /// # Errors
-    /// `InvalidPolicy`: a name that is not defined, and all that makes a policy bad.
+    /// Returns `InvalidPolicy` if the rule names an undefined policy or is otherwise invalid.
     pub fn check_rule(
         &self,
         base: &Policy,

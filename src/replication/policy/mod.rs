@@ -12,141 +12,141 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::BackendId;
 
-/// What an acknowledged `fsync` (or `close`) waits for.
+/// The durability that `fsync` (or `close`) waits for before it returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Level {
-    /// The local disk.
+    /// Wait for the local disk only.
     LocalDurability,
-    /// One backend besides nothing: any single durable copy.
+    /// Wait for one replica besides the local one, if a backend is available.
     Single,
-    /// `max(min, target/2 + 1)` copies.
+    /// Wait for `max(min, target/2 + 1)` replicas.
     #[default]
     Quorum,
-    /// Every selected backend.
+    /// Wait for every selected backend.
     All,
-    /// The copies of the first tier; the next tiers follow in order.
+    /// Wait for the first tier's replicas. Later tiers are filled in order.
     Tiered,
-    /// The first copy; then tier by tier to the target.
+    /// Wait for the first replica, then fill tier by tier up to the target.
     Progressive,
 }
 
-/// What has to differ between two copies that count as two. What is the same at
-/// a wider one is the same at all narrower ones.
+/// The kind of failure domain in which two replicas must differ to count separately. Replicas that
+/// share a domain of the chosen kind count as one, even if their narrower domains differ.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Domain {
-    /// Disk, bucket or account.
+    /// A disk, bucket or account.
     #[default]
     Device = 0,
-    /// Machine.
+    /// A machine.
     Host = 1,
-    /// Building or region.
+    /// A building or region.
     Site = 2,
-    /// Company.
+    /// A storage provider.
     Provider = 3,
 }
 
-/// Which of the places that could take a copy comes first.
+/// How to rank the backends that could accept a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum Strategy {
-    /// In proportion to free space.
+    /// Spread replicas in proportion to free space.
     #[default]
     Balanced,
-    /// The quickest, as measured.
+    /// Prefer the backend with the best measured speed.
     Performance,
-    /// The cheapest to keep it and to read it back.
+    /// Prefer the lowest cost of storing the data and reading it back.
     Cost,
-    /// By the number that the backend's settings give it, the lowest first.
+    /// Prefer the lowest priority number in the backend settings.
     Priority,
-    /// Large contents where there is most room, small ones where it is quickest.
+    /// Place large contents by free space and small ones by speed.
     Size,
-    /// In proportion to the weights of the policy.
+    /// Spread replicas in proportion to the policy's weights.
     Custom,
 }
 
-/// From what the time of a tier counts.
+/// The event from which a tier rule measures age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum TierClock {
-    /// When the content came.
+    /// The content's creation.
     #[default]
     Age,
-    /// When it was last read.
+    /// The content's last read.
     Access,
 }
 
-/// Copies in one tier of places.
+/// A requirement for replicas in one tier of backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TierRule {
-    /// As in the backends' settings: `ssd`, `disk`, `cloud`, `archive`, ...
+    /// Tier name from the backend settings, such as `ssd`, `disk`, `cloud` or `archive`.
     pub tier: String,
-    /// Distinct copies there.
+    /// Number of distinct replicas required in the tier.
     pub copies: u8,
-    /// Wanted once it is that old.
+    /// Age at which the rule starts to apply.
     #[serde(with = "text::age")]
     pub after: Duration,
-    /// Wanted until it is that old (`None`: for ever).
+    /// Age at which the rule stops applying; `None` for never.
     #[serde(with = "text::age_or_none")]
     pub until: Option<Duration>,
-    /// By which clock.
+    /// The event from which age is measured.
     pub by: TierClock,
 }
 
-/// Which call waits.
+/// The system call that waits for replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum WaitOn {
-    /// `close` (and `fsync`).
+    /// Both `close` and `fsync` wait.
     #[default]
     Close,
-    /// `fsync` only.
+    /// Only `fsync` waits.
     Fsync,
 }
 
-/// What happens when too few backends are in reach.
+/// Behavior when too few backends are reachable to meet the level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 pub enum OnDegraded {
-    /// Acknowledge with the local durable copy; the rest is queued.
+    /// Acknowledge once the local copy is durable, and queue the remaining replicas.
     #[default]
     Queue,
-    /// EIO.
+    /// Fail the call with `EIO`.
     Fail,
 }
 
-/// How many copies, where, and what an acknowledgement waits for. Its text form is
-/// in `src/docs/format.md`, "Policies in text form".
+/// A replication policy: the number and placement of replicas, and what an acknowledgement waits
+/// for. The text form is described in `src/docs/format.md`, "Policies in text form".
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Policy {
-    /// Fewer is an alarm.
+    /// Minimum number of replicas. Having fewer raises an alarm.
     pub min: u8,
-    /// The aim.
+    /// Desired number of replicas.
     pub target: u8,
-    /// More are trimmed.
+    /// Maximum number of replicas. Any excess is released.
     pub max: u8,
-    /// What an acknowledgement waits for.
+    /// Durability required before a write is acknowledged.
     pub level: Level,
-    /// Which call waits.
+    /// The system call that waits for the level.
     pub wait_on: WaitOn,
-    /// With too few backends in reach.
+    /// Behavior when too few backends are reachable.
     pub on_degraded: OnDegraded,
-    /// What two copies must not share.
+    /// Kind of failure domain that replicas must not share.
     pub distinct: Domain,
-    /// Which places come first.
+    /// Ranking of backends for new replicas.
     pub strategy: Strategy,
-    /// Of [`Strategy::Custom`]; a place that is not named has 1, and 0 is none.
+    /// Weights for [`Strategy::Custom`]. The default is 1; a backend with weight 0 gets no replica.
     pub weights: BTreeMap<BackendId, u32>,
-    /// These come before all others.
+    /// Backends that are chosen before the others.
     pub prefer: BTreeSet<BackendId>,
-    /// These get no copy; what lies there is moved away.
+    /// Backends that get no replica. Their existing replicas are moved elsewhere.
     pub exclude: BTreeSet<BackendId>,
-    /// Copies by tier, the first tier first; empty: any place does.
+    /// Replica requirements per tier, first tier first. If empty, any backend is eligible.
     pub tiers: Vec<TierRule>,
 }
 
@@ -169,33 +169,33 @@ impl Default for Policy {
     }
 }
 
-/// Text that is no policy.
+/// Error returned for text that is not a valid policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// The reason quotes the input, and an error is one line.
+// The reason quotes the input, so replace control characters to keep the error on one line.
 #[error("policy `{text}`: {}", .reason.replace(char::is_control, "?"))]
 pub struct InvalidPolicy {
-    /// As given.
+    /// The rejected text.
     pub text: String,
-    /// What is wrong, and what to write.
+    /// The problem and how to correct it.
     pub reason: String,
 }
 
-/// What became of a write (the design's names), best first.
+/// The durability that a write achieved, best first. The names follow the design document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum WriteResult {
-    /// Target copies.
+    /// The target number of replicas exists.
     TargetAchieved,
-    /// The level's copies.
+    /// The replicas that the level requires exist.
     QuorumAchieved,
-    /// Fewer than the level asks.
+    /// Fewer replicas exist than the level requires.
     BelowQuorum,
-    /// None but the local one.
+    /// Only the local copy exists.
     NoReplication,
 }
 
 impl Level {
-    /// The name in text and JSON.
+    /// Returns the name used in text and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -210,10 +210,9 @@ impl Level {
 }
 
 impl Policy {
-    /// Copies that an acknowledgement at this policy's level waits for, when
-    /// `selected` places are selected. The local store is among both unless it is a
-    /// cache (`local_counts`). `SINGLE` is one place besides the local disk, where
-    /// there is one.
+    /// Returns the number of replicas that an acknowledgement waits for when `selected` locations
+    /// are selected. Both numbers include the local store if `local_counts` is set, that is, unless
+    /// it is a cache. `SINGLE` means one location besides the local disk, if there is one.
     #[must_use]
     pub fn copies_to_wait_for(&self, selected: usize, local_counts: bool) -> usize {
         match self.level {
@@ -222,7 +221,7 @@ impl Policy {
             Level::Single => (1 + usize::from(local_counts)).min(selected.max(1)),
             Level::Quorum => usize::from(self.min.max(self.target / 2 + 1)),
             Level::All => selected.max(1),
-            // The copies of the first tier, whichever places hold them.
+            // The first tier's replicas, on any of its backends.
             Level::Tiered => self.tiers.first().map_or(1, |tier| usize::from(tier.copies).max(1)),
         }
     }

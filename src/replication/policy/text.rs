@@ -1,4 +1,4 @@
-//! The text form of a policy, and what makes one consistent.
+//! Parses, formats and validates the text form of a policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,17 +10,17 @@ use super::{
 };
 use crate::types::{BackendId, printable};
 
-/// The most copies that a policy may name.
+/// Maximum replica count in a policy.
 const MAX_COPIES: u8 = 100;
-/// Backends in one of a policy's lists.
+/// Maximum backends in each of a policy's lists.
 const MAX_BACKENDS: usize = 64;
-/// Tiers of a policy: its consistency is looked at by every pair of their times.
+/// Maximum tier rules per policy. Validation examines every pair of their age boundaries.
 const MAX_TIERS: usize = 8;
-/// Bytes of one text: longer ones are no policies that somebody wrote.
+/// Maximum length of a policy text in bytes, well above any realistic policy.
 pub(crate) const MAX_TEXT_BYTES: usize = 2048;
-/// Bytes of a tier's name.
+/// Maximum length of a tier name, in bytes.
 const MAX_TIER_NAME_BYTES: usize = 32;
-/// The highest weight.
+/// Maximum backend weight.
 const MAX_WEIGHT: u32 = 1_000_000;
 
 const LEVELS: &[(&str, Level)] = &[
@@ -52,7 +52,7 @@ const CLOCKS: &[(&str, TierClock)] = &[("age", TierClock::Age), ("access", TierC
 
 const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, strategy, weights, prefer, exclude or tiers";
 
-/// The value of a word, whatever its case; else what to write.
+/// Looks up a keyword, ignoring case. The error lists the accepted keywords.
 fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T, String> {
     let found = words.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
     found.map(|(_, value)| *value).ok_or_else(|| {
@@ -78,7 +78,7 @@ fn backend(key: &str, id: &str) -> Result<BackendId, String> {
     id.parse().map_err(|e| format!("{key}: {e}"))
 }
 
-/// `a/b`; empty is none.
+/// Parses a backend list such as `a/b`, which may be empty.
 fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>, String> {
     let ids: Result<BTreeSet<_>, _> =
         value.split('/').filter(|id| !id.is_empty()).map(|id| backend(key, id)).collect();
@@ -89,7 +89,7 @@ fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>, String> {
     }
 }
 
-/// `a:3/b:1`; empty is none.
+/// Parses a weight list such as `a:3/b:1`, which may be empty.
 fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
     let mut weights = BTreeMap::new();
     for part in value.split('/').filter(|part| !part.is_empty()) {
@@ -117,7 +117,7 @@ fn age_of(text: &str) -> Result<Duration, String> {
     Ok(age)
 }
 
-/// As `age_of` reads it, without blanks: `1d12h`.
+/// Formats an age without spaces, such as `1d12h`. The inverse of `age_of`.
 fn age_text(age: Duration) -> String {
     let (mut left, mut parts) = (age.as_secs(), Vec::new());
     for (unit, seconds) in [("d", 86_400), ("h", 3_600), ("m", 60), ("s", 1)] {
@@ -129,7 +129,7 @@ fn age_text(age: Duration) -> String {
     if parts.is_empty() { "0s".into() } else { parts.concat() }
 }
 
-/// `ssd:1:until=30d`, `archive:1:after=90d:by=access`.
+/// Parses a tier rule such as `ssd:1:until=30d` or `archive:1:after=90d:by=access`.
 fn tier(text: &str) -> Result<TierRule, String> {
     let mut parts = text.split(':');
     let (name, copies) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
@@ -204,10 +204,10 @@ impl TierRule {
 }
 
 impl Policy {
-    /// This policy with the parts that `text` names replaced.
+    /// Returns this policy with the fields that `text` sets replaced.
     ///
     /// # Errors
-    /// [`InvalidPolicy`] for unknown words, and when the whole is not consistent.
+    /// Returns [`InvalidPolicy`] if `text` cannot be parsed or the result is inconsistent.
     pub fn overridden_by(&self, text: &str) -> Result<Self, InvalidPolicy> {
         let invalid = |reason: String| InvalidPolicy { text: printable(text), reason };
         if text.len() > MAX_TEXT_BYTES {
@@ -243,7 +243,7 @@ impl Policy {
         Ok(())
     }
 
-    /// Why it cannot hold, and what to write.
+    /// Returns a description of the first inconsistency and how to correct it, if there is one.
     fn inconsistency(&self) -> Option<String> {
         let Self { min, target, max, .. } = self;
         if min > target || target > max {
@@ -284,7 +284,7 @@ impl Policy {
             .chain(times.into_iter().filter(|t| !t.is_zero()))
             .collect();
         for (index, age) in times.iter().enumerate() {
-            // It was read at some time since it came.
+            // The time since the last access never exceeds the age.
             for access in &times[..=index] {
                 let wanted = self.tiers.iter().filter(|rule| rule.is_wanted(*age, *access));
                 let copies: u32 = wanted.map(|rule| u32::from(rule.copies)).sum();
@@ -306,7 +306,7 @@ impl Policy {
         None
     }
 
-    /// Each part of the text form, and whether it is as built in.
+    /// Returns every key of the text form with its value.
     #[must_use]
     pub fn parts(&self) -> [(&'static str, String); 12] {
         [
@@ -334,7 +334,7 @@ impl FromStr for Policy {
     }
 }
 
-/// The first six parts always, the others when they are not as built in.
+/// Always prints the first six keys, and the others only if they differ from the defaults.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let default = Self::default().parts();
@@ -349,7 +349,7 @@ impl fmt::Display for Policy {
     }
 }
 
-/// Ages in JSON: as in the text.
+/// Serializes an age in the same format as the text form.
 pub(crate) mod age {
     use std::time::Duration;
 
@@ -364,7 +364,7 @@ pub(crate) mod age {
     }
 }
 
-/// As [`age`], or nothing.
+/// Like [`age`], for an optional age.
 pub(crate) mod age_or_none {
     use std::time::Duration;
 

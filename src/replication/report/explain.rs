@@ -1,4 +1,4 @@
-//! Why copies are where they are, and where they are not.
+//! Explains placement: why each location does or does not hold a replica.
 
 use std::collections::BTreeSet;
 
@@ -14,91 +14,91 @@ use crate::replication::policy::Policy;
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// A place, as a policy sees it.
+/// The placement decision for one location.
 #[derive(Debug, Clone, Serialize)]
 pub struct ExplainedPlace {
-    /// Which.
+    /// Backend ID, or `local` for the local store.
     pub id: BackendId,
-    /// Its health; `None` for the local store.
+    /// Health state; `None` for the local store.
     pub state: Option<BackendState>,
-    /// What it fails with.
+    /// Name of the failure domain, of the kind that the policy distinguishes.
     pub domain: String,
-    /// Its tier, when its settings name one.
+    /// Tier from the backend's settings, if any.
     pub tier: Option<String>,
-    /// The policy prefers it.
+    /// Whether the policy prefers this location.
     pub preferred: bool,
-    /// The policy excludes it.
+    /// Whether the policy excludes this location.
     pub excluded: bool,
-    /// It has a good copy when all that is planned is done, as the places are now.
+    /// Whether it will hold a good replica after all planned work, if the backends do not change.
     pub chosen: bool,
-    /// Why it has none then; empty when it is chosen.
+    /// Reason why it will hold no replica; empty if it is chosen.
     pub why_not: String,
-    /// What is done there for that, in order.
+    /// Jobs planned at this location, in order.
     pub steps: Vec<ExplainedStep>,
-    /// Its copy, good or bad.
+    /// The current replica, good or bad.
     pub copy: Option<CopyRecord>,
 }
 
-/// Work that is to come at a place.
+/// A job planned at a location.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ExplainedStep {
-    /// Rounds of other work that come before it.
+    /// Number of planning rounds that precede the job.
     pub round: usize,
-    /// What: `send`, `repair`, `verify`, `audit`, `release`.
+    /// Job name: `send`, `repair`, `verify`, `audit` or `release`.
     pub job: &'static str,
 }
 
-/// What an fsync waits for.
+/// The durability requirement of `fsync`.
 #[derive(Debug, Clone, Serialize)]
 pub struct ExplainedWait {
-    /// Copies that it waits for, the local one included where that is a copy.
+    /// Number of replicas required, including the local one if it counts as a replica.
     pub copies: usize,
-    /// Of these, how many there are; `None` without a content.
+    /// Number of replicas that already count; `None` if no content was given.
     pub have: Option<usize>,
-    /// In words.
+    /// Human-readable description.
     pub text: String,
 }
 
-/// Money, as the user set the prices.
+/// Cost estimates at the configured prices.
 #[derive(Debug, Clone, Serialize)]
 pub struct ExplainedCost {
-    /// The chosen copies of the content, a month.
+    /// Monthly storage cost of the chosen replicas.
     pub per_month: String,
-    /// To make those that are missing: requests.
+    /// One-time request cost of creating the missing replicas.
     pub once: String,
-    /// All that the volume costs in the running month, if it goes on so.
+    /// Projected total cost of the volume for the current month.
     pub volume_forecast: String,
-    /// What that may be; `None`: no ceiling.
+    /// Monthly cost ceiling, if one is set.
     pub ceiling: Option<String>,
-    /// It is above it: cheaper places come first.
+    /// Whether costs exceed the ceiling, in which case cheaper backends are preferred.
     pub above: bool,
 }
 
-/// Everything.
+/// A complete placement explanation.
 #[derive(Debug, Clone, Serialize)]
 pub struct Explanation {
-    /// All places, the local store first.
+    /// All locations, starting with the local store.
     pub places: Vec<ExplainedPlace>,
-    /// Backends that the policy names and the volume does not have.
+    /// Backends that the policy names but the volume does not have.
     pub unknown: Vec<BackendId>,
-    /// What an fsync waits for.
+    /// The durability requirement of `fsync`.
     pub wait: ExplainedWait,
-    /// Of a content.
+    /// Replication status; `None` if no content was given.
     pub status: Option<ReplicationStatus>,
-    /// Distinct good copies, and how many are wanted.
+    /// Number of distinct good replicas, and the target.
     pub copies: Option<(usize, usize)>,
-    /// What is missing and why, in words; empty when nothing is.
+    /// Description of the missing replicas and the cause; empty if none is missing.
     pub missing: String,
-    /// What its copies cost, and all.
+    /// Cost of the content's replicas and of the whole volume.
     pub cost: ExplainedCost,
 }
 
 impl Replicator {
-    /// Explains where a content has its copies under a policy; without a content,
-    /// where a small one could have them now.
+    /// Explains the placement of a content under `policy`. Without a content, explains where a
+    /// small file written now would be placed.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn explain(
         &self,
         content: Option<(&Cid, &ContentRecord)>,
@@ -117,7 +117,7 @@ impl Replicator {
         let root = content.map(|(root, _)| *root).unwrap_or_default();
         let target = usize::from(policy.target);
         let moment = shared.machine.moment(&places);
-        // What other files ask for of the same content is done, too.
+        // The effective policy also covers other files that share this content.
         let holds = record.map(|record| shared.machine.policy_of(record));
         let holds = holds.as_deref().unwrap_or(policy);
         let begun = record.cloned().unwrap_or_else(|| written(policy, &places, moment.now));
@@ -200,7 +200,7 @@ impl Replicator {
     }
 }
 
-/// What a small file would have that is written now: it is here first.
+/// Returns the record of a hypothetical small file that was just written to the local store.
 fn written(policy: &Policy, places: &Places, now: Timestamp) -> ContentRecord {
     let here = places.local_replica().map(|_| CopyRecord {
         backend: BackendId::local(),
@@ -231,7 +231,7 @@ pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> 
     match row {
         None if have >= target => String::new(),
         None => format!("{lacks}; every place that counts has one: add a backend"),
-        // What is stuck says itself how many there are.
+        // The reason stored for a stuck content already starts with the count.
         Some(row) if row.last_error.starts_with(&lacks) => row.last_error.clone(),
         Some(row) if !row.last_error.is_empty() => format!("{lacks}: {}", row.last_error),
         Some(_) => format!("{lacks}; the next is queued"),

@@ -1,4 +1,4 @@
-//! Lists of pins by size and by age.
+//! Sorts pin listings by size or age.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -9,15 +9,15 @@ use crate::replication::error::ReplicationError;
 use crate::replication::machine::Moment;
 use crate::replication::replicator::Replicator;
 
-/// Pins that are sorted here at most, where another index finds them all.
+/// Maximum pins sorted in memory when a more selective index finds them all.
 const MAX_SORTED_IN_MEMORY: usize = 4096;
 
-/// What a list of pins is sorted by.
+/// Sort order of a pin listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PinSort {
-    /// The largest first.
+    /// Largest first.
     Size,
-    /// The oldest first.
+    /// Oldest first.
     Age,
 }
 
@@ -34,7 +34,7 @@ impl FromStr for PinSort {
 }
 
 impl PinSort {
-    /// The index that has what `query` asks for in this order.
+    /// Returns the index range that yields `query` in this order.
     pub(crate) fn order(self, query: &PinQuery) -> PinOrder {
         let least = query.min_size.unwrap_or(0);
         let since = query.since_s.unwrap_or(i64::MIN);
@@ -46,8 +46,9 @@ impl PinSort {
 }
 
 impl Replicator {
-    /// The page of a sorted list whose pins are few by another index: all are looked at, so that
-    /// the page is full where most of the volume is not asked for. `None` where they are many.
+    /// Builds a sorted page in memory if a more selective index yields few enough pins. Examining
+    /// all of them keeps pages full even when the query excludes most of the volume. Returns `None`
+    /// if there are too many.
     pub(crate) fn sort_in_memory(
         &self,
         query: &PinQuery,

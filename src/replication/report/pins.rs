@@ -1,4 +1,4 @@
-//! What is shown of pins: each copy's state with its reason, lists of pins.
+//! Lists pins, with the status of each replica and the reason for it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,60 +20,60 @@ use crate::replication::machine::{
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// Rows that one page looks at.
+/// Maximum rows examined per page.
 const MAX_EXAMINED_ROWS: usize = 8192;
-/// Of these, pins that are planned to know what is under way.
+/// Maximum pins per page that are run through the planner to determine pending work.
 const MAX_PLANNED_PINS: usize = 1024;
-/// Pins of a page at most.
+/// Maximum pins per page.
 const MAX_PAGE_LEN: usize = 1000;
 
-/// The state of a copy, there or to come.
+/// Status of an existing or planned replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyStatus {
-    /// To be made; nobody has begun.
+    /// Planned but not yet queued.
     Wanted,
-    /// In the lane of its place.
+    /// Waiting in its backend's queue.
     Queued,
-    /// A worker has it.
+    /// Being uploaded.
     Sending,
-    /// The place said yes.
+    /// Acknowledged by the backend but not verified.
     Claimed,
-    /// Its bytes were read back and hashed.
+    /// Read back and checked against its hashes.
     Verified,
-    /// It counts again, or at all, when it was read back.
+    /// Does not count until it is verified.
     Stale,
-    /// Its bytes are wrong.
+    /// Contains corrupt data.
     Corrupt,
-    /// It was there and is not any more.
+    /// No longer exists on the backend.
     Lost,
-    /// Good, at a place that is to leave.
+    /// Good, but on a backend that is being drained.
     Draining,
-    /// To be made, and cannot be now.
+    /// Needed, but cannot be created now.
     Blocked,
 }
 
-/// What is shown of one copy.
+/// One replica in a pin listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShownCopy {
-    /// Where; `None` where no place is left to choose.
+    /// Location of the replica; `None` if no backend is available for it.
     pub backend: Option<BackendId>,
-    /// State.
+    /// Status of the replica.
     pub state: CopyStatus,
-    /// Since when that is known, of a copy that is or was there.
+    /// Time at which the state was recorded; `None` for a replica that does not exist yet.
     pub at: Option<Timestamp>,
-    /// And how.
+    /// Method by which the state was determined.
     pub method: Option<VerifyMethod>,
-    /// Why, in words; may be empty.
+    /// Human-readable explanation; may be empty.
     pub reason: String,
 }
 
-/// What pins are asked for by.
+/// A state by which to filter pins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PinFilter {
-    /// Where they stand against their policies.
+    /// Matches the pin's state relative to its policy.
     Pin(PinState),
-    /// A copy that they have or should have.
+    /// Matches the status of an existing or planned replica.
     Copy(CopyStatus),
 }
 
@@ -114,81 +114,81 @@ impl fmt::Display for CopyStatus {
     }
 }
 
-/// Which pins are listed.
+/// Filter, order and page of a pin listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PinQuery {
-    /// Only in this state.
+    /// Required state.
     pub state: Option<PinFilter>,
-    /// Only with a copy there; with a copy's state, in that state there.
+    /// Backend that must hold a replica. A replica status in `state` then applies to this backend.
     pub backend: Option<BackendId>,
-    /// Only with at least so many bytes.
+    /// Minimum size in bytes, inclusive.
     pub min_size: Option<u64>,
-    /// And at most.
+    /// Maximum size in bytes, inclusive.
     pub max_size: Option<u64>,
-    /// Only contents that came at this time or later, in seconds since 1970.
+    /// Earliest creation time, inclusive, in seconds since the Unix epoch.
     pub since_s: Option<i64>,
-    /// Only those that came by then.
+    /// Latest creation time, inclusive, in seconds since the Unix epoch.
     pub until_s: Option<i64>,
-    /// Only CIDs whose bytes are in this range.
+    /// Half-open range of binary CIDs.
     pub cids: Option<(Vec<u8>, Vec<u8>)>,
-    /// In this order; `None`: as they are found best.
+    /// Sort order; `None` uses the order of the most selective index.
     pub sort: Option<PinSort>,
-    /// At most so many.
+    /// Maximum number of pins to return.
     pub limit: usize,
-    /// After this key.
+    /// Cursor from the previous page.
     pub after: Option<Vec<u8>>,
 }
 
-/// A pin, as it is shown.
+/// One pin in a listing.
 #[derive(Debug, Clone, Serialize)]
 pub struct ShownPin {
-    /// Root.
+    /// Root CID.
     #[serde(serialize_with = "text")]
     pub cid: Cid,
-    /// Bytes a reader gets.
+    /// Logical size in bytes.
     pub size: u64,
-    /// Files that have it.
+    /// Number of files that reference the content.
     pub files: u64,
-    /// When the volume first had it.
+    /// Time at which the content was first stored in the volume.
     pub created: Timestamp,
-    /// Where it stands.
+    /// State relative to the policy.
     pub pin: PinState,
-    /// The same in the design's names.
+    /// Replication status, using the design document's names.
     pub status: ReplicationStatus,
-    /// Distinct copies that count.
+    /// Number of distinct replicas that count.
     pub have: usize,
-    /// And how many are wanted.
+    /// Target number of replicas.
     pub target: usize,
-    /// Its copies, those to come too.
+    /// Existing and planned replicas.
     pub copies: Vec<ShownCopy>,
-    /// What is missing and why; empty when nothing is.
+    /// Description of the missing replicas and the cause; empty if none is missing.
     pub missing: String,
-    /// Its row of the queue.
+    /// The pin's queue entry, if it has one.
     pub queue: Option<ShownRow>,
 }
 
-/// What is shown of a row of the queue.
+/// A pin's entry in the replication queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShownRow {
-    /// When it was first asked for.
+    /// Time at which the pin was first queued.
     pub since: Timestamp,
-    /// Rounds that ended without the target.
+    /// Number of attempts that did not reach the target.
     pub attempts: u32,
-    /// Not tried before; `None`: it is due.
+    /// Earliest time of the next attempt; `None` if it is due now.
     pub next_try: Option<Timestamp>,
-    /// The user wants no round for now.
+    /// Whether the user has suspended work on the pin.
     pub cancelled: bool,
-    /// Why the last round failed or nothing can be done, in words; may be empty.
+    /// Reason why the last attempt failed or the pin is blocked; may be empty.
     pub reason: String,
-    /// Seconds until all of it should be done; `None` when nobody can say.
+    /// Estimated seconds to completion; `None` if unknown.
     pub eta_s: Option<u64>,
-    /// Backends that must come back, be let go on or be given room before that can be said.
+    /// Backends that must return, be resumed or gain free space before an estimate is possible.
     pub waits_for: Vec<BackendId>,
-    /// What it waits for, in words; never empty.
+    /// Human-readable description of the pending work; never empty.
     pub waits: String,
 }
 
-/// Rounded up.
+/// Converts a duration to seconds, rounding up.
 pub(crate) fn whole_seconds(time: Duration) -> Option<u64> {
     u64::try_from(time.as_millis().div_ceil(1000)).ok()
 }
@@ -197,19 +197,19 @@ fn text<S: serde::Serializer>(cid: &Cid, serializer: S) -> Result<S::Ok, S::Erro
     serializer.collect_str(cid)
 }
 
-/// A page of them.
+/// One page of a pin listing.
 #[derive(Debug, Clone, Default)]
 pub struct ShownPins {
-    /// The pins.
+    /// The pins on this page.
     pub pins: Vec<ShownPin>,
-    /// Rows that were looked at.
+    /// Number of rows examined.
     pub examined: usize,
-    /// The key to go on after; `None` at the end.
+    /// Cursor for the next page; `None` on the last page.
     pub next: Option<Vec<u8>>,
 }
 
-/// The state of every copy of a content that is there, was there, or is to be made.
-/// What is not stored follows from plan, row and lanes.
+/// Returns the status of each existing, former and planned replica of a content. Statuses that are
+/// not stored are derived from the plan, the queue row and the backend queues.
 #[must_use]
 pub(crate) fn copy_statuses(
     content: &Content<'_>,
@@ -247,7 +247,7 @@ pub(crate) fn copy_statuses(
             reason,
         });
     }
-    // No place is left to choose.
+    // No backend is available for the remaining replicas.
     let missing = if jobs.is_empty() { target.saturating_sub(verdict.copies) } else { 0 };
     for _ in 0..missing {
         let reason = match stuck {
@@ -266,7 +266,7 @@ pub(crate) fn copy_statuses(
     shown
 }
 
-/// Of a copy that is to be made.
+/// Returns the status of a replica that does not exist yet.
 fn planned_status(
     at_work: Option<&Work>,
     place: &Candidate,
@@ -294,7 +294,7 @@ fn planned_status(
     }
 }
 
-/// Of a copy that is or was there.
+/// Returns the status of a replica that has a record.
 fn recorded_status(
     copy: &CopyRecord,
     standing: Standing,
@@ -330,12 +330,12 @@ fn recorded_status(
 }
 
 impl PinQuery {
-    /// The index that is read.
+    /// Returns the index range to read.
     fn order(&self) -> PinOrder {
         self.sort.map_or_else(|| self.found_by(), |sort| sort.order(self))
     }
 
-    /// The index that finds them best.
+    /// Returns the most selective index range for the filter.
     pub(crate) fn found_by(&self) -> PinOrder {
         use CopyStatus as Copy;
         if let Some((from, to)) = &self.cids {
@@ -356,18 +356,18 @@ impl PinQuery {
         }
     }
 
-    /// Whether a list that was asked for so can go on after `key`.
+    /// Returns whether `key` is a valid cursor for this query.
     #[must_use]
     pub fn has(&self, key: &[u8]) -> bool {
         self.order().has(key)
     }
 
-    /// Whether its CID is asked for.
+    /// Returns whether `root` is within the CID filter.
     fn names(&self, root: &Cid) -> bool {
         self.cids.as_ref().is_none_or(|(from, to)| (from..to).contains(&&root.to_bytes()))
     }
 
-    /// What its record says already; the rest says [`PinQuery::matches`].
+    /// Prefilters a pin by its record alone. [`PinQuery::matches`] makes the final decision.
     #[must_use]
     pub fn may_match(&self, record: &ContentRecord, moment: &Moment<'_>) -> bool {
         let size = self.min_size.is_none_or(|least| record.size >= least)
@@ -406,7 +406,7 @@ impl PinQuery {
         }
     }
 
-    /// Whether it is asked for.
+    /// Returns whether `pin` matches the size, state and backend filters.
     #[must_use]
     pub fn matches(&self, pin: &ShownPin) -> bool {
         let at = |copy: &ShownCopy| self.backend.is_none() || copy.backend == self.backend;
@@ -426,10 +426,10 @@ impl PinQuery {
 }
 
 impl Replicator {
-    /// These pins, as they are shown.
+    /// Builds the listing entries for `pins`.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn show_pins(
         &self,
         pins: &[(Cid, ContentRecord)],
@@ -489,11 +489,11 @@ impl Replicator {
         Ok(shown)
     }
 
-    /// A page of pins: looks at a bounded number of rows, so it may have fewer than
-    /// asked for, or none, and not be the last.
+    /// Returns one page of pins. The number of rows examined is bounded, so a page may be short or
+    /// empty without being the last.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn list_pins(&self, query: &PinQuery) -> Result<ShownPins, ReplicationError> {
         let shared = &self.shared;
         let mut list = ShownPins::default();
@@ -537,8 +537,8 @@ impl Replicator {
         }
     }
 
-    /// The counters say so already: an index that was emptied just now is slow to read
-    /// until its storage is compacted.
+    /// Returns true if the counters show that nothing matches. This avoids reading a recently
+    /// emptied index, which is slow until it is compacted.
     fn has_none(&self, query: &PinQuery) -> bool {
         let stats = self.shared.namespace.stats();
         let to_come = matches!(
@@ -549,7 +549,7 @@ impl Replicator {
         );
         let counted = query.backend.as_ref().filter(|_| !to_come);
         let at_backend = |id: &BackendId| stats.backends.get(id).map_or(0, |(copies, _)| *copies);
-        // Copies that are bad count at no backend.
+        // The per-backend counters exclude bad replicas.
         if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {
             return true;
         }
@@ -567,7 +567,8 @@ impl Replicator {
     }
 }
 
-/// A pin with bad copies at several places is listed where the first of them is.
+/// Returns whether this index entry is the pin's first, so that a pin with bad replicas on several
+/// backends is listed once.
 fn is_first(pin: &PinRow, order: &PinOrder) -> bool {
     let PinOrder::Damaged(state, None) = order else { return true };
     let bad = pin.record.copies.iter().filter(|copy| copy.state == *state);

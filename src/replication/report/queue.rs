@@ -1,4 +1,4 @@
-//! The queue as it is shown.
+//! Lists the replication queue and forwards the user's queue commands to the scheduler.
 
 use serde::Serialize;
 
@@ -9,42 +9,42 @@ use crate::replication::machine::Work;
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid};
 
-/// Rows that one page looks at.
+/// Maximum rows examined per page.
 const MAX_EXAMINED_ROWS: usize = 4096;
-/// Items of a page at most.
+/// Maximum items per page.
 const MAX_PAGE_LEN: usize = 1000;
 
-/// One piece of work of an item.
+/// A queued or running task of a queue item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ShownWork {
-    /// Where.
+    /// Location at which the task runs.
     pub backend: BackendId,
-    /// `send`, `repair`, `verify`, `audit` or `release`.
+    /// Job name: `send`, `repair`, `verify`, `audit` or `release`.
     pub job: &'static str,
-    /// A worker has it; else it waits in the lane.
+    /// Whether the task is running, as opposed to queued.
     pub in_hand: bool,
-    /// Seconds until it should be done; `None` before the lane's first result.
+    /// Estimated seconds to completion; `None` until the backend's throughput has been measured.
     pub eta_s: Option<u64>,
 }
 
-/// A content that waits.
+/// A content in the replication queue.
 #[derive(Debug, Clone, Serialize)]
 pub struct ShownItem {
-    /// The content.
+    /// The content's pin.
     #[serde(flatten)]
     pub pin: ShownPin,
-    /// What is in lanes.
+    /// Queued and running tasks.
     pub work: Vec<ShownWork>,
-    /// Until all of it should be done, as its row says; `None` when nobody can say.
+    /// Estimated seconds until all work is done, from the queue entry; `None` if unknown.
     pub eta_s: Option<u64>,
 }
 
-/// A page of the queue.
+/// One page of the queue listing.
 #[derive(Debug, Clone, Default)]
 pub struct ShownQueue {
-    /// Riskiest first.
+    /// The items on this page, riskiest first.
     pub items: Vec<ShownItem>,
-    /// The key to go on after; `None` at the end.
+    /// Cursor for the next page; `None` on the last page.
     pub next: Option<Vec<u8>>,
 }
 
@@ -54,37 +54,37 @@ fn shown(work: &Work) -> ShownWork {
 }
 
 impl Replicator {
-    /// Pauses of these contents end; they are planned at once.
+    /// Clears the retry delays of `roots` and plans them immediately.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn retry(&self, roots: &[Cid]) -> Result<(), ReplicationError> {
         self.shared.machine.retry(roots)?;
         self.wake();
         Ok(())
     }
 
-    /// All pauses between rounds end.
+    /// Requests a queue scan that ignores all retry delays.
     pub fn hurry(&self) {
         self.shared.request_scan(true);
     }
 
-    /// The fleet has what is held now.
+    /// Applies pause flags that have changed in the backend table.
     pub fn pauses_changed(&self) {
         self.shared.machine.pauses_changed();
         self.wake();
     }
 
-    /// The scheduler looks, and so does who waits for a level.
+    /// Wakes the scheduler and all callers waiting for an acknowledgement level.
     pub fn wake(&self) {
         self.shared.scheduler.notify();
         self.shared.waiters.notify_all();
     }
 
-    /// A page of the queue in the order of risk; looks at a bounded number of rows.
+    /// Returns one page of the queue, riskiest first. Examines a bounded number of rows.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn list_queue(
         &self,
         limit: usize,

@@ -1,4 +1,5 @@
-//! What a content in the queue waits for, and how long. Pure.
+//! Estimates when a queued content will be replicated, and describes its pending work. Performs no
+//! I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,25 +11,25 @@ use crate::replication::machine::{
 };
 use crate::types::{BackendId, Timestamp};
 
-/// What is said of a row of the queue.
+/// The estimate for one queue row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct QueueEstimate {
-    /// Until its last piece of work should be done; `None` when nobody can say.
+    /// Time until the last job completes; `None` if unknown.
     pub eta: Option<Duration>,
-    /// Places that must come back, be let go on or be given room first.
+    /// Backends that must first return, be resumed or gain free space.
     pub waits_for: Vec<BackendId>,
-    /// In words; never empty.
+    /// Human-readable description of the pending work; never empty.
     pub waits: String,
 }
 
-/// All that an outlook is made of.
+/// The inputs of an estimate.
 pub(crate) struct EstimateInput<'s> {
     pub content: &'s Content<'s>,
     pub verdict: &'s Verdict,
     pub row: &'s QueueRecord,
-    /// What is in lanes.
+    /// The content's queued and running tasks.
     pub work: &'s [Work],
-    /// How fast the lanes are.
+    /// Backlog and throughput of each backend queue.
     pub paces: &'s HashMap<BackendId, Pace>,
     pub moment: &'s Moment<'s>,
     pub cancelled: bool,
@@ -44,12 +45,13 @@ fn noun(job: Job) -> &'static str {
     }
 }
 
-/// How long until then; nothing when it has passed.
+/// Returns the time until `then`, or zero if it has passed.
 fn time_until(now: Timestamp, then: Timestamp) -> Duration {
     if then > now { since(now, then) } else { Duration::ZERO }
 }
 
-/// Why a place that could have a copy takes none now; `None` for one that never will.
+/// Returns why a backend temporarily cannot accept a replica. Returns `None` if it can, or if it
+/// never will.
 fn unavailable_reason(place: &Candidate, bytes: u64) -> Option<&'static str> {
     if place.draining || !place.durable || place.state == BackendState::ReadOnly {
         return None;
@@ -65,7 +67,7 @@ fn unavailable_reason(place: &Candidate, bytes: u64) -> Option<&'static str> {
     }
 }
 
-/// A piece of work: how long it takes yet, and what it does or waits for.
+/// The remaining time of one job, and its description.
 type JobEstimate = (Option<Duration>, String);
 
 impl EstimateInput<'_> {
@@ -73,12 +75,12 @@ impl EstimateInput<'_> {
         self.content.record.stored_bytes()
     }
 
-    /// What a place needs for this after all that waits there.
+    /// Estimates the time for backend `id` to finish its backlog plus this content.
     fn behind(&self, id: &BackendId) -> Option<Duration> {
         self.paces.get(id).and_then(|pace| pace.until(self.bytes()))
     }
 
-    /// In a lane.
+    /// Estimates a queued or running task.
     fn of_work(work: &Work) -> JobEstimate {
         let (what, place) = (noun(work.job), &work.place);
         let text = match (work.in_hand, work.eta) {
@@ -97,7 +99,7 @@ impl EstimateInput<'_> {
         (eta, format!("{what} at {at} failed {times}, the next try is in {seconds} s"))
     }
 
-    /// Of work that is planned and in no lane.
+    /// Estimates a job that is planned but not yet queued.
     fn of_job(&self, id: &BackendId, job: Job) -> JobEstimate {
         let now = self.moment.now;
         if self.moment.places.get(id).is_some_and(|place| place.paused) {
@@ -112,7 +114,7 @@ impl EstimateInput<'_> {
         (eta, format!("{} at {id} waits for its turn{measured}", noun(job)))
     }
 
-    /// Places that could have the copies that no work is planned for.
+    /// Returns the unavailable backends that could hold the replicas for which no job is planned.
     fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<(BackendId, &'static str)> {
         let (places, policy) = (self.moment.places, self.content.policy);
         let coming = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
@@ -137,7 +139,7 @@ impl EstimateInput<'_> {
         awaited
     }
 
-    /// When it should be done, and what it waits for.
+    /// Returns the estimated completion time and a description of the pending work.
     pub fn estimate(&self) -> QueueEstimate {
         if self.cancelled {
             let waits = format!("{CANCELLED} (`cairn queue retry`)");
@@ -163,7 +165,7 @@ impl EstimateInput<'_> {
             pieces.push((None, reason.clone()));
         }
         if pieces.is_empty() {
-            // The next look at the row removes it.
+            // The next scan will remove the row.
             let eta = Some(time_until(self.moment.now, self.row.not_before));
             let waits = "nothing is missing any more".to_owned();
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };

@@ -4,28 +4,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::{ContentRecord, CopyState, PinState, QueueRecord};
 
-/// Where the replication of a content is (the design's names).
+/// Replication status of a content. The names follow the design document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ReplicationStatus {
-    /// Copies are wanted, and none was tried yet.
+    /// Replicas are needed, and no attempt has been made yet.
     Pending,
-    /// One is being made now.
+    /// Work on a replica is queued or running.
     InProgress,
     /// The target is reached.
     Complete,
-    /// At least `min` copies, below the target: the last round failed, or there
-    /// are no more places.
+    /// The content meets `min` but not the target: the last attempt failed, or no further backend
+    /// is available.
     Partial,
-    /// Below `min`, and the last round failed or there are no more places.
+    /// The content is below `min`: the last attempt failed, or no further backend is available.
     Failed,
-    /// Bytes at some place are not those of the CID; a repair is due.
+    /// A replica's data does not match its CID and needs repair.
     Conflict,
 }
 
 impl ReplicationStatus {
-    /// The status of a content with this row of the queue, which a lane has taken
-    /// up or not.
+    /// Derives the status from a content's record and queue row. `in_lane` is whether it has queued
+    /// or running tasks.
     #[must_use]
     pub fn of(record: &ContentRecord, row: Option<&QueueRecord>, in_lane: bool) -> Self {
         if record.copies.iter().any(|copy| copy.state == CopyState::Corrupt) {
@@ -37,12 +37,12 @@ impl ReplicationStatus {
             _ if in_lane => Self::InProgress,
             _ if !tried => Self::Pending,
             PinState::BelowMin => Self::Failed,
-            // Of the last two the number is reached, and not where the policy wants it.
+            // In the last two states the count is met, but the placement violates the policy.
             PinState::BelowTarget | PinState::AtTarget | PinState::OverMax => Self::Partial,
         }
     }
 
-    /// The name in text and JSON.
+    /// Returns the name used in text and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
