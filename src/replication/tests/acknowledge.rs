@@ -1,3 +1,5 @@
+//! Tests of write acknowledgement at each level, with slow and unreachable backends.
+
 use std::time::Duration;
 
 use super::harness::{World, bytes, eventually, policy};
@@ -18,7 +20,7 @@ fn a_quorum_is_acknowledged_while_the_third_place_hangs_and_others_go_on() {
     }
     assert_eq!(world.namespace.stats().queued, 300);
     assert!(places[2].is_empty());
-    // The calls that hang do not hold up the end.
+    // Hung requests do not block shutdown.
     world.stop();
 }
 
@@ -69,7 +71,7 @@ fn a_place_that_does_not_survive_counts_for_no_level_and_is_given_nothing() {
     let mut world = World::new();
     let (kept, lost) = (world.add_memory("kept"), world.add_memory("lost"));
     lost.set_durable(false);
-    // Known once it is opened.
+    // Durability is read when the backend is opened, so add it again.
     world.add("lost", lost.clone());
     world.disable_deadlines();
     world.start();
@@ -79,7 +81,7 @@ fn a_place_that_does_not_survive_counts_for_no_level_and_is_given_nothing() {
     world.until_drained();
     assert!(!kept.is_empty() && lost.is_empty());
     assert_ne!(world.record(&root).pin, PinState::AtTarget, "two places of three");
-    // A claim of an earlier time counts no more, either.
+    // With the durable backend down, the other one still does not count.
     kept.fail_all(ErrorKind::Unavailable);
     let second = world.commit(&bytes(2, 500), &policy);
     assert_eq!(world.acknowledge(&second, &policy).unwrap(), WriteResult::NoReplication);
@@ -159,7 +161,7 @@ fn tiered_waits_for_the_first_tier_and_progressive_for_the_first_copy() {
     places[0].set_delay(Some(Duration::from_hours(1)));
     for text in [
         "min=2,target=2,level=PROGRESSIVE",
-        // No backend has a tier: the local store is the first.
+        // No backend has a tier, so the local store is the first tier.
         "min=2,target=2,level=TIERED,tiers=ssd:1/cloud:1",
     ] {
         let policy = policy(text);
@@ -169,7 +171,7 @@ fn tiered_waits_for_the_first_tier_and_progressive_for_the_first_copy() {
         let explained = world.replicator().explain(Some((&root, &world.record(&root))), &policy);
         assert_eq!(explained.unwrap().wait.copies, 1, "{text}");
     }
-    // Two in a tier that has one place.
+    // The tier requires two replicas but has only one location.
     let policy = policy("min=2,target=2,level=TIERED,tiers=ssd:2,on_degraded=fail");
     let root = world.commit(&bytes(7, 200), &policy);
     let error = world.acknowledge(&root, &policy).unwrap_err();

@@ -1,3 +1,5 @@
+//! Tests of audits, daily samples and the reuse of existing replicas by deduplicated writes.
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use crate::types::{Cid, Timestamp, cid};
 
 const DAY: Duration = Duration::from_hours(24);
 
-/// Of these places, with a clock that is moved by hand; the day's sample is off.
+/// Creates a volume with these backends, a manual clock and daily sampling disabled.
 fn world(urls: &[(&str, &str)]) -> (World, Vec<Arc<MemoryBackend>>, Arc<ManualClock>) {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
@@ -70,7 +72,7 @@ fn a_content_that_is_written_again_is_audited_before_old_copies_count() {
     assert_eq!(reached, WriteResult::TargetAchieved);
     assert!(places[1].contains(&lost), "what was lost meanwhile is there again");
     assert_eq!(copy_at(&world, &root, "a").2, clock.now().seconds);
-    // An audit is no proof: it is read back behind everything else.
+    // An audit is not a full verification, so one follows at the lowest priority.
     eventually("all of it is read back", || {
         ["a", "b"].iter().all(|place| copy_at(&world, &root, place).1 == VerifyMethod::ReadBack)
     });
@@ -96,7 +98,7 @@ fn where_reading_costs_an_audit_reads_some_leaves_and_finds_what_is_missing() {
     clock.advance(DAY * 31);
     world.replicator().look_at_all();
     eventually("what is missing is there again", || places[0].contains(&lost));
-    // A small one is read whole by the same look.
+    // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));
     world.until_verified(&small, "a");
     assert_eq!(copy_at(&world, &small, "a").1, VerifyMethod::ReadBack);
@@ -132,7 +134,7 @@ fn each_day_some_contents_chosen_at_random_are_proven_again() {
             looked.copied().collect::<BTreeSet<Cid>>()
         };
         eventually("one a day", || of_day().len() >= 2);
-        // What was repaired is proven on the same day.
+        // Repaired replicas are verified on the same day.
         world.until_drained();
         eventually("all are proven", || world.namespace.stats().unverified == 0);
         assert!(of_day().len() <= 8, "{}", of_day().len());
@@ -152,14 +154,14 @@ fn under_a_node_that_is_there_what_was_lost_is_sent_again() {
     world.registry.remove(&"a".parse().unwrap());
     world.add("a", places[0].clone());
     world.start();
-    // It shares nodes with one that is longer.
+    // A longer file shares DAG nodes with the damaged one.
     let lost = leaf(&world, &root);
     assert!(places[0].lose(&lost));
     let longer = world.commit(&[data.clone(), bytes(5, 320)].concat(), &policy(""));
     assert!(blocks(&world, &longer).contains(&lost));
     eventually("it has a copy", || world.state_at(&longer, "a").is_some());
     assert!(places[0].contains(&lost));
-    // What was walked in this life is not asked for again.
+    // Subtrees already checked in this session are not queried again.
     world.until_drained();
     let asked = places[0].calls(Operation::Presence);
     let again = world.commit(&[data, bytes(6, 320)].concat(), &policy(""));

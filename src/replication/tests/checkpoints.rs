@@ -1,5 +1,5 @@
-//! The checkpointer when its own files are damaged or gone: what it writes next
-//! is whole again, and comes after all that was written before.
+//! Tests of the checkpointer with damaged or missing checkpoint files. The next checkpoint must be
+//! complete and must follow all earlier ones in sequence.
 
 use std::fs;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ impl Life {
     pub fn end(self, world: &World) {
         self.shutdown.trigger();
         drop(self.checkpointer);
-        // Tree and world hold it; a thread of the checkpointer would be a third.
+        // Any reference besides the world's belongs to a checkpointer thread.
         eventually("all threads end", || Arc::strong_count(&world.namespace) <= 1);
     }
 }
@@ -63,7 +63,7 @@ fn try_start(world: &World, volume: VolumeId) -> Result<Life, ReplicationError> 
     Ok(Life { checkpointer: checkpointer?, shutdown })
 }
 
-/// The tree that a bare machine gets from this place.
+/// Recovers the tree from `place` alone, as a new machine would.
 fn recovered_tree(world: &World, place: &Arc<MemoryBackend>) -> (Namespace, Recovered) {
     let engine = Arc::new(MemoryEngine::default()) as Arc<dyn Engine>;
     let tree = Namespace::open(engine, Timestamp::default()).unwrap();
@@ -74,7 +74,7 @@ fn recovered_tree(world: &World, place: &Arc<MemoryBackend>) -> (Namespace, Reco
     (tree, recovered)
 }
 
-/// Names in that tree.
+/// Returns the numbers of the files in the recovered tree.
 pub(super) fn recovered(world: &World, place: &Arc<MemoryBackend>) -> Vec<String> {
     let (tree, _) = recovered_tree(world, place);
     let has = |n: &u32| {
@@ -133,7 +133,7 @@ fn a_damaged_manifest_is_followed_by_a_base_with_a_new_number() {
     let life = start(&world, volume);
     world.commit(b"3", &policy(""));
     assert_eq!(life.checkpointer.checkpoint(false).unwrap().sequence, 3);
-    // Only the damaged manifest knew of the second file.
+    // Only the damaged manifest referenced the second file.
     assert_eq!(recovered(&world, &places[0]), ["1", "2", "3"]);
     life.end(&world);
 }
@@ -190,12 +190,12 @@ fn a_tree_that_went_back_in_time_buries_no_newer_checkpoint() {
     world.commit(b"2", &policy(""));
     life.checkpointer.checkpoint(false).unwrap();
     life.end(&world);
-    // The metadata is lost; an empty tree takes its place.
+    // Lose the metadata and replace it with an empty tree.
     let engine = Arc::new(MemoryEngine::default()) as Arc<dyn Engine>;
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
     let error = try_start(&world, volume).err().unwrap();
     assert!(matches!(error, ReplicationError::Behind { known: 0, found: 2, .. }), "{error}");
-    // Not even when the local checkpoints are gone, too.
+    // The remote checkpoints are also protected when the local ones are gone.
     fs::remove_dir_all(folder(&world)).unwrap();
     let life = start(&world, volume);
     life.checkpointer.checkpoint(true).unwrap();
@@ -220,11 +220,11 @@ fn a_backend_that_lost_the_checkpoint_gets_all_of_it_again() {
     let (place, id) = (&places[0], "a".parse().unwrap());
     let whole = || !newest_name(&world, place).is_empty() && recovered(&world, place) == ["1", "2"];
     assert!(whole());
-    // It is another disk now, and somebody says so.
+    // The disk is replaced, and the checkpointer is notified.
     place.lose_all();
     life.checkpointer.doubt(&id);
     eventually("it is there again", whole);
-    // Its files alone are gone, and nobody says anything: the next look finds it.
+    // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
     let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
     let (_, manifest) = names.unwrap().into_iter().next_back().unwrap();
     let all = place.len();
@@ -255,11 +255,11 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
     let harm = || stored.iter().for_each(|block| assert!(place.corrupt(block)));
     harm();
     assert!(!stored.iter().any(is_good));
-    // Seen at once where somebody asks.
+    // An explicit verification repairs the damage immediately.
     assert_eq!(life.checkpointer.prove(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));
     harm();
-    // A look begins to count when the checkpoint is there.
+    // The check interval starts only once the checkpoint has been uploaded.
     eventually("it is mended", || {
         clock.advance(Duration::from_hours(1));
         stored.iter().all(is_good)
@@ -270,7 +270,7 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
 
 #[test]
 fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
-    // What comes last is a delta, or a base that knows nothing of before.
+    // The last checkpoint is either a delta or a base that has no history.
     for base in [false, true] {
         let (mut world, places) = World::with(&["a"]);
         let life = start(&world, VolumeId::random());
@@ -281,7 +281,7 @@ fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
             world.until_verified(root, "a");
         }
         life.checkpointer.checkpoint(false).unwrap();
-        // Contents do not get there any more; metadata does.
+        // Pausing stops content uploads but not checkpoint uploads.
         world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
         let name = |n: u32| Name::new(format!("file-{n}")).unwrap();
         let ino = |tree: &Namespace, n| tree.lookup(Ino::ROOT, &name(n)).unwrap().ino;

@@ -1,3 +1,5 @@
+//! Tests of uploading, verifying, repairing and retrying replicas.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,7 +62,7 @@ fn claims_of_an_earlier_life_are_verified() {
 #[test]
 fn a_corrupt_copy_is_found_by_reading_it_back_and_replaced() {
     let (mut world, places) = World::with(&["a"]);
-    // A place that says yes to a put, since it has bytes of that length.
+    // The backend will skip the put, because it already holds a block of that length.
     let data = bytes(3, 32);
     let block = Block::raw(data.clone().into());
     world
@@ -86,8 +88,8 @@ fn a_copy_that_lost_a_leaf_under_its_root_is_found_and_completed() {
     let all = blocks(&world, &first);
     let leaf = all[all.len() / 2];
     assert!(places[0].lose(&leaf));
-    // Another file that has the same content below a new root: the walk is cut
-    // at what the place seems to hold.
+    // Forget the remote replica, as if another file shared this content. The upload then stops at
+    // the nodes that the backend appears to hold.
     world
         .namespace
         .update_contents(&[first], &mut |_, record, _| {
@@ -148,18 +150,18 @@ fn a_failure_at_one_place_holds_up_no_work_at_another() {
     eventually("it failed at a", || failed(&world).is_some());
     eventually("b has it", || world.state_at(&root, "b").is_some());
     eventually("nothing is under way", || world.replicator().is_idle());
-    // No place is left: the row waits as long as the place does.
+    // No other backend has work, so the row is delayed as long as this backend is.
     let tried = failed(&world).unwrap();
     let row = world.row(&root).unwrap();
     assert_eq!((tried.attempts, row.not_before), (1, tried.not_before));
     assert!(tried.not_before > clock.now() && tried.error.starts_with("a: "), "{tried:?}");
-    // What is to be mended elsewhere is mended now; the time stands still.
+    // A repair on another backend runs immediately, without the clock advancing.
     let (b, bad) = ("b".parse().unwrap(), Outcome::Bad(CopyState::Corrupt));
     world.replicator().shared_for_tests().record(&b, &[(root, bad)]).unwrap();
     eventually("it is mended", || world.state_at(&root, "b") != Some(CopyState::Corrupt));
     assert_eq!(failed(&world), Some(tried));
     assert_eq!(world.row(&root).unwrap().not_before, row.not_before);
-    // A retry waits for nothing.
+    // An explicit retry ignores the backoff.
     a.heal();
     world.replicator().retry(&[root]).unwrap();
     world.until_drained();
@@ -170,7 +172,7 @@ fn a_failure_at_one_place_holds_up_no_work_at_another() {
 fn a_place_that_is_added_gets_what_lacks_copies() {
     let (mut world, _) = World::with(&["a"]);
     let root = world.commit(b"two of three", &policy(""));
-    // All places that there are have it: nothing waits.
+    // Every available location has a replica, so the queue empties.
     world.until_drained();
     assert_eq!(world.record(&root).pin, PinState::BelowTarget);
     world.add_memory("b");

@@ -1,4 +1,4 @@
-//! What becomes of copies is an event; sealed files go to backends and come back.
+//! Tests of replica events and alarms, and of the upload and recovery of sealed event files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn clock() -> Arc<ManualClock> {
     Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }))
 }
 
-/// All rows, in their order.
+/// Returns all event rows in order.
 fn rows(tree: &Namespace) -> Vec<(u64, EventRecord)> {
     let mut all = Vec::new();
     tree.visit_events(0, &mut |number, event| {
@@ -133,7 +133,7 @@ fn a_copy_is_placed_verified_found_bad_and_repaired_and_each_is_an_event() {
     world.start();
     let root = world.commit(&bytes(1, 100), &policy("min=1,target=2,max=2"));
     eventually("it is verified", || world.state_at(&root, "a") == Some(CopyState::Verified));
-    // The row says it first.
+    // The record is updated before the events are emitted.
     eventually("both are told", || {
         events.flush();
         let happened = kinds(&world.namespace);
@@ -151,7 +151,7 @@ fn a_content_whose_last_good_copy_is_bad_is_an_alarm_and_each_verdict_an_event()
     let root = world.commit(&bytes(2, 100), &policy("min=1,target=1,max=1"));
     let local = BackendId::local();
     let core = Arc::clone(world.replicator().shared_for_tests());
-    // What is recorded here is not so: nobody is to look.
+    // The outcomes below are fabricated, so pause the queue to keep workers from checking them.
     core.machine.lanes().lock().pause(&local, true);
     let record = |outcome| {
         core.record(&local, &[(root, outcome)]).unwrap();
@@ -220,7 +220,7 @@ fn sealed_events_go_to_backends_and_come_back_with_a_recovery() {
         names.unwrap().len()
     };
     assert_eq!(places.each_ref().map(names), [2, 2], "one that was away catches up");
-    // Recovered, with the rows of a checkpoint that has some of the same events.
+    // Recover from a checkpoint whose rows overlap the sealed events.
     let checkpoints = dir.join("checkpoints");
     let base = checkpoints.join("base-000000000001");
     std::fs::create_dir_all(&base).unwrap();

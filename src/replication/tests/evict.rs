@@ -1,4 +1,4 @@
-//! What a cache lets go of, and what it never does.
+//! Tests of cache eviction: only data that is verified on backends may be evicted.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::str::FromStr;
@@ -14,7 +14,7 @@ use crate::store::IndexChange;
 use crate::types::{BackendId, Block, Cid, Ino, Name, Timestamp};
 
 const MIB: u64 = 1 << 20;
-/// Of a file here.
+/// Size of each test file, in bytes.
 const SIZE: usize = 256 << 10;
 
 fn evictor(world: &World) -> Evictor {
@@ -35,7 +35,7 @@ fn is_here(world: &World, id: &Cid) -> bool {
     world.store.locate(id).unwrap().is_some()
 }
 
-/// Passes until nothing more goes.
+/// Runs eviction passes until none makes progress, and returns the bytes evicted.
 fn drain(world: &World, evictor: &Evictor) -> u64 {
     let mut bytes = 0;
     for _ in 0..200 {
@@ -74,7 +74,7 @@ fn what_lies_in_a_cache_is_no_copy() {
     assert_eq!(explained.copies, Some((1, 2)));
     assert_eq!(explained.places[0].why_not, "a cache: what lies there is no copy");
     assert!(explained.wait.text.contains("2 distinct copies at backends"), "{explained:?}");
-    // What says that it is here changes nothing.
+    // Fetching the content into the cache does not add a replica.
     world.replicator().fetch_all(&[root]).unwrap();
     assert_eq!(world.record(&root).copies.len(), 1);
     places[1].heal();
@@ -96,7 +96,7 @@ fn the_levels_of_a_cache_wait_for_backends_alone() {
         let explained = world.replicator().explain(Some((&root, &record)), &policy).unwrap();
         assert_eq!((explained.wait.copies, explained.wait.have), (wanted, Some(3)), "{level}");
     }
-    // One copy is wanted, and the local store is none.
+    // Even a target of one needs a backend, because the cache is not a replica.
     assert!(world.replicator().wants_copies(&policy("min=1,target=1")));
 }
 
@@ -114,7 +114,7 @@ fn what_is_proven_elsewhere_goes_the_longest_unused_first_and_comes_back() {
     assert!(is_here(&world, &roots[47]) && !is_here(&world, &roots[1]));
     let state = evictor.state();
     assert!(state.evictable_bytes > 6 * MIB && state.waits_for_proof_bytes == 0, "{state:?}");
-    // All is read again, in order: it comes from the backends and makes others go.
+    // Reading everything in order downloads evicted contents and evicts others.
     let gets = |places: &[Arc<MemoryBackend>]| -> u64 {
         places.iter().map(|place| place.calls(Operation::Get)).sum()
     };
@@ -131,7 +131,7 @@ fn what_is_proven_elsewhere_goes_the_longest_unused_first_and_comes_back() {
     assert_eq!(gets(&places), again, "what was just read is here");
 }
 
-/// The bytes of a content, as a reader gets them.
+/// Reads a whole content through the normal read path.
 fn whole(world: &World, root: &Cid) -> Vec<u8> {
     let mut data = Vec::new();
     crate::content::walk_post_order(
@@ -196,7 +196,7 @@ fn proofs_that_are_too_old_are_asked_for_at_once() {
 #[test]
 fn of_a_content_larger_than_the_cache_a_part_goes() {
     let (mut world, _places) = World::with_cache(8 * MIB, &["a"]);
-    // Of a dead block in a pack, whole pages are given back: small ones leave much.
+    // Only whole pages of a dead block in a pack are reclaimed, so use large blocks.
     world.profile.chunk_size = 256 << 10;
     let data = bytes(1, 16 << 20);
     let root = world.commit(&data, &policy("min=1,target=1"));
@@ -228,7 +228,7 @@ fn what_is_removed_from_a_cache_is_remembered_from_then_on() {
     assert_eq!(collect(now.seconds + 90_000), 1);
 }
 
-/// What a test knows of a copy.
+/// Returns a random replica record, or `None` for no replica.
 fn random_copy(random: &mut fastrand::Rng, id: &str, now: Timestamp) -> Option<CopyRecord> {
     let state = match random.u8(0..10) {
         0..5 => CopyState::Verified,
@@ -243,7 +243,7 @@ fn random_copy(random: &mut fastrand::Rng, id: &str, now: Timestamp) -> Option<C
     Some(CopyRecord { backend: id.parse().unwrap(), state, at, method: VerifyMethod::ReadBack })
 }
 
-/// By the rule, said once more and plainly.
+/// A simple reference implementation of the eviction rule.
 fn may_delete(
     copies: &[CopyRecord],
     (min, target): (usize, usize),
@@ -277,12 +277,12 @@ fn one_round(seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let names = ["a", "b", "c", "d"];
     let (mut world, places) = World::with_cache(2 * MIB, &names);
-    // Nothing is sent or proven: the rows are the test's.
+    // Pause uploads and verifications so that the test controls the records.
     world.registry.fleet().write().set_paused(None, true);
     let mut leaves: Vec<Vec<u8>> = Vec::new();
     let mut known: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
     for n in 0..24u64 {
-        // Some leaves are those of other files.
+        // Some leaves are shared with other files.
         let mut data = Vec::new();
         for part in 0..random.u64(1..20) {
             if !leaves.is_empty() && random.u8(0..3) == 0 {
@@ -297,13 +297,13 @@ fn one_round(seed: u64) {
         let target = random.usize(min..=4);
         let policy = policy(&format!("min={min},target={target},max=5"));
         let root = world.commit(&data, &policy);
-        // One that is there already is kept by the stricter of both.
+        // A duplicate content gets the stricter of both policies.
         let limits = known.entry(root).or_insert((0, 0));
         *limits = (limits.0.max(min), limits.1.max(target));
     }
     let of_root: HashMap<Cid, Vec<Cid>> =
         known.keys().map(|root| (*root, blocks(&world, root))).collect();
-    // Places that lost contents without anybody knowing it.
+    // Some backends have silently lost contents.
     let now = world.clock.now();
     let mut lacking: HashMap<Cid, HashSet<BackendId>> = HashMap::new();
     for (root, all) in &of_root {
@@ -327,7 +327,7 @@ fn one_round(seed: u64) {
             })
             .unwrap();
     }
-    // One is the leaf of another: whoever has it answers for both.
+    // A root may also be a leaf of another content, in which case the backend does hold it.
     for (root, absent) in &mut lacking {
         absent.retain(|id| {
             let place = &places[names.iter().position(|name| *name == id.as_str()).unwrap()];
@@ -362,7 +362,7 @@ fn one_round(seed: u64) {
         );
         assert!(record.copies.iter().all(|copy| !copy.backend.is_local()));
     }
-    // And it does let go of the rest: without it nothing could be shown.
+    // The rest must be evicted; otherwise the test would pass vacuously.
     let own: u64 = of_root
         .iter()
         .filter(|(root, _)| judged[*root])
@@ -417,7 +417,7 @@ fn a_block_that_its_place_cannot_bring_is_a_bad_copy() {
     until_good_again(&world, &root);
 }
 
-/// Both at one moment, with nothing done in between.
+/// Marks both replicas corrupt, with no replication work in between.
 fn until_all_are_known_to_be_bad(world: &World, root: &Cid) {
     let replicator = world.replicator();
     let hold = |paused| {

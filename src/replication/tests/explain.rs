@@ -1,4 +1,4 @@
-//! What is explained is what the engine then does.
+//! Tests that placement explanations match the replicator's actual decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::metadata::{BackendRecord, ContentRecord};
 use crate::replication::machine::{Content, Plan, plan};
 use crate::types::{BackendId, Cid};
 
-/// Two places of the tiers ssd and disk each, one of archive, one of none.
+/// Two backends each in the `ssd` and `disk` tiers, one in `archive` and one without a tier.
 const PLACES: [(&str, &str); 6] = [
     ("s1", "tier=ssd"),
     ("s2", "tier=ssd"),
@@ -32,7 +32,7 @@ fn world() -> World {
     world
 }
 
-/// Nothing is left to do, or nothing can be done.
+/// Returns whether the content is satisfied or stuck.
 fn is_settled(world: &World, root: &Cid) -> bool {
     let (machine, record) = (world.replicator().machine(), world.record(root));
     let (places, policy) = (machine.places(), machine.policy_of(&record));
@@ -48,7 +48,7 @@ fn good(record: &ContentRecord) -> BTreeSet<BackendId> {
 fn the_places_that_are_explained_are_those_that_the_engine_then_uses() {
     let mut world = world();
     let mut seed = 0;
-    // Of the harness's contents the age is that of the epoch: 50 years and more.
+    // The harness dates contents at the Unix epoch, so they are over 50 years old.
     for (kind, drained, closed) in
         [("young", None, None), ("old", None, None), ("old", Some("d1"), Some("s1"))]
     {
@@ -103,7 +103,7 @@ fn the_places_that_are_explained_are_those_that_the_engine_then_uses() {
                         "{place:?}"
                     );
                 }
-                // When it is done, it is explained as it is.
+                // Once replication is complete, the explanation lists no steps.
                 let record = world.record(&root);
                 let told = world.replicator().explain(Some((&root, &record)), &policy).unwrap();
                 assert!(told.places.iter().all(|place| place.steps.is_empty()), "{told:#?}");

@@ -1,3 +1,5 @@
+//! Tests of uploads under injected backend faults and unreadable local blocks.
+
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use crate::content::parse_node;
 use crate::metadata::CopyState;
 use crate::types::Cid;
 
-/// Every node was stored after all that it links to.
+/// Checks that every node was stored after all of its children.
 fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
     let mut seen = HashSet::new();
     for id in stored {
@@ -25,7 +27,7 @@ fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
     Ok(())
 }
 
-/// Wherever a root is recorded, all of its blocks are.
+/// Checks that every backend with a recorded replica holds all of its blocks.
 fn records_hold(
     world: &World,
     root: &Cid,
@@ -67,7 +69,7 @@ proptest! {
         }
         world.start();
         let places = [("a", a.as_ref()), ("b", b.as_ref())];
-        // Few seeds: contents share prefixes, so DAGs share blocks.
+        // With few seeds, contents share prefixes and their DAGs share blocks.
         let roots: BTreeSet<Cid> =
             sizes.iter().map(|(of, len)| world.commit(&bytes(*of, *len), &policy(""))).collect();
         let mut broken = None;

@@ -1,5 +1,5 @@
-//! Collection on backends: what is dead goes, late and parents first; what lives
-//! stays, whatever happens beside it.
+//! Tests of garbage collection on backends. Dead blocks are deleted after the grace period, parents
+//! first. Live blocks survive any concurrent activity.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::types::{BackendId, Cid, Ino, Name, Timestamp, VolumeId, cid};
 const DAY: Duration = Duration::from_hours(24);
 const NOW: Timestamp = Timestamp { seconds: 1_800_000_000, nanoseconds: 0 };
 
-/// A volume with checkpoints and a clock that stands.
+/// A volume with a checkpointer and a manual clock.
 struct Volume {
     world: World,
     clock: Arc<ManualClock>,
@@ -79,7 +79,7 @@ impl Volume {
         self.collector().collect(&place.parse().unwrap(), CollectMode::Delete(grace))
     }
 
-    /// Until all is where it should be, and proven.
+    /// Waits until all replicas are uploaded and verified, then writes a checkpoint.
     fn settle(&self) {
         self.world.until_drained();
         eventually("all is proven", || self.world.namespace.stats().unverified == 0);
@@ -91,7 +91,7 @@ fn there(place: &MemoryBackend) -> Vec<Cid> {
     place.stored().into_iter().filter(|id| place.contains(id)).collect()
 }
 
-/// One deletion of three is refused, or carried out and said to have failed.
+/// Fails one in three deletions, either before or after applying it.
 struct Cuts(Mutex<fastrand::Rng>);
 
 #[async_trait]
@@ -111,7 +111,7 @@ impl Around for Cuts {
     }
 }
 
-/// A place whose listings may be old: from one moment on all are as they were then.
+/// Simulates stale listings: once `stands` is set, every listing repeats the same page.
 #[derive(Clone, Default)]
 struct Old {
     stands: Arc<AtomicBool>,
@@ -138,7 +138,7 @@ impl Around for Old {
     }
 }
 
-/// No node is there without all that it links to.
+/// Checks that every stored node has all of its children.
 fn is_closed(place: &MemoryBackend, world: &World) -> Result<(), String> {
     for id in there(place) {
         if id.codec() != cid::DAG_PB {
@@ -184,7 +184,7 @@ fn what_is_dead_goes_at_a_second_mark_after_the_grace_period_and_nothing_else() 
     volume.clock.advance(Duration::from_secs(24 * 3600 - 1));
     assert_eq!(volume.pass("a", DAY).unwrap().deleted_blocks, 0, "a second too early");
     volume.clock.advance(Duration::from_secs(1));
-    // The checkpoints that were written meanwhile have dead blocks of their own.
+    // Checkpoints written in the meantime have dead blocks of their own.
     let second = volume.pass("a", DAY).unwrap();
     assert_eq!(second.deleted_blocks, dead.len() as u64);
     assert!(dead.iter().all(|id| !places[0].contains(id)));
@@ -228,7 +228,7 @@ fn what_is_wanted_again_before_it_goes_stays_whole() {
     volume.settle();
     let root = volume.files[&again];
     assert_eq!(volume.world.state_at(&root, "a"), Some(CopyState::Verified));
-    // It is dead anew: its time begins anew, too.
+    // When the content becomes garbage again, its grace period restarts.
     volume.remove(again);
     volume.pass("a", DAY).unwrap();
     assert!(has_all(&places[0], &all));
@@ -249,7 +249,7 @@ fn an_error_of_a_listing_or_a_node_that_cannot_be_read_ends_a_pass_before_anythi
     assert!(volume.pass("a", Duration::ZERO).is_err());
     assert!(has_all(&places[0], &dead));
     places[0].heal();
-    // Nobody has a good node of what lives.
+    // No location has a good copy of a live node.
     volume.world.store.apply(&[crate::store::IndexChange::Remove(root)]).unwrap();
     places[0].corrupt(&root);
     assert!(volume.pass("a", Duration::ZERO).is_err());
@@ -305,12 +305,13 @@ fn a_copy_that_was_given_up_goes_when_the_others_are_proven_and_not_before() {
     volume.world.registry.fleet().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
     eventually("it was given up", || {
-        // Scans rest between two of them.
+        // Advance the clock past the pause between scans.
         volume.clock.advance(Duration::from_millis(50));
         volume.world.state_at(&root, "a") == Some(CopyState::Released)
     });
-    // One of those that it was given up for is not proven any more: what lies there
-    // may have to heal it. It may count again until that is done, which waits here.
+    // One of the replicas that justified the release is no longer verified, so the released blocks
+    // may be needed to repair it. The released replica may count again until then. Pause that work
+    // for now.
     volume.world.registry.fleet().write().set_paused(None, true);
     places[1].lose(&root);
     volume.clock.advance(DAY * 2);
@@ -319,7 +320,7 @@ fn a_copy_that_was_given_up_goes_when_the_others_are_proven_and_not_before() {
     assert!(has_all(&places[0], &all));
     volume.world.registry.fleet().write().set_paused(None, false);
     eventually("the lost copy is healed, and all are proven anew", || {
-        // Given up anew, it rests for the whole time again.
+        // If the replica is released again, the full grace period restarts.
         volume.clock.advance(Duration::from_hours(1));
         volume.world.replicator().replan().unwrap();
         volume.pass("a", DAY).unwrap().released_copies == 1
@@ -329,7 +330,7 @@ fn a_copy_that_was_given_up_goes_when_the_others_are_proven_and_not_before() {
     assert_eq!(volume.world.state_at(&root, "a"), None);
 }
 
-/// Counts calls.
+/// Counts backend requests.
 struct Counts(Arc<AtomicU64>);
 
 #[async_trait]
@@ -418,7 +419,7 @@ fn an_old_listing_takes_nothing_that_lives_and_a_new_one_finds_the_rest() {
             volume.pass("a", Duration::ZERO).unwrap();
         }
     };
-    // What it shows is deleted, and comes again; what comes anew it does not show.
+    // Listed blocks are deleted and then rewritten. New blocks are missing from the stale listing.
     old.stands.store(true, Ordering::Release);
     volume.remove(file);
     twice(&volume);
@@ -484,7 +485,7 @@ fn a_copy_that_is_given_up_takes_no_block_from_a_content_that_may_be_written_aga
     assert!(has_all(&places[0], &blocks(&volume.world, &gone)), "by its row it has a copy there");
 }
 
-/// Listings leave out a third, others each time, and say that all went well.
+/// Each listing silently omits a different third of the blocks.
 #[test]
 fn what_a_listing_leaves_out_costs_no_copy_that_counts_and_no_checkpoint() {
     let mut deleted = 0;
@@ -501,7 +502,7 @@ fn what_a_listing_leaves_out_costs_no_copy_that_counts_and_no_checkpoint() {
             let roots = files.map(|file| volume.remove(file));
             for _ in 0..2 {
                 volume.clock.advance(DAY);
-                // An older checkpoint may be in its way: then nothing goes.
+                // An older checkpoint may block the pass, in which case nothing is deleted.
                 deleted += volume.pass("a", DAY).map_or(0, |report| report.deleted_blocks);
             }
             for root in roots {
@@ -537,8 +538,8 @@ fn old_checkpoints_are_collected_and_recovery_goes_on() {
     assert_eq!(checkpoints::recovered(&volume.world, &places[0]).len(), 30);
 }
 
-/// Contents come, go and come again while two places are collected all the time,
-/// without any grace period: every copy that is recorded as good is whole.
+/// Contents are written, deleted and rewritten while two backends are collected continuously with
+/// no grace period. Every replica recorded as good must be complete.
 #[test]
 fn no_copy_that_counts_is_touched_whatever_is_written_beside_a_collection() {
     let seed = crate::runtime::test_seed();
@@ -577,7 +578,7 @@ fn no_copy_that_counts_is_touched_whatever_is_written_beside_a_collection() {
                 let file = *random.choice(&files).unwrap();
                 volume.remove(file);
             } else {
-                // Few contents, which share their beginnings.
+                // Use few distinct contents, with shared prefixes.
                 let mut data = bytes(random.u64(0..3), 1500);
                 data.extend(bytes(random.u64(0..3), random.usize(0..3) * 700));
                 volume.write(&data, "min=1,target=3,max=3");
@@ -605,7 +606,7 @@ fn no_copy_that_counts_is_touched_whatever_is_written_beside_a_collection() {
             }
         }
     }
-    // Nor was any found bad and healed before anybody looked.
+    // No replica was damaged and repaired before the check above, either.
     volume.world.options.events.flush();
     let kinds = super::events::kinds(&volume.world.namespace);
     assert!(!kinds.iter().any(|kind| kind == "copy_lost" || kind == "copy_corrupt"), "seed {seed}");

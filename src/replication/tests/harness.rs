@@ -1,3 +1,5 @@
+//! Test harness: a replicator with a temporary local store and in-memory metadata and backends.
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,11 +20,11 @@ use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
 use crate::store::{BlockIndex, LocalStore, MemoryIndex, StoreOptions};
 use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp};
 
-/// Leaves of 32 bytes, four a node: deep DAGs from little data.
+/// 32-byte leaves and four links per node, to build deep DAGs from little data.
 pub const TINY: Profile = Profile { chunk_size: 32, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 
-/// How long a condition may take on a busy machine. Where one call in four fails, a content of
-/// a hundred blocks took 156 attempts and 12 s, with eight such tests on two cores.
+/// Timeout for a condition on a busy machine. With one request in four failing, a content of 100
+/// blocks took 156 attempts and 12 s while eight such tests ran on two cores.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Longer than any test runs.
@@ -40,7 +42,7 @@ pub struct World {
     pub clock: Arc<dyn Clock>,
     pub options: ReplicatorOptions,
     pub profile: Profile,
-    /// The local store is a cache of so many bytes.
+    /// Cache size in bytes, if the local store is a cache.
     budget: Option<u64>,
     replicator: Option<Arc<Replicator>>,
     files: u32,
@@ -51,7 +53,7 @@ impl World {
         Self::of(None)
     }
 
-    /// The local store is a cache; its files have leaves of 16 KiB, eight a node.
+    /// Starts a volume whose local store is a cache. Files have 16 KiB leaves, eight per node.
     pub fn with_cache(budget: u64, names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
         let mut world = Self::of(Some(budget));
         world.profile = Profile { chunk_size: 16 << 10, max_links: 8, ..Profile::UNIXFS_V1_2025 };
@@ -96,7 +98,7 @@ impl World {
         }
     }
 
-    /// A volume with these places in memory, started.
+    /// Starts a volume with these in-memory backends.
     pub fn with(names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
         let mut world = Self::new();
         let places: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
@@ -139,7 +141,7 @@ impl World {
     pub fn add_memory(&self, name: &str) -> Arc<MemoryBackend> {
         let place = Arc::new(MemoryBackend::new(name));
         place.set_durable(true);
-        // Both ways are to be the same to whoever looks.
+        // Vary the upload path by name length; both paths must behave identically.
         place.set_leaves_from(name.len().is_multiple_of(2).then_some(16));
         self.add(name, Arc::clone(&place) as Arc<dyn Backend>);
         place
@@ -166,28 +168,28 @@ impl World {
         self.replicator.as_ref().unwrap()
     }
 
-    /// Stops; returns when no thread of the replicator is left.
+    /// Stops the replicator and waits for all of its threads to exit.
     pub fn stop(&mut self) {
         self.replicator = None;
         let namespace = Arc::clone(&self.namespace);
         eventually("all threads end", || Arc::strong_count(&namespace) <= 2);
     }
 
-    /// All that is only in memory is lost.
+    /// Simulates a crash by discarding all volatile state.
     pub fn crash(&mut self) {
         self.stop();
         self.namespace = open(&self.engine);
         self.store = Arc::new(open_store(&self.dir, &self.index, self.budget));
     }
 
-    /// The local disk is replaced: its blocks are gone.
+    /// Simulates replacing the local disk, which loses all local blocks.
     pub fn lose_local_blocks(&mut self) {
         self.dir = tempfile::tempdir().unwrap();
         self.index = Arc::new(MemoryIndex::default());
         self.store = Arc::new(open_store(&self.dir, &self.index, self.budget));
     }
 
-    /// Commits a file with these bytes; its root.
+    /// Creates and commits a file containing `data`, and returns its root.
     pub fn commit(&mut self, data: &[u8], policy: &Policy) -> Cid {
         self.files += 1;
         let node = NewNode {
@@ -205,7 +207,7 @@ impl World {
         self.write(created.ino, data, policy)
     }
 
-    /// Gives a file these bytes; its root.
+    /// Replaces a file's content with `data`, and returns the new root.
     pub fn write(&self, ino: Ino, data: &[u8], policy: &Policy) -> Cid {
         let mut blocks = Vec::new();
         let link = import_file(&self.profile, &mut &data[..], &mut |cid, data: Bytes| {
@@ -259,7 +261,7 @@ impl World {
         link.cid
     }
 
-    /// The number of a policy, before the start, too.
+    /// Returns the policy's number, whether or not the replicator is running.
     fn number_of(&self, policy: &Policy) -> Vec<u32> {
         let text = policy.to_string();
         if let Some(replicator) = &self.replicator {
@@ -305,8 +307,8 @@ impl Drop for World {
     }
 }
 
-/// A spec whose URL no probe can open again: only the given backend comes back. It gathers
-/// nothing.
+/// Returns a spec whose URL cannot be reopened by a probe, so that only the supplied backend is
+/// ever used. Batching into packs is disabled.
 pub fn spec(name: &str) -> BackendSpec {
     BackendSpec { id: name.parse().unwrap(), url: format!("file:///nonexistent/{name}?packs=0") }
 }
@@ -322,7 +324,7 @@ pub fn open_store(dir: &TempDir, index: &Arc<MemoryIndex>, budget: Option<u64>) 
     LocalStore::open(dir.path(), index, options).unwrap()
 }
 
-/// Waits for a condition, bounded.
+/// Polls until `holds` returns true, and panics after `PATIENCE`.
 #[track_caller]
 pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let (start, pace) = (Instant::now(), Shutdown::default());
@@ -341,7 +343,7 @@ pub fn policy(text: &str) -> Policy {
     text.parse().unwrap()
 }
 
-/// The blocks of a content, from the local store.
+/// Returns the CIDs of a content's blocks, read from the local store.
 pub fn blocks(world: &World, root: &Cid) -> Vec<Cid> {
     let mut all = Vec::new();
     crate::content::walk_post_order(

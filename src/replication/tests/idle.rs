@@ -1,4 +1,4 @@
-//! What an idle volume asks of its backends, and what it still notices.
+//! Tests of an idle volume's backend requests and outage detection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use super::harness::{World, bytes, eventually, policy};
 use crate::backends::{ErrorKind, MemoryBackend, Operation};
 use crate::runtime::{Clock, ManualClock, SystemClock};
 
-/// Does what the daemon does after a quiet period.
+/// Enters the idle state, as the daemon does after a quiet period.
 fn make_idle(world: &World) {
     let activity = world.registry.activity();
     eventually("the volume is idle", || {

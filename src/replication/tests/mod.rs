@@ -1,5 +1,5 @@
-//! The replicator over real local stores, places in memory and planned faults.
-//! Waiting is for conditions with a bound; nothing sleeps for a time.
+//! Tests of the replicator with a real local store, in-memory backends and injected faults. They
+//! wait for conditions with a timeout and never sleep for a fixed duration.
 
 mod acknowledge;
 mod audits;

@@ -1,3 +1,5 @@
+//! Tests of pin and queue listings, and of pausing, cancelling and retrying work.
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,7 +24,7 @@ fn show(world: &World, root: &Cid) -> ShownPin {
     world.replicator().show_pins(&[(*root, record)]).unwrap().remove(0)
 }
 
-/// Place and state of each copy.
+/// Returns the location and status of each replica.
 fn copies(pin: &ShownPin) -> Vec<(String, CopyStatus)> {
     let place = |id: &Option<BackendId>| id.as_ref().map_or("-".to_owned(), ToString::to_string);
     pin.copies.iter().map(|copy| (place(&copy.backend), copy.state)).collect()
@@ -52,7 +54,7 @@ fn a_place_that_is_paused_gets_nothing_and_holds_up_nobody() {
     let pin = show(&world, &root);
     assert_eq!(copies(&pin), of(&[("local", Verified), ("b", Verified), ("-", Blocked)]));
     assert!(pin.copies[2].reason.contains("a: paused"), "{pin:?}");
-    // Whoever wants an error gets it, with what to do.
+    // With `on_degraded=fail`, the error names the remedy.
     let fails = "level=ALL,on_degraded=fail".parse().unwrap();
     let error = world.acknowledge(&root, &fails).unwrap_err().to_string();
     assert!(error.contains("a: paused (`cairn queue resume`)"), "{error}");
@@ -68,7 +70,7 @@ fn a_pause_of_all_holds_what_was_in_lanes_too_and_nothing_spins() {
     let policy = policy("");
     let roots: Vec<Cid> = (0..300).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
     pause(&world, None, true);
-    // What was being sent is finished; then nothing is under way, and nothing comes.
+    // Running uploads finish, and no new ones start.
     eventually("nothing is under way", || world.replicator().is_idle());
     let stored = places.iter().map(|place| place.len()).sum::<usize>();
     let last = world.commit(b"later", &policy);
@@ -100,7 +102,7 @@ fn what_is_cancelled_is_left_alone_whatever_comes_until_it_is_retried() {
         replicator.machine().request_sweep();
         replicator.hurry();
         replicator.submit(&[root]);
-        // Who waits for it is told at once.
+        // A waiter returns immediately.
         let told = replicator.wait(&root, &policy).unwrap();
         assert_eq!(told, WriteResult::NoReplication);
         eventually("all was looked at", || replicator.is_idle());
@@ -176,7 +178,7 @@ fn a_copy_is_read_back_when_that_is_asked_for_and_repaired() {
     );
 }
 
-/// All pages; each has no more than it may.
+/// Collects all pages, checking that each respects the limit.
 fn listed(world: &World, query: &PinQuery) -> Vec<Cid> {
     let (mut query, mut found) = (query.clone(), Vec::new());
     loop {
@@ -199,7 +201,7 @@ fn pins_are_found_by_their_state_and_by_that_of_their_copies() {
     world.until_drained();
     eventually("all are verified", || world.namespace.stats().unverified == 0);
     let here = world.commit(b"here only", &policy("min=1,target=1,max=1"));
-    // No place but the local one takes these now.
+    // Only the local store accepts writes from here on.
     places[1].set_read_only(true);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let stuck = world.commit(&bytes(50, 500), &all);
@@ -222,7 +224,7 @@ fn pins_are_found_by_their_state_and_by_that_of_their_copies() {
     assert_eq!(find(None, None), every);
     assert_eq!(find(Some("below_min"), None), [stuck]);
     assert_eq!(find(Some("below_min"), Some("a")), []);
-    // Between two rounds.
+    // The replica is blocked only between attempts.
     eventually("it is blocked", || find(Some("blocked"), None) == [stuck]);
     assert_eq!(find(Some("verified"), Some("local")), every);
     assert_eq!(find(None, Some("b")), sorted(whole.clone()));
@@ -250,7 +252,7 @@ fn a_sorted_list_is_the_same_whichever_index_finds_its_pins() {
         world.add_memory(name);
     }
     world.registry.fleet().write().set_paused(None, true);
-    // More in each state than are sorted at once, and fewer in another one.
+    // Two states have more pins than the in-memory sort limit, and one has fewer.
     let now = 1_700_000_000;
     let records: Vec<(Cid, ContentRecord)> = (0i64..)
         .zip(rows(12_000))
@@ -338,7 +340,7 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
             break;
         }
     }
-    // Fewest verified copies first, then the oldest.
+    // Fewest verified replicas first, then the oldest.
     let mut alike = [risky, fresh];
     alike.sort_by_key(|root| (world.row(root).unwrap().since.seconds, root.to_bytes()));
     assert_eq!(order, [alike[0], alike[1], one_more]);
@@ -360,10 +362,10 @@ fn every_item_of_the_queue_says_when_or_what_it_waits_for() {
         (row.eta_s, row.waits, row.waits_for)
     };
     let both = policy("min=1,target=3,max=3");
-    // What the lanes move is measured first.
+    // Let the queues measure their throughput first.
     world.commit(&bytes(1, 100_000), &both);
     world.until_drained();
-    // Between two rounds: the pause, and what is in the lane.
+    // Between attempts, the estimate is the backoff plus the queue's backlog.
     a.fail(Operation::PutMany, ErrorKind::Invalid);
     let failed = world.commit(&bytes(2, 300), &both);
     eventually("b has it, and a has failed", || {
@@ -375,7 +377,7 @@ fn every_item_of_the_queue_says_when_or_what_it_waits_for() {
     assert!(eta.is_some_and(|eta| (300..=601).contains(&eta)), "{eta:?}");
     assert!(waits.contains("the copy at a failed once, the next try is in"), "{waits}");
     assert_eq!(waits_for, []);
-    // Somebody holds the place: nobody can say.
+    // With a paused backend, no estimate is possible.
     world.registry.fleet().write().set_paused(Some(&id("b")), true);
     world.replicator().pauses_changed();
     let held = world.commit(&bytes(3, 300), &both);
@@ -395,7 +397,7 @@ fn every_item_of_the_queue_says_when_or_what_it_waits_for() {
     assert!(b.contains(&held));
 }
 
-/// Rows of `count` pins: most are whole, one in ten thousand is short, or corrupt.
+/// Generates `count` pins. In every 10,000, one lacks a replica and one has a corrupt replica.
 fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::MetadataError>> {
     let now = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };
     let copy = move |name: &str, state| CopyRecord {
@@ -430,7 +432,7 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
     })
 }
 
-/// `scripts/soak pins` runs it with 10,000,000.
+/// `scripts/soak pins` runs this test with 10,000,000 pins.
 #[test]
 fn a_page_of_very_many_pins_looks_at_few_rows() {
     let count = std::env::var("CAIRN_PINS").ok().and_then(|n| n.parse().ok()).unwrap_or(30_000u64);
@@ -441,7 +443,7 @@ fn a_page_of_very_many_pins_looks_at_few_rows() {
     }
     let engine = Arc::new(EmbeddedEngine::open(dir.path(), 32 << 20).unwrap());
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
-    // Nothing is worked on: rows only.
+    // Pause replication; the test needs only the rows.
     world.registry.fleet().write().set_paused(None, true);
     let start = Instant::now();
     world.namespace.load_rows(&mut rows(count)).unwrap();
@@ -528,7 +530,7 @@ fn copies_are_queued_sending_draining_and_stale_as_their_work_and_places_are() {
         let copy = pin.copies.iter().find(|copy| copy.backend == Some(id("a"))).unwrap();
         copy.reason.clone()
     };
-    // More than the workers of its lane take at once.
+    // Write more contents than the backend's workers can take at once.
     place.set_delay(Some(Duration::from_millis(300)));
     let policy = policy("min=1,target=2,max=2");
     let roots: Vec<Cid> = (0..600).map(|n| world.commit(&bytes(n, 40), &policy)).collect();
@@ -547,7 +549,7 @@ fn copies_are_queued_sending_draining_and_stale_as_their_work_and_places_are() {
         found.is_some_and(|pin| reason(&pin).contains("another place is needed"))
     });
     world.registry.fleet().write().set_draining(&id("a"), false);
-    // Away for longer than its grace period, as soon as somebody notices.
+    // The grace period expires as soon as the outage is detected.
     place.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);
     eventually("it is away", || {

@@ -1,4 +1,4 @@
-//! The planner over very many pins. `scripts/soak planner` runs it with 10,000,000.
+//! Scale tests of the planner. `scripts/soak planner` runs them with 10,000,000 pins.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,8 @@ fn id(n: u64) -> BackendId {
     format!("backend-{:02}", n % BACKENDS).parse().unwrap()
 }
 
-/// A content with copies here and at two of the backends; one in `short_in` lacks one.
+/// Returns a content with a local replica and two remote ones. One in `short_in` lacks a remote
+/// replica.
 fn record(n: u64, short_in: u64) -> ContentRecord {
     let short = n % short_in == 1;
     let copy = |backend: BackendId| CopyRecord {
@@ -91,7 +92,7 @@ fn more_copies_than_are_remembered_all_get_their_proof_by_one_more_pass() {
     claimed.copies[1].state = CopyState::Claimed;
     let change = |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(claimed.clone())));
     namespace.load_rows(&mut (0..COUNT).map(change)).unwrap();
-    // None is proven here: a search that began anew would find the first ones again and again.
+    // Nothing is verified here, so a search that restarted would keep finding the same replicas.
     let mut found = std::collections::HashSet::new();
     for _ in 0..2 * COUNT / 1000 {
         while machine.turn().unwrap().more {}
@@ -107,7 +108,7 @@ fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue()
         std::env::var("CAIRN_PLANNED").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000);
     let dir = tempfile::tempdir().unwrap();
     let (namespace, machine) = machine_in(dir.path());
-    // The decision alone: one in ten needs a place for a copy.
+    // Measure planning alone. One content in ten needs another replica.
     let (mut took, mut short) = (Duration::ZERO, 0);
     let places = machine.places();
     let moment = machine.moment(&places);
@@ -130,7 +131,7 @@ fn every_pin_is_planned_and_a_look_at_all_ends_with_what_is_short_in_the_queue()
     assert_eq!(short, count.div_ceil(10));
     let rate = |took: Duration| count as f64 / took.as_secs_f64();
     println!("{count} pins, {BACKENDS} backends, one in ten short: {:.0} plans/s", rate(took));
-    // A look at all rows: what is short gets a row of the queue.
+    // Measure a full sweep, which queues every under-replicated content.
     let change =
         |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(record(n, 10_000))));
     namespace.load_rows(&mut (0..count).map(change)).unwrap();

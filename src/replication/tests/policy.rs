@@ -1,3 +1,5 @@
+//! Tests of policy parsing, formatting and validation.
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ fn tier() -> impl Generator<Value = TierRule> {
     )
 }
 
-/// Policies that hold, with every part.
+/// Generates valid policies that exercise every field.
 fn policies() -> impl Generator<Value = Policy> {
     let level = prop_oneof![
         Just(Level::LocalDurability),
@@ -71,7 +73,7 @@ fn policies() -> impl Generator<Value = Policy> {
             }
             exclude.retain(|id| !prefer.contains(id));
             if level == Level::Tiered || !tiers.is_empty() {
-                // One copy at any age; with all the others no more than 10.
+                // Require one replica at every age. All tiers together need at most 10.
                 let (after, until) = (Duration::ZERO, None);
                 let always =
                     TierRule { tier: "disk".into(), copies: 1, after, until, by: TierClock::Age };
@@ -112,7 +114,7 @@ proptest! {
             Policy { distinct: other.distinct, wait_on: WaitOn::Fsync, ..policy.clone() };
         prop_assert_eq!(changed, wanted);
         prop_assert_eq!(policy.overridden_by("").unwrap(), policy.clone());
-        // All parts by name are the whole.
+        // Overriding every key replaces the whole policy.
         let all: Vec<String> = other.parts().map(|(key, value)| format!("{key}={value}")).into();
         prop_assert_eq!(policy.overridden_by(&all.join(",")).unwrap(), other);
     }

@@ -1,3 +1,5 @@
+//! Tests of named policies, rule inheritance and policy merging.
+
 use std::collections::BTreeMap;
 
 use crate::metadata::MetadataError;
@@ -125,7 +127,7 @@ fn a_mounts_options_hold_below_names_and_long_expressions_are_cut() {
     let mut named = many.clone();
     named.push("archive,max=7".into());
     assert_eq!(expression("", &named), "archive,max=7");
-    // Beyond the bound only what is a policy already has a number.
+    // Once the book is full, only an expression equivalent to an existing one gets a number.
     let mut last = Ok(0);
     for n in 0..20_000u32 {
         last = book.number_of(&expression("", &rules(&[&format!("prefer=b{n}")])), keep);

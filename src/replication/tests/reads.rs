@@ -1,3 +1,5 @@
+//! Tests of reading blocks from backends, including hedged reads and read repair.
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +10,7 @@ use crate::replication::ownership::{Claims, Ownership};
 use crate::replication::{Events, ReplicationError, Wanted};
 use crate::types::{Block, Cid, VolumeId, cid};
 
-/// A volume whose content is on `a` and `b` but not on the local disk.
+/// Creates a volume whose content is on `a` and `b` but not on the local disk.
 fn elsewhere() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>) {
     let (mut world, places) = World::with(&["a", "b"]);
     let data = bytes(5, 32);
@@ -63,7 +65,7 @@ fn a_local_block_whose_bytes_rotted_is_served_from_elsewhere_and_repaired() {
     assert!(world.store.get(&root).is_err());
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
     assert_eq!(world.store.get(&root).unwrap().unwrap(), data);
-    // It is in the audit, once.
+    // The event log records the repair exactly once.
     let told = || {
         world.options.events.flush();
         repairs(&world)
@@ -73,7 +75,7 @@ fn a_local_block_whose_bytes_rotted_is_served_from_elsewhere_and_repaired() {
     assert_eq!(told(), [("local".to_owned(), root.to_string())]);
 }
 
-/// Place and block of each event of a repair.
+/// Returns the location and CID of each block repair event.
 fn repairs(world: &World) -> Vec<(String, String)> {
     let mut all = Vec::new();
     world
@@ -111,7 +113,7 @@ fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
         }
         world.registry.set_ownership(fence);
         assert!(places[0].corrupt(&root));
-        // The other place is late: `a` is asked, too, or first.
+        // Delay `b` so that `a` is read, either first or by a hedged request.
         places[1].set_delay(Some(Duration::from_secs(3)));
         assert_eq!(world.replicator().fetch(&root).unwrap(), data);
         let good = || {
@@ -126,7 +128,7 @@ fn a_wrong_block_that_no_row_knows_stays_where_this_life_holds_no_claim() {
             });
             continue;
         }
-        // It was read again, and the claim was looked at: then it would have gone.
+        // Wait for the second read and the ownership check, which precede any deletion.
         eventually("it is read once more", || places[0].calls(Operation::Get) >= 2);
         world.options.events.flush();
         world.options.events = Events::default();
@@ -148,18 +150,18 @@ fn wrong_bytes_are_never_served_and_are_replaced_where_they_lie() {
         .unwrap();
     world.registry.set_ownership(fence);
     assert!(places[0].corrupt(&root) && places[1].contains(&root));
-    // Either may be asked first; the second round must go to `a` alone.
+    // Either backend may be read first. The repair must target only `a`.
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
     let block = Block::raw(data.into());
     let good = || {
         let got = world.bridge.wait(Duration::from_secs(5), async {
             crate::backends::Backend::get(places[0].as_ref(), &root, None).await
         });
-        // It is not there for a moment while it is replaced.
+        // The block is briefly absent while it is replaced.
         got.unwrap().is_ok_and(|got| got == block.data)
     };
     if !good() && places[0].calls(Operation::Delete) == 0 {
-        // `b` answered first, and `a` was not asked: nothing is known of it yet.
+        // `b` responded first and `a` was not read, so the corruption is still undetected.
         return;
     }
     eventually("the wrong copy is replaced", good);

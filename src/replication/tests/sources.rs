@@ -1,4 +1,4 @@
-//! Which place a block is read from, and what happens when that one fails.
+//! Tests of backend selection, failover and prefetch limits for block reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,10 +17,10 @@ use crate::metadata::BackendRecord;
 use crate::replication::{Wanted, Whereabouts};
 use crate::types::Cid;
 
-/// Leaves of the file in these tests.
+/// Number of leaves in the test file.
 const LEAVES: usize = 40;
 
-/// Faults that begin when that is said.
+/// Injects faults only after the flag is set.
 struct Later(Arc<AtomicBool>, Fault);
 
 #[async_trait]
@@ -42,7 +42,7 @@ impl Around for Later {
     }
 }
 
-/// A volume whose file is on these places and not on the local disk.
+/// Creates a volume whose file is on these backends but not on the local disk.
 fn elsewhere(
     places: &[&Arc<MemoryBackend>],
     wrapped: &[Arc<dyn Backend>],
@@ -55,7 +55,7 @@ fn elsewhere(
         world.add(["a", "b", "c"][n], backend.unwrap_or(plain));
     }
     world.start();
-    // One here and one at each: a place that comes later gets none.
+    // One local replica plus one per backend, so that a backend added later gets none.
     let all = places.len() + 1;
     let wishes = policy(&format!("min=1,target={all},max={all}"));
     let root = world.commit(&random_bytes(11, 32 * LEAVES), &wishes);
@@ -82,7 +82,7 @@ fn wanted(world: &World, root: &Cid, id: &Cid) -> Wanted {
     Wanted { whereabouts, ..Wanted::new(*id) }
 }
 
-/// Reads all of these blocks, one after the other.
+/// Reads the blocks sequentially and checks their hashes.
 fn read_all(world: &World, root: &Cid, all: &[Cid]) {
     let replicator = world.replicator();
     for id in all {
@@ -125,7 +125,7 @@ fn with_the_strategy_cost_reads_go_to_the_cheapest_place() {
 fn a_place_without_the_content_is_not_asked_however_quick_it_is() {
     let (a, b) = (memory("a"), memory("b"));
     let (world, root, all) = elsewhere(&[&b], &[]);
-    // Added later, it has nothing; and `a` here is the place that has it.
+    // The backend added now is empty. The one that holds the content is registered as `a`.
     a.set_durable(true);
     world.add("new", Arc::clone(&a) as Arc<dyn Backend>);
     b.set_delay(Some(Duration::from_millis(5)));
@@ -142,11 +142,11 @@ fn a_place_that_gave_wrong_bytes_or_lacked_a_block_is_asked_last_for_a_while() {
         for id in &all {
             assert!(if lost { a.lose(id) } else { a.corrupt(id) });
         }
-        // What is doubted is not read back meanwhile.
+        // Pause the backend so that suspect replicas are not verified during the test.
         world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
         let before = gets(&a);
         read_all(&world, &root, &all);
-        // With each answer that is wrong goes another look before it is replaced.
+        // Each corrupt response causes one more read before the block is replaced.
         let asked = gets(&a) - before;
         assert!(asked <= 4, "lost {lost}: asked {asked} times");
     }
@@ -203,7 +203,7 @@ fn blocks_are_read_right_from_places_that_fail_at_random() {
         .enumerate()
         .map(|(n, place)| {
             let plain = Arc::clone(place) as Arc<dyn Backend>;
-            // Two of three fail; the third is right.
+            // Two of the three backends are faulty.
             if n == 2 {
                 return plain;
             }
@@ -248,13 +248,13 @@ fn what_nobody_waits_for_leaves_calls_for_who_does_and_never_waits() {
     let ahead = |id: &Cid| replicator.ahead(&wanted(&world, &root, id), false);
     let (last, others) = all[1..].split_last().unwrap();
     assert!(others.iter().filter(|id| ahead(id)).count() > 20, "the calls return at once");
-    // Eight of the place's sixteen calls hang; the reader has one at once.
+    // Prefetches occupy eight of the backend's 16 request slots, leaving slots free for readers.
     eventually("those that may go have gone", || watch.now.load(Ordering::SeqCst) == 8);
-    // Sent for only now: which eight go first is open.
+    // Prefetch this block only now, so that it cannot be among the first eight.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;
     world.complete(replicator.bring(wanted(&world, &root, &all[0]))).unwrap();
-    // And so has one who wants what waits for its turn.
+    // A reader also gets a slot immediately for a block whose prefetch is still queued.
     world.complete(replicator.bring(wanted(&world, &root, last))).unwrap();
 }
 

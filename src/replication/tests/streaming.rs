@@ -1,4 +1,4 @@
-//! Which places get leaves of a file that has no CID yet.
+//! Tests of backend selection for streaming uploads, which start before a file has a CID.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use crate::replication::Policy;
 use crate::replication::machine::{Facts, Fleet, Places, certain};
 use crate::types::{BackendId, Timestamp};
 
-/// Places `p0`, `p1`, … in these domains, beside the local store in `here`; each has 1,000
-/// bytes free.
+/// Returns the backends that are certain to be selected among `p0`, `p1`, … in these domains. Each
+/// has 1,000 bytes free, and the local store is in the domain `here`.
 fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
     let (mut fleet, now) =
         (Fleet::new("here".into(), Duration::from_mins(15)), Timestamp::default());
