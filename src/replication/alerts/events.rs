@@ -198,7 +198,7 @@ impl Inner {
         self.emit(event);
         let mut fires = self.fires.lock();
         if fires.len() == MAX_PENDING_FIRES {
-            tracing::error!("the alarm notification queue is full; dropping the oldest notification");
+            tracing::error!("the alarm delivery queue is full; dropping the oldest entry");
             fires.pop_front();
         }
         fires.push_back(fire);
@@ -224,7 +224,7 @@ impl Inner {
             .map_err(|e| MetadataError::Checkpoint(e.to_string()))
             .and_then(|text| self.namespace.store_alarms(&text));
         if let Err(error) = stored {
-            tracing::error!(%error, "cannot store the active alarms; the next mount may raise them again");
+            tracing::error!(%error, "cannot store alarms; the next mount may raise them again");
         }
     }
 }
