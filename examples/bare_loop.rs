@@ -1,8 +1,10 @@
-//! What the kernel's requests cost by themselves: a directory served by `fuser` with Cairn's
-//! settings and no work of its own. `scripts/bench` measures beside it, and it knows only the
-//! calls of the rows `stream`, `small`, `synced` and `walk`. With `xattr` it has extended
-//! attributes, which the kernel then asks for, though no file has any; with `xattr-direct` what is
-//! written to a new file passes the kernel's cache by.
+//! A minimal FUSE filesystem that measures the cost of kernel requests alone.
+//!
+//! It serves a directory through `fuser` with Cairn's settings and does no other work.
+//! `scripts/bench` uses it as a baseline, so it implements only the calls that the `stream`,
+//! `small`, `synced` and `walk` benchmarks need. With `xattr`, it supports extended attributes, so
+//! the kernel queries them even though no file has any. With `xattr-direct`, writes to new files
+//! also bypass the page cache.
 //!
 //!     bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback | xattr | xattr-direct]
 
@@ -29,9 +31,9 @@ const CACHED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_
 
 struct Bare {
     more: InitFlags,
-    /// Of a file that is made.
+    /// Open flags for newly created files.
     created: FopenFlags,
-    /// By the inode's number below.
+    /// Paths keyed by inode number in the underlying filesystem.
     paths: Mutex<HashMap<INodeNo, PathBuf>>,
     files: Mutex<HashMap<u64, Arc<Open>>>,
     opened: AtomicU64,
@@ -42,7 +44,7 @@ struct Open {
     backing: Option<BackingId>,
 }
 
-/// The value, or the request is answered with its error.
+/// Unwraps a result, or replies with its error and returns.
 macro_rules! or_reply {
     ($reply:ident, $result:expr) => {
         match $result {
@@ -129,7 +131,7 @@ impl Filesystem for Bare {
         reply.attr(&TTL, &found);
     }
 
-    /// Changes nothing: with the writeback cache the kernel tells of times.
+    /// Ignores the change. With the writeback cache, the kernel sends timestamp updates here.
     fn setattr(
         &self,
         request: &Request,
@@ -287,7 +289,7 @@ impl Filesystem for Bare {
         reply.error(if has_them { Errno::NO_XATTR } else { Errno::ENOSYS });
     }
 
-    /// The kernel asks no more, and keeps listings.
+    /// Returns `ENOSYS`, so that the kernel stops sending `opendir` and caches listings.
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         reply.error(Errno::ENOSYS);
     }

@@ -1,5 +1,5 @@
-//! A backend of one's own: here over memory, with a log of what is stored. It
-//! passes the suite that every backend passes.
+//! Implements a custom backend that wraps in-memory storage and logs each stored block, then runs
+//! the backend conformance suite against it.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Builds a `UnixFS` tree from files on the disk and writes it into a CAR.
-//! Usage: `export_car DIR`: makes DIR/tree and DIR/tree.car
+//! Builds a `UnixFS` tree from local files and writes it to a CAR file.
+//!
+//! Usage: `export_car DIR`, which creates `DIR/tree` and `DIR/tree.car`.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,8 +1,8 @@
 //! Checks the rules of the source tree: import direction and cycles, file and folder sizes, the
-//! contents of the root, no panics or hand-made threads in production code, and unchanged golden
-//! files. Each rule also has a test that plants a violation.
+//! contents of the root, no panics or directly spawned threads in production code, and unchanged
+//! golden files. Each rule also has a test that plants a violation.
 //!
-//! It reads text and knows Rust only as far as comments, literals and braces.
+//! The checks are textual. They parse only Rust's comments, literals and braces.
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot read its input fails")]
 
@@ -21,8 +21,8 @@ use cairnfs::types::cid::sha256;
 use self::cycles::import_cycles;
 use self::source::{production, sources};
 
-/// The layers from the top down. Those of one line are siblings: a layer may
-/// import only layers of lines below its own.
+/// The layers from top to bottom. Layers in the same row are siblings, and a layer may import only
+/// from lower rows.
 const LAYERS: &[&[&str]] = &[
     &["cli"],
     &["daemon"],
@@ -38,7 +38,7 @@ const LAYERS: &[&[&str]] = &[
     &["types"],
 ];
 
-/// The longest file, in lines, tests included.
+/// Maximum file length in lines, including tests.
 const LINES_MAX: usize = 800;
 
 /// The largest number of production files in one import cycle.
@@ -47,7 +47,7 @@ const CYCLE_FILES_MAX: usize = 3;
 /// The largest number of Rust files directly in one folder.
 const FOLDER_FILES_MAX: usize = 20;
 
-/// What stands in the root; everything that begins with a dot may, too.
+/// Entries allowed in the repository root, in addition to dotfiles.
 const ROOT: &[&str] = &[
     "Cargo.lock",
     "Cargo.toml",
@@ -63,14 +63,14 @@ const ROOT: &[&str] = &[
 
 /// Files that may use `unsafe`, each with its reason.
 const UNSAFE: &[&str] = &[
-    // sync_file_range(2), which neither rustix nor nix has.
+    // Calls sync_file_range(2), which neither rustix nor nix wraps.
     "src/runtime/writeback.rs",
 ];
 
-/// The folder of on-disk formats as older versions wrote them.
+/// The folder of golden files: on-disk formats as written by earlier versions.
 const GOLDEN: &str = "tests/fixtures/golden/";
 
-/// Files by their path in the repository.
+/// File contents keyed by repository path.
 type Tree = BTreeMap<String, Vec<u8>>;
 
 fn repository() -> Tree {
@@ -83,14 +83,14 @@ fn repository() -> Tree {
             .filter(|name| !name.is_empty())
             .map(|name| String::from_utf8(name.to_vec()).unwrap())
             .collect(),
-        // A source archive without a repository.
+        // Fall back to a directory walk in a source archive without Git metadata.
         _ => {
             let mut paths = Vec::new();
             walk(root, &PathBuf::new(), &mut paths);
             paths
         }
     };
-    // A file may be listed and removed, or a link to nothing.
+    // Skip tracked files that were deleted, and dangling symlinks.
     paths
         .into_iter()
         .filter_map(|path| Some((fs::read(root.join(&path)).ok()?, path)))
@@ -126,8 +126,8 @@ fn layer_of(path: &str) -> Option<&str> {
     path.strip_prefix("src/")?.split(['/', '.']).next().filter(|layer| rank(layer).is_some())
 }
 
-/// The first names of a path's continuation: `a::b` gives `a`, and
-/// `{a::b, c::{d, e}}` gives `a` and `c`.
+/// Returns the leading segments of a path or use group: `a::b` gives `a`, and `{a::b, c::{d, e}}`
+/// gives `a` and `c`.
 fn first_names(rest: &str) -> Vec<String> {
     let word = |text: &str| -> String {
         text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
@@ -151,7 +151,7 @@ fn first_names(rest: &str) -> Vec<String> {
     names
 }
 
-/// Layers that a file names by `crate::`, `cairnfs::` or enough `super::`.
+/// Returns the layers that a file refers to through `crate::`, `cairnfs::` or a `super::` chain.
 fn imports(path: &str, code: &str) -> BTreeSet<String> {
     let compact: String =
         code.split_whitespace().collect::<Vec<_>>().join(" ").replace(":: ", "::");
@@ -165,7 +165,7 @@ fn imports(path: &str, code: &str) -> BTreeSet<String> {
             }
         }
     }
-    // `src/a/b.rs` is `crate::a::b`: two `super::` lead to the root.
+    // `src/a/b.rs` is `crate::a::b`, so `super::super::` reaches the crate root.
     let depth = path.split('/').count() - 1 - usize::from(path.ends_with("/mod.rs"));
     let chain = "super::".repeat(depth.max(1));
     for (i, _) in compact.match_indices(&chain) {
@@ -247,7 +247,7 @@ fn unfinished(tree: &Tree) -> Vec<String> {
     lines_with(tree, &["todo!(", "unimplemented!("], "is not finished")
 }
 
-/// Threads that are spawned outside the runtime's worker and pipeline.
+/// Reports threads that are spawned outside the runtime's worker and pipeline.
 fn hand_made_threads(tree: &Tree) -> Vec<String> {
     let may_spawn = |path: &str| {
         path == "src/runtime/worker.rs"
@@ -269,7 +269,7 @@ fn strange_root_entries(tree: &Tree) -> Vec<String> {
 }
 
 fn machine_paths(tree: &Tree) -> Vec<String> {
-    // Written so that this file does not find itself.
+    // The strings are split so that this file does not match itself.
     let folders = [concat!("/wo", "rk/"), concat!("/ro", "ot/")];
     let mut found = Vec::new();
     for (path, bytes) in tree {
@@ -345,7 +345,7 @@ fn changed_golden_files(tree: &Tree) -> Vec<String> {
     found
 }
 
-/// Names of tests in brackets that no source file has.
+/// Reports test names that the documentation cites in brackets but no source file defines.
 fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
     let mut known = BTreeSet::new();
     for (_, bytes) in tree.iter().filter(|(path, _)| is_rust(path)) {
@@ -366,7 +366,7 @@ fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
     found
 }
 
-/// Fails with all violations.
+/// Asserts that there are no violations, listing any that were found.
 fn none(found: &[String]) {
     assert!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
 }
@@ -448,7 +448,7 @@ fn golden_files_stay_as_they_were_written() {
     none(&changed_golden_files(&repository()));
 }
 
-/// The rules themselves: each finds what was planted, and only that.
+/// Tests of the rules: each must report the planted violations and nothing else.
 mod rules {
     use super::source::code;
     use super::*;

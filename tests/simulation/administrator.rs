@@ -1,5 +1,5 @@
-//! What an administrator does: places are set read-only, held and recovered, copies are
-//! moved and evened out, contents are cancelled and tried again.
+//! Simulated administrator actions: adding, removing, pausing and recovering backends, making them
+//! read-only, migrating and rebalancing replicas, and cancelling and retrying pins.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::location::{BlockState, Location, leaves};
 use crate::world::{World, facts, short};
 
 impl World {
-    /// Something, now and then.
+    /// Performs at most one random administrator action.
     pub fn administer(&mut self) {
         let Some(random) = &mut self.administrator else { return };
         let what = random.u8(0..100);
@@ -66,8 +66,8 @@ impl World {
         }
     }
 
-    /// A backend is removed, unless it has the last proven copy of something that can be
-    /// read now. `cut`: the daemon dies when its settings are written and no row yet.
+    /// Removes a backend, unless it holds the last verified, readable replica of a pin. With `cut`,
+    /// the daemon crashes after writing the configuration but before updating the metadata.
     fn leave(&mut self, place: usize, cut: bool) {
         let id = self.places[place].id.clone();
         let members = self.places.iter().skip(1).filter(|place| place.member).count();
@@ -75,7 +75,7 @@ impl World {
             return;
         }
         self.note(format!("{id} is removed{}", if cut { ", and a crash" } else { "" }));
-        // Copies go with it, as if faults took them.
+        // Count the backend's replicas as lost to faults.
         let known = self.contents.keys().chain(self.removed.keys());
         let good: Vec<Cid> = known.filter(|r| self.places[place].is_good(r)).copied().collect();
         good.iter().for_each(|root| self.lost(root));
@@ -108,7 +108,7 @@ impl World {
         })
     }
 
-    /// A backend of a name that the volume had before, with some of what lay there.
+    /// Adds a previously removed backend under the same name, with some of its old data.
     fn join(&mut self, place: usize) {
         let id = self.places[place].id.clone();
         self.note(format!("{id} is added"));
@@ -119,7 +119,7 @@ impl World {
         }
         let joined = &mut self.places[place];
         (joined.member, joined.truth) = (true, aside);
-        // What lies there counts when it was read or sent since: see `check`.
+        // Old replicas count only after they are read back or uploaded again: see `check`.
         (joined.away_at, joined.doubted_at) = (self.now, self.now);
         let now = self.clock.now();
         join(&mut self.fleet.write(), &self.places[place], BackendRecord::default(), now);
@@ -128,7 +128,7 @@ impl World {
         self.plan_anew();
     }
 
-    /// As the daemon does before it adds one, and after it removed one.
+    /// Clears a backend's metadata, as the daemon does before adding it and after removing it.
     fn clear(&mut self, id: &BackendId) {
         self.namespace.forget_backend(id).unwrap();
         self.namespace.set_backend_record(id, None).unwrap();
@@ -141,7 +141,7 @@ impl World {
         self.machine.lanes().lock().request_scan(true);
     }
 
-    /// Work at a place that left meanwhile: it fails, or was done and says so late.
+    /// Completes a task whose backend has been removed. It either fails or reports a late success.
     pub fn late(&mut self, place: usize, task: &Task) -> Outcome {
         if task.job != Job::Send || self.random.bool() {
             return Outcome::Failed("the place left".into());
@@ -154,7 +154,7 @@ impl World {
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     }
 
-    /// One at a time: while there is one, it ends instead.
+    /// Starts a migration job, or ends the running one, so that at most one is active.
     fn start_migration(
         &mut self,
         kind: MoveKind,
@@ -172,7 +172,7 @@ impl World {
         self.machine.begin_move(&record).unwrap();
     }
 
-    /// What is held goes on, and what is read-only is written to.
+    /// Resumes replication and makes every backend writable.
     pub fn release_all(&mut self) {
         let ids: Vec<_> = self.places.iter().skip(1).map(|place| place.id.clone()).collect();
         let now = self.clock.now();
@@ -186,7 +186,7 @@ impl World {
         self.machine.pauses_changed();
     }
 
-    /// How full a place says that it is: some have room for all, some for a few contents.
+    /// Returns the usage that a backend reports. Some backends fit all pins, others only a few.
     pub fn usage(&self, place: usize) -> Usage {
         let used = self.places[place].truth.len() as u64 * (32 << 20);
         let capacity = (1 + place as u64 % 4) << 31;
@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// The daemon's step.
+    /// Advances the migration jobs by one step, as the daemon does.
     pub fn move_some(&mut self) {
         if self.machine.moves().is_empty() {
             return;
@@ -216,7 +216,7 @@ impl World {
     }
 }
 
-/// As its URL has them.
+/// Returns the settings that the backend's URL would specify.
 pub fn settings(place: &Location) -> PlaceSettings {
     let scrub = if place.audits { Scrub::Audit } else { Scrub::Full };
     let micros = |price: u64| Micros(price * 10_000);
@@ -229,7 +229,7 @@ pub fn settings(place: &Location) -> PlaceSettings {
     }
 }
 
-/// A place of the volume.
+/// Registers a backend in the backend table.
 pub fn join(fleet: &mut Fleet, place: &Location, record: BackendRecord, now: Timestamp) {
     fleet.add(place.id.clone(), String::new(), settings(place), record, now);
     if place.up {

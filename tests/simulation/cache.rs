@@ -1,4 +1,4 @@
-//! A local store that is a cache: what it lets go of, others have.
+//! Simulated eviction in cache mode, where the local store may drop only data that backends hold.
 
 use cairnfs::replication::machine::Content;
 use cairnfs::types::Cid;
@@ -6,8 +6,7 @@ use cairnfs::types::Cid;
 use crate::world::{World, short};
 
 impl World {
-    /// What a cache does for room: contents that it need not keep go, each when its
-    /// places were asked just now.
+    /// Evicts a random subset of the evictable pins, confirming the replicas of each one first.
     pub fn evict(&mut self) {
         if !self.cache || self.random.bool() {
             return;

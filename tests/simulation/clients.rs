@@ -1,4 +1,4 @@
-//! Clients write files, wait for their copies, change their policies and remove them.
+//! Simulated clients, which write files, wait for replicas, change policies and remove files.
 
 use cairnfs::metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, NewNode, PinState, VerifyMethod,
@@ -12,15 +12,15 @@ use crate::location::{BlockState, Location, blocks};
 use crate::policies;
 use crate::world::{TrackedContent, World, short};
 
-/// Contents at a time: enough that they meet in every lane.
+/// Maximum number of live pins, enough to cause contention in every per-backend queue.
 const CONTENTS: usize = 20;
-/// Contents of removed files that may be written again.
+/// Number of removed files whose content is remembered so that it can be written again.
 const REMOVED: usize = 12;
 
 impl World {
-    /// A client writes a file.
+    /// Writes a file with a random policy.
     pub fn write(&mut self) {
-        // Now and then a file has what another one has, or is read.
+        // Occasionally access an existing pin, as a read or a duplicate write would.
         let known = self.random.usize(0..8 * CONTENTS);
         if let Some(root) = self.contents.keys().nth(known).copied() {
             self.machine.ask_for(&[root]);
@@ -57,7 +57,7 @@ impl World {
             at: now,
             method: VerifyMethod::Written,
         };
-        // One of two is small: such go together.
+        // Half of the files are small, so that they are batched.
         let size = if self.random.bool() { 1 << 12 } else { self.random.u64(1..64 << 20) };
         let below =
             if policy.min > 1 || self.cache { PinState::BelowMin } else { PinState::BelowTarget };
@@ -105,7 +105,7 @@ impl World {
         self.acknowledge();
     }
 
-    /// A client removes a file; somebody may write the same again.
+    /// Removes a file. A later write may reuse its content.
     pub fn remove(&mut self, root: &Cid) {
         let Some(known) = self.contents.remove(root) else { return };
         let (name, ino) = known.file;
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Clients remove files whose contents faults took everywhere, and have room for others.
+    /// Removes some files whose replicas were all lost to faults, to allow new writes.
     pub fn remove_lost(&mut self) {
         let gone: Vec<Cid> =
             self.contents.keys().filter(|root| self.is_gone(root)).copied().collect();
@@ -130,7 +130,7 @@ impl World {
         }
     }
 
-    /// A user wants more or fewer copies of a content, or others.
+    /// Assigns a random policy to a random pin.
     pub fn change_policy(&mut self) {
         let all: Vec<Cid> = self.contents.keys().copied().collect();
         let Some(root) = self.random.choice(all) else { return };
@@ -142,14 +142,14 @@ impl World {
         self.namespace.update_contents(&[root], change).unwrap();
         if let Some(known) = self.contents.get_mut(&root) {
             known.policy = policy;
-            // Who asked for more or fewer was promised no more than that.
+            // After a policy change, the guarantee is at most the new minimum.
             known.acked = known.acked.map(|acked| acked.min(usize::from(policy.min)));
         }
         self.machine.request_sweep();
         self.save();
     }
 
-    /// Clients that have what their level asks for are told so.
+    /// Acknowledges every write that has reached its durability level.
     pub fn acknowledge(&mut self) {
         let places = self.machine.places();
         let mut acked = Vec::new();
@@ -160,11 +160,11 @@ impl World {
             record.copies.retain(|copy| !is_aged(copy, age, now));
             let policy = self.machine.policy_of(&record);
             let progress = LevelProgress::of(Some(&record), &policy, &places);
-            // For more than there can be nobody waits for ever: the daemon says so.
+            // The daemon does not wait for more replicas than are possible; it reports that.
             let possible = self.possible_copies(&record, &policy, &places);
             if progress.have >= progress.want.min(possible) {
                 self.check_promise(root, known, possible);
-                // More than the target is nobody's promise: it may be trimmed.
+                // Replicas above the target are not guaranteed, because they may be trimmed.
                 acked.push((*root, progress.held.min(policy.target.into())));
             }
         }
@@ -182,7 +182,7 @@ impl World {
         self.save();
     }
 
-    /// Domains that could have one of the copies that the level waits for.
+    /// Returns the number of failure domains that could hold a replica counting towards the level.
     fn possible_copies(&self, record: &ContentRecord, policy: &Policy, places: &Places) -> usize {
         let held = places.held(&record.copies, policy.distinct);
         if policy.level != Level::Tiered {
@@ -201,13 +201,13 @@ impl World {
         domains.len()
     }
 
-    /// So many good copies are there as the level promises, by the table in the documents,
-    /// less those that faults took.
+    /// Checks that a pin has the good replicas that the documentation guarantees for its durability
+    /// level, minus those lost to faults.
     fn check_promise(&self, root: &Cid, known: &TrackedContent, possible: usize) {
         let (policy, here) = (known.policy, usize::from(!self.cache));
         let promised = match policy.level {
             Level::LocalDurability => here,
-            // One besides the local disk, if the policy wants that many at all.
+            // One replica besides the local disk, capped at the policy's target.
             Level::Single => (here + 1).min(policy.target.into()),
             Level::Quorum => usize::from(policy.min.max(policy.target / 2 + 1)),
             Level::All => policy.target.into(),
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    /// Faults took a copy.
+    /// Records that a fault destroyed a replica of `root`.
     pub fn lost(&mut self, root: &Cid) {
         if let Some(known) = self.contents.get_mut(root) {
             known.losses += 1;
@@ -239,14 +239,15 @@ impl World {
         }
     }
 
-    /// Distinct domains with good bytes that count, in reach or not.
+    /// Returns the number of failure domains with a good replica, reachable or not. A cache does
+    /// not count.
     pub fn good_domains(&self, root: &Cid) -> usize {
         let good = self.places.iter().skip(usize::from(self.cache));
         let good = good.filter(|place| place.is_good(root));
         good.map(|place| &place.domain).collect::<std::collections::BTreeSet<_>>().len()
     }
 
-    /// Some block has no good bytes left, not even in a cache.
+    /// Returns whether some block of `root` has no good copy anywhere, including the cache.
     pub fn is_gone(&self, root: &Cid) -> bool {
         let good =
             |place: &Location, block| place.member && place.block(&block) == Some(BlockState::Good);
@@ -255,7 +256,7 @@ impl World {
     }
 }
 
-/// Whether copies there are of a policy's first tier: the local store's are.
+/// Returns whether `place` belongs to the policy's first tier. The local store always does.
 fn is_first(place: &Location, policy: &Policy) -> bool {
     let first = policy.tiers.first().map(|rule| rule.tier.as_str());
     place.id.is_local() || (first.is_some() && place.tier == first)

@@ -1,4 +1,4 @@
-//! What happens to the places, the clock and the daemon.
+//! Random events: client activity, backend faults, clock jumps and daemon crashes.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::location::{Block, BlockState, LEAVES, Location, blocks};
 use crate::world::{World, short};
 
 impl World {
-    /// One event, chosen at random.
+    /// Applies one random event.
     pub fn event(&mut self) {
         let place = self.random.usize(1..self.places.len());
         let id = self.places[place].id.clone();
@@ -93,23 +93,23 @@ impl World {
         }
     }
 
-    /// Blocks rot or go; nobody is told.
+    /// Silently corrupts or deletes blocks at a location, and records the lost replicas.
     fn damage(&mut self, place: usize, change: impl FnOnce(&mut Location)) {
         let known = self.contents.keys().chain(self.removed.keys());
         let good: Vec<Cid> = known.filter(|r| self.places[place].is_good(r)).copied().collect();
         change(&mut self.places[place]);
-        // A cache's copy was nobody's promise.
+        // A cached copy is not part of any guarantee.
         let counts = !self.cache || place > 0;
         for root in good.iter().filter(|_| counts) {
             if !self.places[place].is_good(root) {
                 self.lost(root);
             }
         }
-        // What is left of them all is what faults left: see `check`.
+        // Check immediately, while the damage is attributable to this fault alone.
         self.check();
     }
 
-    /// The wall clock is set.
+    /// Steps the wall clock forwards or backwards.
     fn jump(&mut self) {
         let seconds = i64::from(self.random.i32(-200_000..200_000));
         let now = self.clock.now();
@@ -120,14 +120,15 @@ impl World {
         self.clock.advance(Duration::ZERO);
     }
 
-    /// Grace periods may begin anew, and what was learned last may be forgotten.
+    /// Resets outage tracking, because the daemon may restart grace periods and forget recent
+    /// state.
     pub fn forget_absences(&mut self) {
         for place in &mut self.places {
             (place.away_at, place.doubted_at) = (self.now, 0);
         }
     }
 
-    /// Faults stop: places are back, with what is left there.
+    /// Stops all faults. Backends return with whatever data they still have.
     pub fn calm_down(&mut self) {
         self.note("calm".into());
         self.calm = true;

@@ -1,6 +1,8 @@
-//! Collection on places, by the daemon's rules: a mark of all that is needed, copies that
-//! were given up, and a listing, which may fail and may leave out what is there. A block
-//! goes when two marks found it dead, the grace period apart.
+//! Simulated garbage collection, following the daemon's rules.
+//!
+//! A pass marks all live blocks, deletes released replicas, and sweeps a listing that may fail or
+//! be incomplete. The sweep deletes a block only after two passes, a grace period apart, found it
+//! dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -13,9 +15,9 @@ use cairnfs::types::{BackendId, Cid};
 use crate::location::{Block, LEAVES, blocks};
 use crate::world::{HOUR, World, short};
 
-/// Of the trash, in seconds.
+/// Grace period before a dead block is deleted, in seconds.
 const TRASH_S: i64 = 24 * 3600;
-/// How long the row of a content that nobody has stays when it has copies elsewhere.
+/// Retention of the record of an unreferenced pin that has remote replicas, in seconds.
 const KEEP_S: i64 = 72 * 3600;
 
 type Marks = BTreeSet<Block>;
@@ -25,7 +27,7 @@ fn counts_at(record: &ContentRecord, id: &BackendId) -> bool {
 }
 
 impl World {
-    /// Each place is collected now and then.
+    /// Runs a GC pass at each location that is due for one.
     pub fn collect(&mut self) {
         for place in 0..self.places.len() {
             if self.places[place].collected_at > self.now {
@@ -43,8 +45,8 @@ impl World {
         }
     }
 
-    /// What is needed; what is below contents that nobody has and that count there; and
-    /// contents whose copy there was given up.
+    /// Returns the live blocks, the blocks of unreferenced pins that still have a good replica at
+    /// `id`, and the pins whose replica at `id` was released.
     fn mark(&self, id: &BackendId) -> (Marks, Marks, Vec<Cid>) {
         let in_hand: BTreeSet<Cid> =
             self.machine.lanes().lock().all_in_hand().into_iter().collect();
@@ -68,7 +70,7 @@ impl World {
     fn collect_at(&mut self, place: usize) {
         let id = self.places[place].id.clone();
         let (mut marks, spared, given_up) = self.mark(&id);
-        // A checkpoint of that moment is written before anything goes.
+        // Write a checkpoint of the marked state before deleting anything.
         self.save();
         let (due, waiting): (Vec<Cid>, Vec<Cid>) =
             given_up.into_iter().partition(|root| self.may_collect(place, root));
@@ -96,7 +98,7 @@ impl World {
         self.sweep(place, &id, marks);
     }
 
-    /// What the place lists: all, unless it leaves some out. `None`: it fails.
+    /// Returns a possibly incomplete listing of the backend's blocks, or `None` if listing fails.
     fn list(&mut self, place: usize) -> Option<Vec<Block>> {
         let at = &self.places[place];
         let mut all: Vec<Block> = at.truth.keys().copied().map(Block::Root).collect();
@@ -116,7 +118,7 @@ impl World {
         let now_s = self.clock.now().seconds;
         let (mut due, mut keep) = (BTreeSet::new(), BTreeMap::new());
         for block in listed.into_iter().filter(|block| !marks.contains(block)) {
-            // A time to come is of a clock that was set back.
+            // A timestamp in the future means that the clock was set back.
             let since = self.places[place].condemned.get(&block).copied();
             let since = since.filter(|at| *at <= now_s).unwrap_or(now_s);
             if now_s - since >= TRASH_S {
@@ -139,7 +141,7 @@ impl World {
             })
             .unwrap();
         self.places[place].condemned = keep;
-        // Roots are before leaves.
+        // Roots sort before leaves, so they are processed first.
         for block in due {
             if marks.contains(&block) {
                 continue;
@@ -161,7 +163,7 @@ impl World {
         }
     }
 
-    /// What a collection asks before it deletes.
+    /// Returns whether the released replica of `root` at `place` is safe to delete.
     fn may_collect(&mut self, place: usize, root: &Cid) -> bool {
         let Some(record) = self.content(root) else { return false };
         let policy = self.machine.policy_of(&record);
@@ -173,7 +175,7 @@ impl World {
         record.is_given_up_at(id) && content.may_collect(id, &confirmed, &moment)
     }
 
-    /// The local store lets go of what nobody has; its rows go later.
+    /// Deletes unreferenced blocks from the local store. Their records are removed later.
     fn collect_here(&mut self) {
         let (marks, ..) = self.mark(&BackendId::local());
         let mut roots = Vec::new();
@@ -197,7 +199,7 @@ impl World {
         self.save();
     }
 
-    /// By its row a place has a copy: no block of it is gone but by a fault.
+    /// Checks that every replica recorded at `place` is complete, except for blocks lost to faults.
     pub fn check_whole(&self, place: usize) {
         let at = &self.places[place];
         let mut broken = None;

@@ -1,4 +1,4 @@
-//! What must hold after each event, and when faults have stopped.
+//! Safety invariants checked after every event, and convergence checks for after faults stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use crate::location::Location;
 use crate::world::{GRACE, HOUR, World, short};
 
 impl World {
-    /// No acknowledged content is lost while fewer than its acknowledged copies
-    /// were lost to faults since all was well.
+    /// Checks that no acknowledged pin is lost unless faults destroyed at least as many replicas as
+    /// were acknowledged since the pin was last healthy.
     pub fn check(&mut self) {
         let roots: Vec<Cid> = self.contents.keys().copied().collect();
         for root in roots {
@@ -23,7 +23,7 @@ impl World {
             let Some(acked) = known.acked else { continue };
             let losses = known.losses;
             if good >= acked {
-                // Rows are read where there is something to find out.
+                // Read the record only if there are losses to reset.
                 if losses > 0
                     && self.is_well(&root, acked)
                     && let Some(known) = self.contents.get_mut(&root)
@@ -51,8 +51,8 @@ impl World {
         }
     }
 
-    /// What lies at a place whose copies were given up counts again one by one, each when
-    /// it was read there or sent again.
+    /// Checks that after a backend's replicas were written off, each one counts again only once it
+    /// has been read back or uploaded again.
     fn check_doubts(&self) {
         let known = self.machine.places();
         let lately = |place: &&Location| {
@@ -81,14 +81,15 @@ impl World {
         }
     }
 
-    /// Whether it lies in a cache, where it may have gone, or at a place that the volume
-    /// does not have any more.
+    /// Returns whether the replica may legitimately be missing: it is in the cache or on a removed
+    /// backend.
     fn is_cached(&self, copy: &CopyRecord) -> bool {
         let left = |place: &Location| place.id == copy.backend && !place.member;
         self.cache && copy.backend == self.places[0].id || self.places.iter().any(left)
     }
 
-    /// So many copies are known, and every one that is recorded as good is good.
+    /// Returns whether at least `acked` replicas are recorded and all those recorded as good are
+    /// intact.
     fn is_well(&self, root: &Cid, acked: usize) -> bool {
         let Some(record) = self.content(root) else { return false };
         self.machine.places().copies(&record, &self.policy(&record)) >= acked
@@ -97,14 +98,14 @@ impl World {
             })
     }
 
-    /// A copy was given up: enough others were read back and found good, and are recorded
-    /// so. It is to be deleted: they still are, and as many as there can be, for it might
-    /// have to heal them.
+    /// Checks that enough other replicas are recorded as verified when one is released. If it is
+    /// being `deleted`, the requirement is capped by the possible rather than the current replica
+    /// count, because it might be needed to repair the others.
     pub fn check_release(&self, place: usize, root: &Cid, deleted: bool) {
         let Some(known) = self.contents.get(root) else { return };
         let record = self.content(root).unwrap();
         let verified = |id: &cairnfs::types::BackendId| {
-            // By the rule, not by the code that is checked.
+            // Restate the rule instead of calling the code under test.
             let proof = |copy: &CopyRecord| {
                 copy.state == CopyState::Verified && copy.method != VerifyMethod::Audit
             };
@@ -115,7 +116,8 @@ impl World {
             .iter()
             .enumerate()
             .filter(|(n, other)| {
-                // A proof that rotted since was a proof: `damage` takes it back.
+                // A replica that was corrupted after verification counts; `damage` records the
+                // loss.
                 *n != place && verified(&other.id) && other.truth.contains_key(root)
             })
             .map(|(_, other)| &other.domain)
@@ -137,7 +139,7 @@ impl World {
         }
     }
 
-    /// What failed at a place is left alone there for a while, and not for ever.
+    /// Checks that a failed task backs off for a finite time before it is retried on that backend.
     pub fn check_pause(&self, root: &Cid, id: &BackendId) {
         let row = self.namespace.queue_row(root).unwrap();
         if let Some(row) = row.filter(|row| !row.cancelled && row.tried(id).is_some())
@@ -147,7 +149,7 @@ impl World {
         }
     }
 
-    /// Bytes were deleted: what is recorded as verified is still at least min.
+    /// Checks that a deletion did not take a pin below its minimum, allowing for losses to faults.
     pub fn check_above_min(&self, root: &Cid) {
         let Some(known) = self.contents.get(root) else { return };
         let good = self.good_domains(root);
@@ -157,8 +159,8 @@ impl World {
         }
     }
 
-    /// Faults have stopped for long enough: every content that has a good copy left
-    /// has its copies, none has too many, nothing is queued, and counters are right.
+    /// Checks convergence after faults have stopped: every recoverable pin has enough replicas,
+    /// none has too many, the queue is empty, and the counters are correct.
     pub fn check_converged(&mut self) {
         let roots: Vec<Cid> = self.contents.keys().copied().collect();
         let mut by_state = [0u64; 4];
@@ -190,9 +192,9 @@ impl World {
         }
     }
 
-    /// A content is where its policy has it.
+    /// Checks that a pin's replicas satisfy its policy.
     fn check_settled(&self, root: &Cid, record: &ContentRecord) {
-        // Audits read some of a copy: rot in the rest is found by one of the next.
+        // An audit reads only a sample, so corruption elsewhere is left for a later audit.
         let unseen = |copy: &&CopyRecord| {
             let place = self.places.iter().find(|place| place.id == copy.backend);
             copy.method == VerifyMethod::Audit
@@ -204,7 +206,7 @@ impl World {
         let plan = self.plan_of(root);
         let places = self.machine.places();
         let copies = places.copies(record, &policy);
-        // What a tier does not want any more stays while nothing can stand in for it.
+        // A replica that its tier no longer needs is kept while nothing can replace it.
         let stays = matches!(plan, Plan::Stuck(_)) && !policy.tiers.is_empty();
         if good < wanted || (copies > usize::from(policy.max) && !stays) {
             self.fail(&format!(
@@ -229,7 +231,7 @@ impl World {
         self.check_tiers(root, record, &policy);
     }
 
-    /// No tier lacks a copy that one of its places could have.
+    /// Checks that no tier is short of a replica that one of its backends could hold.
     fn check_tiers(&self, root: &Cid, record: &ContentRecord, policy: &Policy) {
         let places = self.machine.places();
         let held = places.held(&record.copies, policy.distinct);
@@ -260,7 +262,7 @@ impl World {
         }
     }
 
-    /// Whether a tier's time has come and is not over.
+    /// Returns whether the pin is within the tier rule's time window.
     fn is_wanted(&self, rule: &TierRule, record: &ContentRecord) -> bool {
         let start = match rule.by {
             TierClock::Age => record.created_s,
@@ -270,11 +272,11 @@ impl World {
         age >= rule.after.as_secs() && rule.until.is_none_or(|until| age < until.as_secs())
     }
 
-    /// Counters of copies say what a look at all contents says.
+    /// Checks the replica counters against a scan of all pins.
     pub fn check_copy_counts(&mut self) {
         let places = self.machine.places();
         let now = (self.engine.commits(), Arc::clone(&places));
-        // Of the same rows and places there is nothing new to say.
+        // Skip the scan if neither the metadata nor the locations have changed.
         if let Some((commits, known)) = &self.counted
             && *commits == now.0
             && Arc::ptr_eq(known, &now.1)
@@ -308,7 +310,7 @@ impl World {
         self.machine.plan(root, &record, &self.machine.moment(&places)).plan
     }
 
-    /// Domains that could have a copy, now.
+    /// Returns the number of failure domains that could currently hold a replica.
     fn possible(&self, record: &ContentRecord, policy: &Policy) -> usize {
         let places = self.machine.places();
         if policy.tiers.is_empty() {

@@ -1,77 +1,78 @@
-//! A place that can fail in every way.
+//! A simulated storage location with injectable faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairnfs::types::{BackendId, Cid};
 
-/// Leaves of all contents together: few, so that many contents share some.
+/// Number of distinct leaf blocks. It is small so that many pins share leaves.
 pub const LEAVES: usize = 12;
 
-/// What really lies there.
+/// The actual state of a stored block, regardless of what the metadata records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockState {
     Good,
     Rotten,
 }
 
-/// A block: the root of a content, or one of what roots link to.
+/// A pin's root block, or a leaf that roots link to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Block {
     Root(Cid),
     Leaf(usize),
 }
 
-/// What a content's root links to: it follows from its CID. Some are one block.
+/// Returns the leaves of a pin, derived from its CID. A single-block pin has none.
 pub fn leaves(root: &Cid) -> impl Iterator<Item = usize> {
     let digest = root.hash().digest();
     let count = usize::from(digest[0] % 4);
     digest[1..=count].iter().map(|byte| usize::from(*byte) % LEAVES)
 }
 
-/// All blocks of a content, in the order in which they are sent.
+/// Returns all blocks of a pin in upload order.
 pub fn blocks(root: &Cid) -> impl Iterator<Item = Block> {
     leaves(root).map(Block::Leaf).chain([Block::Root(*root)])
 }
 
-/// A simulated place; the first one is the local store.
+/// A simulated location. The first one in a world is the local store.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a fault of its own")]
 pub struct Location {
     pub id: BackendId,
     pub domain: String,
     pub tier: Option<&'static str>,
-    /// Small contents are held back there for so long, in seconds.
+    /// How long small uploads are delayed for batching, in seconds.
     pub gather: u64,
-    /// What it costs, against others.
+    /// Relative storage price.
     pub price: u64,
-    /// The volume has it.
+    /// Whether the backend is part of the volume.
     pub member: bool,
-    /// Roots that lie there while the volume does not have it.
+    /// Roots that remain on the backend while it is not part of the volume.
     pub aside: BTreeMap<Cid, BlockState>,
     pub up: bool,
-    /// Since when the daemon could know that it is away: the clock was not set since.
+    /// Earliest time from which the daemon can measure the outage. Clock jumps reset it.
     pub away_at: u64,
-    /// When it came back after its copies had been given up.
+    /// When the backend returned after its replicas were written off.
     pub doubted_at: u64,
     pub full: bool,
-    /// Says yes and stores nothing.
+    /// Acknowledges uploads without storing them.
     pub lies: bool,
-    /// In percent of calls: refused, and done but reported as failed.
+    /// Percentage of calls that are rejected. `applied_then_failed` is the percentage that take
+    /// effect but report a failure.
     pub refuses: u8,
     pub applied_then_failed: u8,
-    /// Times as slow as others.
+    /// Latency multiplier.
     pub slow: u64,
-    /// Reading there costs: its copies are audited.
+    /// Reads are expensive, so replicas are audited by sampling.
     pub audits: bool,
     pub truth: BTreeMap<Cid, BlockState>,
     pub leaves: [Option<BlockState>; LEAVES],
-    /// Blocks that faults took, or that it said to have and has not.
+    /// Blocks that faults destroyed, or that the backend acknowledged without storing.
     pub harmed: BTreeSet<Block>,
-    /// When a good copy was read there last, and when it said yes to one.
+    /// Time of the last successful read of each pin. `stored` has the last acknowledged upload.
     pub read: BTreeMap<Cid, u64>,
     pub stored: BTreeMap<Cid, u64>,
-    /// When it is collected next, and what the last mark found dead there: since when, by
-    /// the clock's seconds.
+    /// Time of the next GC pass. `condemned` maps each block that the last pass found dead to the
+    /// wall-clock second when it was first found dead.
     pub collected_at: u64,
     pub condemned: BTreeMap<Block, i64>,
 }
@@ -112,7 +113,7 @@ impl Location {
         }
     }
 
-    /// Blocks come, change and go.
+    /// Sets the state of a block, or deletes it if `bytes` is `None`.
     pub fn set(&mut self, block: Block, bytes: Option<BlockState>) {
         match (block, bytes) {
             (Block::Leaf(number), _) => self.leaves[number] = bytes,
@@ -130,17 +131,17 @@ impl Location {
             && leaves(root).all(|number| self.leaves[number] == Some(BlockState::Good))
     }
 
-    /// All blocks are there, whatever their bytes.
+    /// Returns whether all blocks of `root` are present, intact or not.
     pub fn has(&self, root: &Cid) -> bool {
         blocks(root).all(|block| self.block(&block).is_some())
     }
 
-    /// Puts what is missing, a root last; `repair` replaces what is bad, too. It is cut off
-    /// after `most` blocks: false then.
+    /// Stores the missing blocks, root last. With `repair`, also replaces corrupt ones. Returns
+    /// `false` if the upload was interrupted after `most` blocks.
     pub fn put(&mut self, root: &Cid, repair: bool, most: usize) -> bool {
         let lacks = |there: Option<BlockState>| match there {
             None => true,
-            // What is there with the right length is success, also when it is wrong.
+            // An existing block of the right length counts as stored, even if it is corrupt.
             Some(bytes) => repair && bytes == BlockState::Rotten,
         };
         let missing: Vec<Block> = blocks(root).filter(|block| lacks(self.block(block))).collect();
@@ -151,14 +152,14 @@ impl Location {
         missing.len() <= most
     }
 
-    /// It said that it has all of a content.
+    /// Records that the backend acknowledged all of `root`, so any missing block is a fault.
     pub fn claimed(&mut self, root: &Cid) {
         let missing = blocks(root).filter(|block| self.block(block).is_none());
         let missing: Vec<Block> = missing.collect();
         self.harmed.extend(missing);
     }
 
-    /// All faults end.
+    /// Clears all faults.
     pub fn heal(&mut self) {
         (self.up, self.full, self.lies) = (true, false, false);
         (self.refuses, self.applied_then_failed, self.slow) = (0, 0, 1);

@@ -1,6 +1,8 @@
-//! The replication core through years of failures: the code that the daemon runs,
-//! over simulated places and a simulated clock. What is checked after each event is
-//! in `invariants.rs`. A seed replays exactly: `CAIRN_SEED=7 CAIRN_SEEDS=1`.
+//! Deterministic simulation of the replication core through years of failures.
+//!
+//! The daemon's replication code runs against simulated locations and a simulated clock, and the
+//! checks in `invariants.rs` run after every event. A seed replays exactly:
+//! `CAIRN_SEED=7 CAIRN_SEEDS=1`.
 
 #![expect(clippy::unwrap_used, reason = "a simulation that cannot go on fails")]
 #![expect(clippy::panic, reason = "a broken invariant ends the test")]
@@ -21,13 +23,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use world::World;
 
-/// Seeds in the gate; `scripts/soak simulate N` runs N.
+/// Default number of seeds. `scripts/soak simulate N` runs N.
 const SEEDS: u64 = 60;
-/// The same with an administrator, and where the local store is a cache.
+/// Default numbers of seeds for the administrator and cache-mode variants.
 const ADMINISTRATOR_SEEDS: u64 = 20;
 const CACHE_SEEDS: u64 = 15;
 
-/// Ends all threads when one of them found something.
+/// Stops all threads when one of them panics.
 struct StopOnPanic<'n>(&'n AtomicU64);
 
 impl Drop for StopOnPanic<'_> {
@@ -47,7 +49,7 @@ fn no_acknowledged_content_is_lost_and_all_converges_when_faults_stop() {
     each_seed(SEEDS, &World::new);
 }
 
-/// Runs `count` seeds, or those that the environment asks for, on all processors.
+/// Runs `count` seeds, or those selected by the environment, on all processors.
 fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
     let (first, seeds) = (number("CAIRN_SEED", 1), number("CAIRN_SEEDS", count));
     let (next, ended, hours) = (AtomicU64::new(first), AtomicU64::new(0), AtomicU64::new(0));
@@ -69,7 +71,7 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
             });
         }
     });
-    // Past the harness, which shows only what a failed test printed.
+    // Write directly to stderr, because the harness shows captured output only for failed tests.
     let (ended, hours) = (ended.into_inner(), hours.into_inner());
     let said = format!("{ended} of {seeds} seeds from {first}: {hours} simulated hours\n");
     std::io::stderr().write_all(said.as_bytes()).unwrap();

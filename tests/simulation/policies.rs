@@ -1,11 +1,12 @@
-//! What clients ask for: levels, and strategies that look at prices, speed and room.
+//! The policies that clients choose from: durability levels, tiers, and placement by cost,
+//! performance or free space.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use cairnfs::replication::{Policy, PolicyBook};
 
-/// Tiers of places; some have none.
+/// Tiers assigned to backends. Half of the choices are no tier.
 pub const TIERS: [Option<&str>; 4] = [None, None, Some("fast"), Some("slow")];
 
 const KINDS: [&str; 12] = [
@@ -33,7 +34,7 @@ static POLICIES: LazyLock<Policies> = LazyLock::new(|| {
     for (kind, rest) in (0..).zip(KINDS) {
         for (min, target, max) in (0..125).map(|n| (n / 25 + 1, n / 5 % 5 + 1, n % 5 + 1)) {
             let text = format!("min={min},target={target},max={max},{rest}");
-            // Those that are not consistent are nobody's.
+            // Skip inconsistent combinations.
             if let Ok(policy) = text.parse() {
                 let number = number(kind, (min, target, max));
                 kept.push((number, text));
@@ -48,12 +49,12 @@ fn number(kind: u32, (min, target, max): (u32, u32, u32)) -> u32 {
     kind * 1000 + min * 100 + target * 10 + max
 }
 
-/// All of them by their numbers.
+/// Returns all policies, indexed by number.
 pub fn book() -> Arc<PolicyBook> {
     Arc::clone(&POLICIES.book)
 }
 
-/// One of them; half of the time as most volumes have it.
+/// Returns a random policy and its number. About half are plain `QUORUM`, as on most volumes.
 pub fn any(random: &mut fastrand::Rng) -> (u32, &'static Policy) {
     loop {
         let max = random.u32(1..=5);

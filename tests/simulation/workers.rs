@@ -1,4 +1,4 @@
-//! What workers do at places, and what they say of it.
+//! Simulated replication workers, which run tasks against a location and report the outcomes.
 
 use cairnfs::backends::ErrorKind;
 use cairnfs::metadata::{CopyState, VerifyMethod};
@@ -10,7 +10,7 @@ use crate::location::{BlockState, blocks};
 use crate::world::{World, error};
 
 impl World {
-    /// What a worker at a place does and says.
+    /// Runs `tasks` at `place` and returns the outcome of each.
     pub fn work(&mut self, place: usize, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
         let mut outcomes = Vec::new();
         for task in tasks {
@@ -18,7 +18,7 @@ impl World {
                 _ if !self.places[place].member => self.late(place, task),
                 Job::Release => Outcome::Released(self.confirmed(place, &task.root)),
                 Job::Verify => match self.read_back(place, &task.root) {
-                    // Bad still: mended, if what it takes is anywhere.
+                    // The replica is still bad, so repair it if a source is available.
                     Some(Outcome::Bad(bad))
                         if place > 0
                             && matches!(
@@ -66,13 +66,13 @@ impl World {
         if self.is_read_only(place) {
             return self.tell(place, ErrorKind::ReadOnly);
         }
-        // What is there is not read to be sent.
+        // An upload needs no source if the backend already has every block.
         let there = task.job == Job::Send && self.places[place].has(&root);
         if !there && !self.has_source(&root, place, task.job == Job::Repair) {
             return Outcome::Failed("no good copy in reach".into());
         }
         if !self.places[place].lies {
-            // A place that refuses some calls takes the first blocks and not the others.
+            // An unreliable backend may accept the first blocks and reject the rest.
             let cut = self.random.u8(0..100) < self.places[place].refuses;
             let most = if cut { self.random.usize(0..4) } else { usize::MAX };
             if !self.places[place].put(&root, task.job == Job::Repair, most) {
@@ -83,7 +83,7 @@ impl World {
             return self.tell(place, ErrorKind::Other);
         }
         if !self.places[place].is_good(&root) {
-            // A claim that is none: as good as a copy that was lost.
+            // A false acknowledgement counts as a lost replica.
             self.places[place].claimed(&root);
             self.lost(&root);
         }
@@ -94,8 +94,8 @@ impl World {
         Outcome::Stored(CopyState::Claimed, VerifyMethod::Written)
     }
 
-    /// Good blocks of all of it that can be read, wherever each lies; the local copy is
-    /// repaired from them. What is good at a place that is `mended` stays there.
+    /// Returns whether every block of `root` is readable from some location other than `but`, and
+    /// if so repairs the local copy. With `mended`, good blocks already at `but` need no source.
     fn has_source(&mut self, root: &Cid, but: usize, mended: bool) -> bool {
         if self.places[0].is_good(root) {
             return true;
@@ -120,7 +120,7 @@ impl World {
         Outcome::Failed("no good copy in reach".into())
     }
 
-    /// Reads a copy; `None` when nothing is known.
+    /// Reads a replica back. Returns `None` if the read fails without revealing its state.
     pub fn read_back(&mut self, place: usize, root: &Cid) -> Option<Outcome> {
         let refused = self.places[place].up && self.random.u8(0..100) < self.places[place].refuses;
         if refused || !self.places[place].up {
@@ -141,7 +141,7 @@ impl World {
         Some(Outcome::Bad(if whole { CopyState::Corrupt } else { CopyState::Lost }))
     }
 
-    /// Reads some of a copy: rot may lie where nobody looked. Small ones are read whole.
+    /// Reads a sample of a replica, which can miss corruption. Small replicas are read in full.
     pub fn audit(&mut self, place: usize, root: &Cid) -> Option<Outcome> {
         let looked = self.read_back(place, root)?;
         Some(match looked {
@@ -151,7 +151,8 @@ impl World {
         })
     }
 
-    /// Places whose copy stays and is there.
+    /// Returns the locations other than `place` whose replica is being kept and is confirmed
+    /// present.
     pub fn confirmed(&mut self, place: usize, root: &Cid) -> Vec<BackendId> {
         let Some(record) = self.content(root) else { return Vec::new() };
         let places = self.machine.places();

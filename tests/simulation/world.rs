@@ -1,5 +1,7 @@
-//! A volume whose places, clock, disk and clients are simulated. The replication
-//! core, the rows and their engine are the real ones.
+//! The simulated volume and its event loop.
+//!
+//! Locations, the clock, the disk and clients are simulated. The replication core, the metadata
+//! records and their engine are production code.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -30,23 +32,23 @@ const MILLIS: u64 = 1;
 pub const SECOND: u64 = 1000 * MILLIS;
 pub const MINUTE: u64 = 60 * SECOND;
 pub const HOUR: u64 = 60 * MINUTE;
-/// Of the scrub: each copy is read in this time.
+/// Scrub period: every replica is read once within this time.
 pub const SCRUB: Duration = Duration::from_hours(60);
 
-/// What the clients and the checks know of a content.
+/// The model's view of a pin, used by clients and invariant checks.
 #[derive(Debug, Clone)]
 pub struct TrackedContent {
     pub file: (Name, Ino),
     pub policy: &'static Policy,
-    /// Copies that were acknowledged, once they were.
+    /// Number of replicas acknowledged, or `None` before the acknowledgement.
     pub acked: Option<usize>,
-    /// Copies that faults took since all was well.
+    /// Replicas lost to faults since the pin was last healthy.
     pub losses: usize,
-    /// In a saved state of the metadata: a crash keeps it.
+    /// Whether the pin is in the saved metadata and so survives a crash.
     pub durable: bool,
 }
 
-/// Work that is under way.
+/// An in-flight batch of tasks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Running {
     ends: u64,
@@ -58,7 +60,7 @@ struct Running {
 pub struct World {
     pub seed: u64,
     pub random: fastrand::Rng,
-    /// Milliseconds that really passed.
+    /// Elapsed simulated time in milliseconds, unaffected by wall-clock jumps.
     pub now: u64,
     pub clock: Arc<ManualClock>,
     pub engine: Arc<MemoryEngine>,
@@ -68,22 +70,22 @@ pub struct World {
     pub machine: Machine,
     pub places: Vec<Location>,
     pub contents: BTreeMap<Cid, TrackedContent>,
-    /// Contents of files that were removed, and copies that faults took of each.
+    /// Pins of removed files, with the number of replicas that each lost to faults.
     pub removed: BTreeMap<Cid, usize>,
     running: BinaryHeap<Reverse<Running>>,
     tasks: BTreeMap<u64, (Vec<Task>, bool)>,
     busy: BTreeMap<(usize, usize), u64>,
     pub numbers: u64,
-    /// When what a place holds back, or has no room for in this second, may go.
+    /// Earliest time at which work delayed by batching or rate limits can start.
     later: Option<u64>,
     pub trace: Vec<(u64, String)>,
     hash: u64,
     pub calm: bool,
-    /// What an administrator does comes from here, in worlds that have one.
+    /// Source of random administrator actions, if this world has an administrator.
     pub administrator: Option<fastrand::Rng>,
-    /// The local store is a cache: what it has counts for nothing, and may go.
+    /// Whether the local store is a cache, whose copies are evictable and do not count as replicas.
     pub cache: bool,
-    /// Commits and places when copies were last counted.
+    /// Commit count and locations at the last check of the replica counters.
     pub counted: Option<(u64, Arc<Places>)>,
     decoded: RefCell<BTreeMap<Cid, (Vec<u8>, Rc<ContentRecord>)>>,
 }
@@ -93,7 +95,7 @@ impl World {
         Self::of(seed, false)
     }
 
-    /// Where the local store is a cache.
+    /// Creates a world whose local store is a cache.
     pub fn with_cache(seed: u64) -> Self {
         Self::of(seed, true)
     }
@@ -144,7 +146,7 @@ impl World {
         }
     }
 
-    /// With somebody who sets places read-only, recovers them and moves copies.
+    /// Creates a world with an administrator who reconfigures backends and migrates replicas.
     pub fn with_administrator(seed: u64) -> Self {
         Self { administrator: Some(fastrand::Rng::with_seed(!seed)), ..Self::new(seed) }
     }
@@ -167,14 +169,15 @@ impl World {
         self.trace.push((self.now, text));
     }
 
-    /// Faults and clients for a while; then calm, until all is as it should be.
+    /// Runs clients and faults for a random number of steps, then stops faults and checks
+    /// convergence.
     pub fn run(&mut self) {
         let steps = self.random.usize(20..200);
         for _ in 0..steps {
             self.step();
         }
         self.calm_down();
-        // Silent damage is found by the scrub.
+        // Allow enough time for the scrub to find silent corruption.
         let end = self.now + 3 * u64::try_from(SCRUB.as_millis()).unwrap() + 2 * HOUR;
         while self.now < end {
             let next = (self.now + HOUR).min(end);
@@ -199,7 +202,7 @@ impl World {
         self.remove_lost();
     }
 
-    /// Time passes until then: work ends, probes are made, the scheduler turns.
+    /// Advances time to `until`, completing tasks, probing backends and running the scheduler.
     pub fn pass(&mut self, until: u64) {
         loop {
             let work = self.running.peek().map(|Reverse(running)| running.ends);
@@ -223,7 +226,7 @@ impl World {
         self.pump();
     }
 
-    /// When the scheduler should look again: at most a check interval from now.
+    /// Returns the time of the next scheduler tick, at most one check interval away.
     fn next_turn(&self) -> u64 {
         let proven = self.machine.proofs_waiting() == 0;
         let pause = match proven && self.places.iter().all(|place| place.up) {
@@ -235,13 +238,13 @@ impl World {
         (self.now / pause + 1) * pause
     }
 
-    /// Who is away is asked whether it is back, and everybody for its space.
+    /// Probes every backend for reachability and free space.
     fn probe(&mut self) {
         let now = self.clock.now();
         let mut fleet = self.fleet.write();
         for (number, place) in self.places.iter().enumerate().skip(1) {
             if place.up {
-                // As a daemon does: one that was closed is opened again.
+                // Reopen a closed backend, as the daemon does.
                 fleet.opened(&place.id, facts(place), now);
                 if self.administrator.is_some() {
                     fleet.set_usage(&place.id, self.usage(number));
@@ -255,7 +258,7 @@ impl World {
         }
     }
 
-    /// The scheduler turns and workers take up what there is.
+    /// Runs the scheduler and starts workers until no more work can start.
     pub fn pump(&mut self) {
         for round in 0.. {
             if round > 10_000 {
@@ -265,7 +268,7 @@ impl World {
                 self.move_some();
             }
             let turn = self.machine.turn().unwrap();
-            // One turn of four: it looks at all contents.
+            // This scans all pins, so run it on only a quarter of the ticks.
             if round == 0 && self.now.is_multiple_of(4) {
                 self.check_copy_counts();
             }
@@ -280,7 +283,8 @@ impl World {
         self.prove();
     }
 
-    /// Nothing is held back for longer than its place gathers.
+    /// Schedules a wake-up for delayed work and checks that the delay is within the batching
+    /// window.
     fn wait_until(&mut self, place: usize, until: Timestamp) {
         let pause = since(self.clock.now(), until);
         if pause > Duration::from_secs(self.places[place].gather) {
@@ -314,7 +318,7 @@ impl World {
                 let ends = self.now + takes;
                 self.busy.insert((place, worker), number);
                 self.running.push(Reverse(Running { ends, number, place, worker }));
-                // Half of the work has its effect at the beginning, half at the end.
+                // Half of the batches take effect when they start, and half when they finish.
                 let early = self.random.bool();
                 self.tasks.insert(number, (tasks, early));
             }
@@ -353,8 +357,8 @@ impl World {
         self.acknowledge();
     }
 
-    /// A content's record. It is decoded once while it stays the same: checks look at all
-    /// of them after each event.
+    /// Returns a pin's record. Decoded records are cached, because the checks read all of them
+    /// after every event.
     pub fn content(&self, root: &Cid) -> Option<Rc<ContentRecord>> {
         let row = self.engine.get(&[b"C".as_slice(), &root.to_bytes()].concat()).unwrap()?;
         let mut known = self.decoded.borrow_mut();
@@ -373,7 +377,7 @@ impl World {
         record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state)
     }
 
-    /// The verifier reads some of what is due.
+    /// Verifies some of the replicas that are due.
     fn prove(&mut self) {
         let most = self.random.usize(0..20);
         for (id, root) in self.machine.take_proofs(most) {
@@ -385,7 +389,7 @@ impl World {
             };
             match looked {
                 Some(outcome) => self.record(place, vec![(root, outcome)]),
-                // Who is away is looked at when it is back.
+                // Retry only if the backend is up. An offline one is verified when it returns.
                 None if self.places[place].up => self.machine.look_again(&id, [&root]),
                 None => {}
             }
@@ -399,8 +403,8 @@ impl World {
         }
     }
 
-    /// `kill -9`, or the power: what was not saved is gone, and so is what is under
-    /// way, done or not.
+    /// Simulates `kill -9` or a power failure. Unsaved metadata and in-flight tasks are lost,
+    /// whether or not the tasks took effect.
     pub fn crash(&mut self) {
         let running: Vec<(usize, Vec<Task>)> = std::mem::take(&mut self.running)
             .into_sorted_vec()
@@ -411,7 +415,7 @@ impl World {
             })
             .collect();
         for (place, tasks) in running {
-            // Its effect, without the record of it.
+            // Apply the effect without recording the outcome.
             let sends: Vec<Task> = tasks.into_iter().filter(|t| t.job != Job::Release).collect();
             self.work(place, &sends);
         }
@@ -420,13 +424,13 @@ impl World {
         let known: Vec<(Cid, BackendId)> = self.known_copies();
         self.engine = Arc::new(MemoryEngine::with_state(&self.saved));
         self.counted = None;
-        // Of what was not durable blocks may lie anywhere.
+        // Pins that were not durable may have left blocks at any location.
         let lost = self.contents.extract_if(.., |_, known| !known.durable);
         self.removed.extend(lost.map(|(root, known)| (root, known.losses)));
         let (namespace, fleet, machine) =
             open(&self.engine, &self.clock, (&self.places, self.cache), self.random.u64(..));
         (self.namespace, self.fleet, self.machine) = (namespace, fleet, machine);
-        // A copy that nobody knows of is as good as lost until it is found again.
+        // An unrecorded replica counts as lost until it is rediscovered.
         let left: BTreeSet<(Cid, BackendId)> = self.known_copies().into_iter().collect();
         for (root, _) in known.iter().filter(|copy| !left.contains(copy)) {
             self.lost(root);
@@ -434,7 +438,7 @@ impl World {
         self.forget_absences();
     }
 
-    /// Copies of contents that are good by their rows.
+    /// Returns the replicas that the metadata records as good.
     fn known_copies(&self) -> Vec<(Cid, BackendId)> {
         let copies = |root: &Cid| {
             let record = self.content(root)?;
@@ -487,9 +491,9 @@ fn open(
     let options = MachineOptions {
         proof_age: Duration::from_hours(24),
         scrub_period: SCRUB,
-        // Of some 20: a sample, not all.
+        // Small enough to be a real sample of the roughly 20 pins.
         sample_contents: 2,
-        // Of one world in two copies cost more than they may.
+        // In half of the worlds, the replicas exceed the cost ceiling.
         cost_ceiling: seed.is_multiple_of(2).then_some(Micros(1)),
         seed,
         ..MachineOptions::default()

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::{Tree, is_rust};
 
-/// Rust files below `src/`, with comments and the insides of literals blanked.
+/// Returns the Rust files under `src/`, with comments and the contents of literals blanked.
 pub fn sources(tree: &Tree) -> impl Iterator<Item = (&str, String)> {
     tree.iter()
         .filter(|(path, _)| path.starts_with("src/") && is_rust(path))
         .map(|(path, bytes)| (path.as_str(), code(&String::from_utf8_lossy(bytes))))
 }
 
-/// Replaces comments and the insides of string and character literals by
-/// spaces; lines and quotes stay where they are.
+/// Replaces comments and the contents of string and character literals with spaces, preserving line
+/// breaks and quotes.
 pub fn code(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
@@ -61,7 +61,7 @@ pub fn code(text: &str) -> String {
             end += 1;
             keep_ends = true;
         } else if at(i) == '\'' && (at(i + 1) == '\\' || at(i + 2) == '\'') {
-            // Not a lifetime.
+            // A character literal, not a lifetime.
             end = i + if at(i + 1) == '\\' { 3 } else { 2 };
             while end < chars.len() && at(end) != '\'' {
                 end += 1;
@@ -84,7 +84,7 @@ pub fn code(text: &str) -> String {
     out
 }
 
-/// Blanks each item that stands under `#[cfg(test)]`.
+/// Blanks every item marked `#[cfg(test)]`.
 fn without_tests(code: &str) -> String {
     let mut out = code.to_owned();
     let mut from = 0;
@@ -108,7 +108,7 @@ fn without_tests(code: &str) -> String {
         }
         let blanked: String =
             out[start..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect();
-        // Blanking keeps characters, not bytes: code has few that are longer.
+        // Blanking preserves the character count, but multi-byte characters change the byte length.
         let length = blanked.len();
         out.replace_range(start..end, &blanked);
         from = start + length;
@@ -116,7 +116,7 @@ fn without_tests(code: &str) -> String {
     out
 }
 
-/// Files that are modules under `#[cfg(test)]`, and what lies below them.
+/// Returns the files of modules declared with `#[cfg(test)]`, including their submodules.
 fn test_files(tree: &Tree) -> BTreeSet<String> {
     let mut files = BTreeSet::new();
     for (path, code) in sources(tree) {
@@ -145,7 +145,7 @@ fn test_files(tree: &Tree) -> BTreeSet<String> {
     tree.keys().filter(|path| below(path)).cloned().collect()
 }
 
-/// Production code: no tests in it.
+/// Returns the sources with test files and test items removed.
 pub fn production(tree: &Tree) -> Vec<(&str, String)> {
     let tests = test_files(tree);
     sources(tree)

@@ -1,4 +1,4 @@
-//! A real browser, spoken to by `WebDriver`.
+//! A headless Chromium controlled through `WebDriver`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -17,7 +17,7 @@ use super::{World, http_client, skip, wait_until};
 /// accessibility audit exceeds on a loaded machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// How a page is looked at.
+/// The window width and colour scheme used to render a page.
 #[derive(Debug, Clone, Copy)]
 pub struct Viewport {
     pub name: &'static str,
@@ -25,14 +25,14 @@ pub struct Viewport {
     pub is_dark: bool,
 }
 
-/// A desk, the same at night, and a phone.
+/// Desktop in light mode, desktop in dark mode, and a phone.
 pub const VIEWPORTS: [Viewport; 3] = [
     Viewport { name: "light", width: 1280, is_dark: false },
     Viewport { name: "dark", width: 1280, is_dark: true },
     Viewport { name: "phone", width: 360, is_dark: false },
 ];
 
-/// One browser with one window.
+/// A browser session with a single window.
 pub struct Chromium {
     driver: Child,
     session: String,
@@ -42,7 +42,7 @@ pub struct Chromium {
 
 impl Drop for Chromium {
     fn drop(&mut self) {
-        // The browser ends with its session; the driver may be gone already.
+        // Deleting the session closes the browser. The driver may have exited already.
         drop(self.runtime.block_on(self.client.delete(&self.session).send()));
         drop(self.driver.kill());
         drop(self.driver.wait());
@@ -50,10 +50,10 @@ impl Drop for Chromium {
 }
 
 impl Chromium {
-    /// `None` where there is none (an error in CI).
+    /// Starts the browser, or returns `None` if `chromedriver` is not installed (a failure in CI).
     pub fn start(world: &World, test: &str) -> Option<Self> {
         let mut command = world.command("chromedriver");
-        // It reads names of files as the locale says.
+        // The browser decodes file names according to the locale.
         command.arg("--port=0").env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::null());
         let mut driver = match command.spawn() {
@@ -75,7 +75,7 @@ impl Chromium {
         let options = json!({
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"],
         });
-        // Pages follow events: their connections never end.
+        // Load eagerly: pages subscribe to the event stream, so their connections never close.
         let wanted = json!({
             "goog:chromeOptions": options, "pageLoadStrategy": "eager",
             "timeouts": { "script": COMMAND_TIMEOUT.as_secs() * 1000 },
@@ -101,7 +101,7 @@ impl Chromium {
         self.call(Method::POST, path, body)
     }
 
-    /// A command of the browser's own protocol.
+    /// Runs a Chrome `DevTools` Protocol command.
     pub fn devtools(&self, command: &str, parameters: &Value) -> Value {
         self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
     }
@@ -121,7 +121,8 @@ impl Chromium {
         self.post("/url", &json!({ "url": url }));
     }
 
-    /// What a script returns; one that takes its time calls its last argument.
+    /// Runs `script` and returns its result. An asynchronous script needs [`Self::run_async`] and
+    /// completes by calling its last argument.
     pub fn run(&self, script: &str) -> Value {
         self.post("/execute/sync", &json!({ "script": script, "args": [] }))
     }
@@ -130,7 +131,7 @@ impl Chromium {
         self.post("/execute/async", &json!({ "script": script, "args": [] }))
     }
 
-    /// The path of an element.
+    /// Returns the `WebDriver` path of the first element that matches `css`.
     fn find(&self, css: &str) -> String {
         let found = self.post("/element", &json!({ "using": "css selector", "value": css }));
         let id = found.as_object().and_then(|found| found.values().next()).unwrap();
@@ -141,12 +142,12 @@ impl Chromium {
         self.post(&format!("{}/click", self.find(css)), &json!({}));
     }
 
-    /// Into a field; of files, a path.
+    /// Types `text` into a field. For a file input, `text` is a path.
     pub fn write(&self, css: &str, text: &str) {
         self.post(&format!("{}/value", self.find(css)), &json!({ "text": text }));
     }
 
-    /// Presses keys, one after the other, wherever the focus is.
+    /// Presses `keys` in order on the focused element.
     pub fn press(&self, keys: &[&str]) {
         let each = keys.iter().flat_map(|key| {
             [json!({ "type": "keyDown", "value": key }), json!({ "type": "keyUp", "value": key })]
@@ -159,12 +160,12 @@ impl Chromium {
         self.run("return document.body.innerText").as_str().unwrap().to_owned()
     }
 
-    /// Until the page says this.
+    /// Waits until the page contains `text`.
     pub fn wait_for(&self, text: &str) {
         wait_until(text, || self.text().contains(text));
     }
 
-    /// A picture of the whole page, for who wants to look: `target/tmp/screenshots`.
+    /// Saves a full-page screenshot in `target/tmp/screenshots` for manual inspection.
     pub fn screenshot(&self, name: &str) {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         fs::create_dir_all(&dir).unwrap();

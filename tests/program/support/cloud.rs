@@ -1,4 +1,4 @@
-//! What speaks like Azure's and Google's stores, on loopback, each in a folder of its own.
+//! Azure Blob Storage and Google Cloud Storage emulators, each on loopback with its own directory.
 
 use std::fs;
 use std::net::TcpStream;
@@ -11,11 +11,11 @@ use super::s3::BUCKET;
 use super::{World, free_port, skip, wait_until};
 
 const ACCOUNT: &str = "cairntest";
-/// Looked for where no secret may be; in base64.
+/// The account key, in base64. Tests search output for it to detect leaked secrets.
 pub const CLOUD_KEY: &str = "Y2Fpcm4tdGVzdC1zZWNyZXQtMDEyMzQ1Njc4OQ==";
 
-/// Signs and sends one request as Azure's "Authorize with Shared Key" says: no store of its
-/// kind makes a container by itself.
+/// Creates the container, which Azure stores never do implicitly. The request is signed as
+/// specified in Azure's "Authorize with Shared Key".
 const MAKE_CONTAINER: &str = r#"
 import base64, hashlib, hmac, sys, urllib.request
 from email.utils import formatdate
@@ -31,16 +31,16 @@ request.add_header("Authorization", f"SharedKey {account}:{base64.b64encode(mac)
 urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request)
 "#;
 
-/// Whose store it is like.
+/// The emulated service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Azurite, Microsoft's own: <https://github.com/Azure/Azurite>
+    /// Azurite, Microsoft's emulator: <https://github.com/Azure/Azurite>
     Azure,
     /// <https://github.com/fsouza/fake-gcs-server>
     Google,
 }
 
-/// A running one; it ends with its test.
+/// A running emulator, killed on drop.
 pub struct Cloud<'w> {
     world: &'w World,
     kind: Kind,
@@ -49,7 +49,7 @@ pub struct Cloud<'w> {
 }
 
 impl<'w> Cloud<'w> {
-    /// `None` where it is not installed (an error in CI).
+    /// Starts the emulator, or returns `None` if it is not installed (a failure in CI).
     pub fn start(world: &'w World, kind: Kind, test: &str) -> Option<Self> {
         let program = Self::program(kind);
         if let Err(error) = Command::new(program).arg("--help").output() {
@@ -81,7 +81,7 @@ impl<'w> Cloud<'w> {
         }
     }
 
-    /// Starts it, and waits until it listens.
+    /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
         assert!(self.child.is_none(), "it runs");
         let port = self.port.to_string();
@@ -108,10 +108,10 @@ impl<'w> Cloud<'w> {
         wait_until("the store listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
-    /// It is away.
+    /// Stops the emulator to simulate an outage.
     pub fn down(&mut self) {
         let mut child = self.child.take().unwrap();
-        // Azurite writes down what it has when it is asked to end.
+        // Azurite persists its state on SIGTERM.
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         child.wait().unwrap();
@@ -121,12 +121,12 @@ impl<'w> Cloud<'w> {
         self.port
     }
 
-    /// A place in its bucket; `more` settings begin with `&`.
+    /// Returns a backend URL for `prefix` in the bucket. Extra settings in `more` start with `&`.
     pub fn url(&self, prefix: &str, more: &str) -> String {
         self.url_by(self.port, prefix, more)
     }
 
-    /// The same, by way of another port.
+    /// Like [`Self::url`], but connects through `port`.
     pub fn url_by(&self, port: u16, prefix: &str, more: &str) -> String {
         let here = format!("endpoint=http://127.0.0.1:{port}");
         match self.kind {

@@ -1,3 +1,5 @@
+//! IPFS Cluster peers for backend tests.
+
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,32 +12,32 @@ use serde_json::{Value, json};
 use super::run::run;
 use super::{KuboDaemon, World, free_port, skip, wait_until};
 
-/// A peer of an IPFS Cluster of a test's own, before a Kubo of its own, on loopback. Its
-/// ports stay when it is killed and started again.
+/// An IPFS Cluster peer on loopback, with a dedicated Kubo daemon. It keeps its ports across
+/// restarts.
 pub struct ClusterPeer<'w> {
     world: &'w World,
     name: String,
     pub kubo: KuboDaemon<'w>,
-    /// Of the REST API.
+    /// Port of the REST API.
     pub port: u16,
-    /// Of the IPFS proxy.
+    /// Port of the IPFS proxy.
     pub proxy: u16,
-    /// Of the Pinning Service API.
+    /// Port of the Pinning Service API.
     pub service: u16,
     swarm: u16,
-    /// `USER:PASSWORD` that both APIs ask for.
+    /// The `USER:PASSWORD` that both APIs require.
     credentials: Option<String>,
-    /// Address of another peer.
+    /// Address of the peer to bootstrap from.
     first: Option<String>,
     daemon: Option<Child>,
 }
 
-/// All of one cluster know it.
+/// The secret shared by all peers of a cluster.
 const SECRET: &str = "6a0c1f8b3e2d4c5a9788695a4b3c2d1e0f1e2d3c4b5a69788796a5b4c3d2e1f0";
 
 impl<'w> ClusterPeer<'w> {
-    /// So many peers of one cluster, up and joined. `None` where the software is not
-    /// installed (an error in CI).
+    /// Starts a cluster of `peers` peers and waits until all have joined. Returns `None` if IPFS
+    /// Cluster is not installed (a failure in CI).
     pub fn start(world: &'w World, test: &str, peers: usize) -> Option<Vec<Self>> {
         let mut all: Vec<Self> = Vec::new();
         for number in 0..peers {
@@ -52,7 +54,7 @@ impl<'w> ClusterPeer<'w> {
         Some(all)
     }
 
-    /// One peer that asks for `USER:PASSWORD`.
+    /// Starts a single peer that requires `credentials`, given as `USER:PASSWORD`.
     pub fn start_guarded(world: &'w World, test: &str, credentials: &str) -> Option<Self> {
         Self::one(world, test, "guarded", None, Some(credentials.to_owned()))
     }
@@ -110,7 +112,7 @@ impl<'w> ClusterPeer<'w> {
 
     fn init(&self) {
         let mut command = self.command();
-        // Of its datastores the usual one, pebble, loses its last pins when it is killed.
+        // The default datastore, pebble, loses its most recent pins when it is killed.
         let words = ["init", "--consensus", "crdt", "--datastore", "leveldb", "--randomports"];
         command.args(words);
         run(command, Duration::from_mins(1)).ok();
@@ -123,7 +125,7 @@ impl<'w> ClusterPeer<'w> {
         cluster["enable_relay_hop"] = json!(false);
         cluster["mdns_interval"] = json!("0s");
         cluster["monitor_ping_interval"] = json!("1s");
-        // Peers hear of what they missed after a second, and not after a minute.
+        // Let peers catch up on missed updates after a second instead of a minute.
         all["consensus"]["crdt"]["rebroadcast_interval"] = json!("1s");
         let api = &mut all["api"];
         api["restapi"]["http_listen_multiaddress"] = tcp(self.port);
@@ -145,7 +147,7 @@ impl<'w> ClusterPeer<'w> {
         fs::write(&path, all.to_string()).unwrap();
     }
 
-    /// How other peers find it.
+    /// Returns the multiaddress at which other peers reach this one.
     fn address(&self) -> String {
         let path = self.dir().join("identity.json");
         let all: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
@@ -156,14 +158,14 @@ impl<'w> ClusterPeer<'w> {
         self.world.path(&format!("{}.log", self.name))
     }
 
-    /// Starts the daemon, and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     pub fn up(&mut self) {
         assert!(self.daemon.is_none(), "it is up");
         self.daemon = Some(self.spawn());
         let (port, credentials) = (self.port, self.credentials.clone());
         wait_until("the cluster's peer is up", || {
             if self.daemon.as_mut().is_some_and(|daemon| daemon.try_wait().unwrap().is_some()) {
-                // v1.1.6 ends with a nil pointer when it is asked before it is ready.
+                // v1.1.6 crashes with a nil pointer if a request arrives before it is ready.
                 self.daemon = Some(self.spawn());
             }
             TcpStream::connect(("127.0.0.1", port)).is_ok()
@@ -182,27 +184,28 @@ impl<'w> ClusterPeer<'w> {
         command.spawn().unwrap()
     }
 
-    /// Kills the daemon, as a power cut would.
+    /// Kills the daemon without a clean shutdown.
     pub fn kill(&mut self) {
         let mut daemon = self.daemon.take().unwrap();
         daemon.kill().unwrap();
         daemon.wait().unwrap();
     }
 
-    /// A backend's URL; `more` are settings. Blocks are read through its own proxy.
+    /// Returns a backend URL with the extra settings `more`. Blocks are read through this peer's
+    /// proxy.
     pub fn url(&self, folder: &str, more: &str) -> String {
         let (port, proxy) = (self.port, self.proxy);
         format!("ipfs-cluster://127.0.0.1:{port}/{folder}?kubo=ipfs://127.0.0.1:{proxy}{more}")
     }
 
-    /// What the REST API says.
+    /// Sends a GET request to the REST API and returns the JSON body.
     pub fn asks(&self, path: &str) -> Value {
         let (status, body) = get(self.port, path, self.credentials.as_deref());
         assert_eq!(status, 200, "{path}: {body}");
         body
     }
 
-    /// A token of its own for its user.
+    /// Requests an access token for the configured user.
     pub fn token(&self) -> String {
         let (status, body) = ask("POST", self.port, "/token", self.credentials.as_deref());
         assert_eq!(status, 200, "{body}");
@@ -236,12 +239,12 @@ fn ask(method: &str, port: u16, path: &str, credentials: Option<&str>) -> (u16, 
         format!("Authorization: Basic {encoded}\r\n")
     });
     let auth = auth.unwrap_or_default();
-    // 1.0: no chunks.
+    // HTTP/1.0 avoids chunked responses.
     let head = format!("{method} {path} HTTP/1.0\r\nHost: h\r\n{auth}\r\n");
     stream.write_all(head.as_bytes()).unwrap();
     let mut text = String::new();
     if stream.read_to_string(&mut text).is_err() {
-        // It ended before its answer did.
+        // The peer exited before it finished the response.
         return (0, Value::Null);
     }
     let status = text.split(' ').nth(1).and_then(|word| word.parse().ok()).unwrap_or(0);

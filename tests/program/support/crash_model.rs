@@ -1,4 +1,4 @@
-//! What a directory may look like after a crash, and what it looks like.
+//! A model of the states that a crash may leave a directory in, and a reader for its actual state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::CString;
@@ -8,16 +8,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Of the kernel's cache.
+/// Page size of the kernel's page cache, in bytes.
 const PAGE: usize = 4096;
 
-/// Numbers that are the same for the same seed.
+/// A deterministic xorshift random number generator.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
     pub fn new(seed: u64) -> Self {
-        // Small seeds differ in few bits: spread them.
+        // Small seeds differ in only a few bits, so mix them.
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
@@ -52,7 +52,7 @@ pub enum Entry {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tree {
-    /// By path from the writer's directory.
+    /// Entries keyed by their path relative to the writer's directory.
     pub entries: BTreeMap<String, Entry>,
     pub xattrs: BTreeMap<u64, BTreeMap<String, Vec<u8>>>,
 }
@@ -66,7 +66,7 @@ impl Tree {
         ids.collect()
     }
 
-    /// Forgets the attributes of files without a name.
+    /// Drops the xattrs of unlinked files.
     pub fn tidy(mut self) -> Self {
         let ids = self.ids();
         self.xattrs.retain(|id, names| ids.contains(id) && !names.is_empty());
@@ -77,15 +77,16 @@ impl Tree {
 #[derive(Debug, Default, Clone)]
 pub struct FileModel {
     pub states: Vec<Arc<Vec<u8>>>,
-    /// The state that the local disk must have at least, and the backends.
+    /// Index of the oldest state that the local disk may hold. `remote` is the same for the
+    /// backends.
     pub local: usize,
     pub remote: usize,
-    /// Bytes since then may be there in part: written in place, or mapped.
+    /// Later writes may be partially applied, because they were made in place or through a mapping.
     pub mixes: bool,
-    /// A sync of it was acknowledged by backends.
+    /// Whether backends have acknowledged a sync of this file.
     pub on_backends: bool,
-    /// What a recovery may fall back on while no backend has what the file has now: what
-    /// it had before the last loss, and what the file had whose name it took.
+    /// Versions that recovery may fall back to while no backend has the current content: the file's
+    /// content before the last disk loss, and that of any file it was renamed over.
     pub earlier: Vec<Self>,
 }
 
@@ -101,19 +102,19 @@ impl FileModel {
         self.remote -= first;
     }
 
-    /// Whether a loss of the disk may leave these bytes.
+    /// Returns whether `bytes` is a valid content after losing the local disk.
     pub fn allows_after_loss(&self, bytes: &[u8], cut_off: bool) -> bool {
         self.allows(bytes, self.remote, self.mixes || cut_off)
             || self.earlier.iter().any(|file| file.allows(bytes, file.remote, file.mixes))
     }
 
-    /// All that it had, for another to fall back on.
+    /// Returns this file's full history, as fallback versions for its successor.
     pub fn past(&self) -> Vec<Self> {
         let now = Self { earlier: Vec::new(), ..self.clone() };
         self.earlier.iter().cloned().chain([now]).collect()
     }
 
-    /// Whether a crash may leave these bytes.
+    /// Returns whether `bytes` is a valid content after a crash.
     pub fn allows(&self, bytes: &[u8], floor: usize, mixes: bool) -> bool {
         let states = &self.states[floor.min(self.states.len())..];
         if states.is_empty() {
@@ -135,8 +136,8 @@ impl FileModel {
     }
 }
 
-/// Whether `bytes` are `old` overwritten by a part of a write that made it `new`. The
-/// kernel sends a write in requests that end with a page, and a commit may come between.
+/// Returns whether `bytes` is `old` with a prefix of the write that produced `new` applied. The
+/// kernel splits writes at page boundaries, and a commit can happen between the requests.
 fn is_between(old: &[u8], new: &[u8], bytes: &[u8]) -> bool {
     let of_new = new.iter().zip(bytes).take_while(|(a, b)| a == b).count();
     if bytes.len() > old.len() {
@@ -147,7 +148,7 @@ fn is_between(old: &[u8], new: &[u8], bytes: &[u8]) -> bool {
     bytes.len() == old.len() && of_old.next_multiple_of(PAGE) <= of_new
 }
 
-/// What lies in a writer's directory.
+/// The actual contents of a writer's directory.
 #[derive(Default)]
 pub struct DirectoryContents {
     directories: BTreeSet<String>,
@@ -169,7 +170,7 @@ impl DirectoryContents {
     fn read_below(&mut self, top: &Path, below: &str) -> Result<(), String> {
         let at = |e: io::Error| format!("{below}: {e}");
         let entries = match fs::read_dir(top.join(below)) {
-            // It was never made, or not yet.
+            // The directory has not been created.
             Err(e) if e.kind() == io::ErrorKind::NotFound && below.is_empty() => return Ok(()),
             other => other.map_err(at)?,
         };
@@ -205,7 +206,7 @@ impl DirectoryContents {
         Ok(())
     }
 
-    /// Which inode is which file of the tree, if this is the tree.
+    /// Compares the contents with `tree` and, if they match, maps each file ID to its inode number.
     pub fn is(&self, tree: &Tree) -> Result<BTreeMap<u64, u64>, String> {
         let (mut ids, mut inos) = (BTreeMap::new(), BTreeMap::new());
         for (path, entry) in &tree.entries {

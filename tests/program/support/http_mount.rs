@@ -7,7 +7,7 @@ use tokio::runtime::Runtime;
 
 use super::{Mount, Volume, http_client};
 
-/// A mount that answers over HTTP.
+/// A mount with its HTTP server enabled.
 pub struct HttpMount<'w> {
     pub mount: Mount<'w>,
     pub url: String,
@@ -16,7 +16,7 @@ pub struct HttpMount<'w> {
     pub client: reqwest::Client,
 }
 
-/// Status, head and body.
+/// A fully buffered HTTP response.
 pub struct HttpResponse {
     pub status: u16,
     pub head: HeaderMap,
@@ -28,7 +28,7 @@ impl HttpResponse {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
 
-    /// Is a problem of this kind, which says what to do.
+    /// Asserts that the response is a problem document with this status and code, and has a hint.
     pub fn is(&self, status: u16, code: &str) {
         let said = self.json();
         assert_eq!((self.status, &said["code"]), (status, &code.into()), "{said}");
@@ -77,7 +77,7 @@ impl<'w> HttpMount<'w> {
         })
     }
 
-    /// The cookie of a browser that gave a token.
+    /// Signs in with `token` and returns the session cookie.
     pub fn sign_in(&self, token: &str) -> String {
         let kind = ("content-type", "application/x-www-form-urlencoded");
         let head = [("origin", self.url.as_str()), kind];
@@ -85,7 +85,7 @@ impl<'w> HttpMount<'w> {
         got.head[SET_COOKIE].to_str().unwrap().split(';').next().unwrap().to_owned()
     }
 
-    /// With a token.
+    /// Sends a JSON request with `token` as the bearer token.
     pub fn by(&self, token: &str, method: Method, path: &str, body: &str) -> HttpResponse {
         let token = format!("Bearer {token}");
         let head = [("authorization", token.as_str()), ("content-type", "application/json")];

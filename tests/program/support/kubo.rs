@@ -1,3 +1,5 @@
+//! Kubo daemons for backend and interoperability tests.
+
 use std::fs;
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -7,25 +9,25 @@ use std::time::Duration;
 use super::run::{Run, run};
 use super::{World, free_port, skip, wait_until};
 
-/// A Kubo daemon of a test's own: its own repository, loopback, offline, one port for its
-/// whole life, also when it is killed and started again.
+/// A Kubo daemon on loopback with its own repository, offline by default. It keeps its ports across
+/// restarts.
 pub struct KuboDaemon<'w> {
     world: &'w World,
     repo: PathBuf,
     port: u16,
     gateway: u16,
-    /// It speaks with other daemons, of loopback.
+    /// Whether the daemon connects to other daemons on loopback.
     online: bool,
     daemon: Option<Child>,
 }
 
 impl<'w> KuboDaemon<'w> {
-    /// A new one, up. `None` where Kubo is not installed (an error in CI).
+    /// Starts an offline daemon, or returns `None` if Kubo is not installed (a failure in CI).
     pub fn start(world: &'w World, test: &str) -> Option<Self> {
         Self::start_as(world, test, "kubo-daemon", false)
     }
 
-    /// The same, with its repository in a folder of this name.
+    /// Like [`Self::start`], with the repository in the directory `name`.
     pub fn start_as(world: &'w World, test: &str, name: &str, online: bool) -> Option<Self> {
         if Command::new("ipfs").arg("version").output().is_err() {
             skip(test, "ipfs (Kubo) is not in the PATH");
@@ -45,22 +47,22 @@ impl<'w> KuboDaemon<'w> {
         self.ipfs(&["config", "Addresses.API", &api]).ok();
         let gateway = format!("/ip4/127.0.0.1/tcp/{}", self.gateway);
         self.ipfs(&["config", "Addresses.Gateway", &gateway]).ok();
-        // As its message asks for.
+        // Enable synchronous writes, as the backend's message recommends.
         let spec = self.ipfs(&["config", "Datastore.Spec"]).ok().stdout;
         let spec = spec.replace("\"sync\": false", "\"sync\": true");
         self.ipfs(&["config", "--json", "Datastore.Spec", &spec]).ok();
-        // Nobody beyond the daemons that it is told of is asked for anything.
+        // Disable routing so that the daemon contacts only explicitly connected peers.
         self.ipfs(&["config", "Routing.Type", "none"]).ok();
     }
 
-    /// `ipfs WORDS`, which asks the daemon when that is up.
+    /// Runs `ipfs WORDS` on this repository, through the daemon if it is running.
     pub fn ipfs(&self, words: &[&str]) -> Run {
         let mut command = self.world.command("ipfs");
         command.env("IPFS_PATH", &self.repo).args(words);
         run(command, Duration::from_mins(1))
     }
 
-    /// Starts the daemon, and waits until it answers.
+    /// Starts the daemon and waits until it accepts connections.
     pub fn up(&mut self) {
         assert!(self.daemon.is_none(), "it is up");
         let log = fs::File::options().append(true).create(true).open(self.world.path("kubo.log"));
@@ -79,14 +81,14 @@ impl<'w> KuboDaemon<'w> {
         wait_until("Kubo is up", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
-    /// Kills the daemon, as a power cut would.
+    /// Kills the daemon without a clean shutdown.
     pub fn kill(&mut self) {
         let mut daemon = self.daemon.take().unwrap();
         daemon.kill().unwrap();
         daemon.wait().unwrap();
     }
 
-    /// Its repository is lost; a new and empty one is at the same address.
+    /// Simulates data loss by restarting at the same address with an empty repository.
     pub fn lose_repo(&mut self) {
         self.kill();
         fs::remove_dir_all(&self.repo).unwrap();
@@ -94,12 +96,12 @@ impl<'w> KuboDaemon<'w> {
         self.up();
     }
 
-    /// What is in its repository, as files.
+    /// Returns the repository directory.
     pub fn repo(&self) -> &std::path::Path {
         &self.repo
     }
 
-    /// The file of its flatfs that has a block.
+    /// Returns the flatfs file that stores `block`.
     pub fn file_of(&self, block: &cairnfs::types::Block) -> PathBuf {
         let found: Vec<_> = fs::read_dir(self.repo.join("blocks"))
             .unwrap()
@@ -112,7 +114,7 @@ impl<'w> KuboDaemon<'w> {
         found[0].clone()
     }
 
-    /// A backend's URL.
+    /// Returns a backend URL for `folder`.
     pub fn url(&self, folder: &str) -> String {
         format!("ipfs://127.0.0.1:{}/{folder}", self.port)
     }
@@ -121,17 +123,17 @@ impl<'w> KuboDaemon<'w> {
         self.port
     }
 
-    /// The address of its gateway.
+    /// Returns the base URL of the gateway.
     pub fn gateway(&self) -> String {
         format!("http://127.0.0.1:{}", self.gateway)
     }
 
-    /// Kubo's own collection.
+    /// Runs Kubo's garbage collection.
     pub fn gc(&self) {
         self.ipfs(&["repo", "gc", "--quiet"]).ok();
     }
 
-    /// Whether it has a block's bytes.
+    /// Returns whether the block is stored locally.
     pub fn has(&self, cid: &str) -> bool {
         self.ipfs(&["--offline", "block", "stat", cid]).code == 0
     }

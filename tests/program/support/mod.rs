@@ -1,4 +1,8 @@
-//! A home of its own for each test, the program in it, volumes and mounts.
+//! The harness for end-to-end tests.
+//!
+//! Each test gets a [`World`], a temporary home directory in which it runs the `cairn` binary,
+//! creates a [`Volume`] and mounts it. Mounts and servers are cleaned up on drop, even if the test
+//! panics.
 
 mod chromium;
 mod cloud;
@@ -44,26 +48,26 @@ pub use self::tls::TlsFront;
 pub use self::tree::{Entry, difference, make_tree, snapshot};
 pub use self::webdav::{DAV_SECRET, DavKind, DavServer};
 
-/// A temporary home with everything that a test makes in it.
+/// A temporary home directory that holds everything a test creates.
 pub struct World {
     dir: tempfile::TempDir,
 }
 
-/// For what speaks HTTP on this machine.
+/// Returns an HTTP client for loopback servers, which ignores proxy settings.
 pub fn http_client() -> reqwest::Client {
-    // Set once in a process; who comes second finds the same one.
+    // The provider is process-wide, so every call after the first fails harmlessly.
     drop(rustls::crypto::ring::default_provider().install_default());
     reqwest::Client::builder().no_proxy().build().unwrap()
 }
 
 impl World {
-    /// For tests without a mount.
+    /// Creates a world for a test that does not mount.
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("cairn-test-").tempdir().unwrap();
         Self { dir }
     }
 
-    /// For tests with a mount; `None` where there is no FUSE (an error in CI).
+    /// Creates a world for a test that mounts, or returns `None` without FUSE (a failure in CI).
     pub fn mountable(test: &str) -> Option<Self> {
         let fuse = fs::File::options().read(true).write(true).open("/dev/fuse");
         let mut reason = fuse.err().map(|error| format!("/dev/fuse cannot be opened: {error}"));
@@ -81,18 +85,18 @@ impl World {
         self.dir.path().join(name)
     }
 
-    /// A new directory.
+    /// Creates the directory `name` if necessary and returns its path.
     pub fn make_dir(&self, name: &str) -> PathBuf {
         let path = self.path(name);
         match fs::create_dir_all(&path) {
-            // A dead mount is known as a directory only while the kernel has its attributes.
+            // A dead mountpoint is recognized as a directory only while its attributes are cached.
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             made => made.unwrap(),
         }
         path
     }
 
-    /// Any program, in this home.
+    /// Returns a command that runs `program` in this home directory, without `CAIRN_*` variables.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
@@ -107,20 +111,20 @@ impl World {
         command
     }
 
-    /// `cairn` with these words.
+    /// Runs `cairn` with the given arguments.
     pub fn cairn<S: AsRef<std::ffi::OsStr>>(&self, words: &[S]) -> Run {
         let mut command = self.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(words);
         run(command, Duration::from_mins(2))
     }
 
-    /// A volume with directory backends that count as distinct places.
+    /// Creates a volume with directory backends, each in its own failure domain.
     pub fn volume(&self, backends: &[&str], policy: &str) -> Volume<'_> {
         let urls: Vec<String> = backends.iter().map(|name| self.backend_url(name)).collect();
         self.volume_on(&urls, policy)
     }
 
-    /// A volume with these backends.
+    /// Creates a volume with the given backend URLs.
     pub fn volume_on(&self, urls: &[String], policy: &str) -> Volume<'_> {
         let volume = Volume { world: self, dir: self.path("volume") };
         let mut words = vec![
@@ -142,13 +146,13 @@ impl World {
         format!("file://{}?domain={name}", self.path(name).display())
     }
 
-    /// The same, of archives: `car` or `parquet`.
+    /// Like [`Self::backend_url`], for an archive backend. `form` is `car` or `parquet`.
     pub fn archives_url(&self, form: &str, name: &str) -> String {
         format!("{form}://{}?domain={name}", self.path(name).display())
     }
 }
 
-/// Says, where `scripts/test` counts it, that a test was not run.
+/// Records a skipped test for `scripts/test` to count. Panics in CI, where no test may be skipped.
 pub fn skip(test: &str, reason: &str) {
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {reason}, and CI skips nothing");
     let list = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped");
@@ -158,7 +162,7 @@ pub fn skip(test: &str, reason: &str) {
     eprint!("SKIPPED {line}");
 }
 
-/// A volume's folder.
+/// A volume directory.
 pub struct Volume<'w> {
     pub world: &'w World,
     pub dir: PathBuf,
@@ -169,15 +173,14 @@ impl<'w> Volume<'w> {
         self.dir.to_str().unwrap().to_owned()
     }
 
-    /// `cairn VERB.. --volume DIR`.
+    /// Runs `cairn WORDS.. --volume DIR`.
     pub fn cairn(&self, words: &[&str]) -> Run {
         let mut all: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
         all.extend(["--volume".to_owned(), self.text()]);
         self.world.cairn(&all)
     }
 
-    /// Asks backends every second how they are: one that goes away while nothing is
-    /// written is seen.
+    /// Sets the probe interval to one second, so that outages are detected even without writes.
     pub fn probe_often(&self) {
         let path = self.dir.join("cairn.toml");
         let text = std::fs::read_to_string(&path).unwrap();
@@ -194,7 +197,7 @@ impl<'w> Volume<'w> {
         self.mount_with(&[])
     }
 
-    /// The mount that something else has made at the usual place.
+    /// Takes ownership of a mount that was created by other means at the default mountpoint.
     pub fn mounted(&self) -> Mount<'w> {
         let at = self.world.make_dir("mnt");
         Mount { world: self.world, volume: self.dir.clone(), at, mounted: true }
@@ -209,7 +212,7 @@ impl<'w> Volume<'w> {
     }
 }
 
-/// A mount that is gone when its test ends, however it ends.
+/// A mounted volume, unmounted on drop even if the test panics.
 pub struct Mount<'w> {
     pub world: &'w World,
     pub volume: PathBuf,
@@ -226,29 +229,29 @@ impl Mount<'_> {
         self.path(name).to_str().unwrap().to_owned()
     }
 
-    /// The daemon's process, as the volume's lock names it.
+    /// Returns the daemon's process ID from the volume's lock file.
     pub fn pid(&self) -> rustix::process::Pid {
         let text = fs::read_to_string(self.volume.join("lock")).unwrap();
         let pid = text.split_whitespace().next().unwrap();
         rustix::process::Pid::from_raw(pid.parse().unwrap()).unwrap()
     }
 
-    /// Unmounts as users do.
+    /// Runs `cairn umount`.
     pub fn umount(mut self) -> Run {
         self.mounted = false;
         self.world.cairn(&[Path::new("umount"), &self.at])
     }
 
-    /// Kills the daemon and clears the dead mount away.
+    /// Kills the daemon and detaches the dead mount.
     pub fn kill(self) {
         rustix::process::kill_process(self.pid(), rustix::process::Signal::KILL).unwrap();
         self.kill_leftovers();
     }
 
-    /// After the daemon was killed: waits for its end and clears the dead mount away.
+    /// Waits for an already killed daemon to exit, then detaches the dead mount.
     pub fn kill_leftovers(mut self) {
         self.mounted = false;
-        // Its threads end after its first one: the lock is free when all have ended.
+        // Other threads can outlive the main thread. The lock is released once all have exited.
         let lock = fs::File::open(self.volume.join("lock")).unwrap();
         wait_until("the daemon is gone", || {
             rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok()
@@ -257,7 +260,7 @@ impl Mount<'_> {
         detach(&self.at);
     }
 
-    /// The mount is gone already, by other means.
+    /// Skips the unmount on drop, for a mount that was removed by other means.
     pub fn forget(mut self) {
         self.mounted = false;
     }
@@ -282,11 +285,11 @@ impl Drop for Mount<'_> {
     }
 }
 
-/// Takes a mount away, dead or alive.
+/// Lazily unmounts `at`, whether or not its daemon is running.
 pub fn detach(at: &Path) {
     let program = if rustix::process::geteuid().is_root() { "umount" } else { "fusermount3" };
     let flags: &[&str] = if program == "umount" { &["-l"] } else { &["-u", "-z"] };
-    // Not mounted is as good.
+    // Ignore failures: the path may already be unmounted.
     drop(Command::new(program).args(flags).arg(at).output());
 }
 
@@ -304,7 +307,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The seed of a randomised test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
+/// Returns the seed for randomised tests: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
 pub fn seed() -> u64 {
     std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap())
 }

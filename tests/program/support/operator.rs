@@ -1,4 +1,4 @@
-//! Several folders of one volume, as an operator makes them.
+//! Operator actions that create several directories for one volume: copy, restore and recover.
 
 use std::fs;
 use std::io::Write;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Mount, Run, Volume, World, content, run};
 
 impl World {
-    /// A volume folder that may not exist yet.
+    /// Returns a handle to a volume directory, which need not exist yet.
     pub fn folder(&self, name: &str) -> Volume<'_> {
         Volume { world: self, dir: self.path(name) }
     }
@@ -20,7 +20,7 @@ impl World {
         (volume, run)
     }
 
-    /// `cp -a`.
+    /// Copies `from` to `to` with `cp -a`.
     pub fn copy(&self, from: &str, to: &str) {
         let mut command = self.command("cp");
         command.args(["-a", from, to]);
@@ -47,14 +47,14 @@ impl<'w> Volume<'w> {
         self.cairn(&[&["config", "set"], settings].concat()).ok();
     }
 
-    /// The kinds of the conditions in the status.
+    /// Returns the kinds of the safety conditions in the status.
     pub fn conditions(&self) -> Vec<String> {
         let status = self.status();
         let conditions = status["safety"]["conditions"].as_array().unwrap();
         conditions.iter().map(|one| one["kind"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The alarm with this subject, if it is raised.
+    /// Returns the alarm with this subject, if it is raised.
     pub fn alarm(&self, subject: &str) -> Option<serde_json::Value> {
         let status = self.status();
         status["alarms"].as_array().unwrap().iter().find(|one| one["subject"] == subject).cloned()
@@ -79,7 +79,7 @@ impl Mount<'_> {
     }
 }
 
-/// Whether a directory backend has the only block of numbered file `n`.
+/// Returns whether a directory backend stores the single block of numbered file `n`.
 pub fn has_block_of(backend: &Path, n: usize) -> bool {
     let name = cairnfs::types::cid::of_raw(&content(n)).to_string();
     let shard = &name[name.len() - 3..name.len() - 1];

@@ -1,13 +1,13 @@
-//! A writer that knows what a crash must leave.
+//! A random workload that checks crash consistency against a model.
 //!
-//! It works in a directory of its own, and keeps a model outside of the volume:
-//! the tree after each call that changed it, and each file's bytes after each
-//! call, from the last acknowledged state on. After the death of the daemon the
-//! tree must be the last one (or with the call that was cut off), and each file
-//! one of its states since its last acknowledged sync. After the loss of the disk
-//! both may be older, but not older than what an acknowledgement above
-//! `LOCAL_DURABILITY` covered; a file whose bytes no backend got may then have those of
-//! the file whose name it took.
+//! Each [`Writer`] works in its own directory and keeps a model outside the volume: the tree and
+//! each file's content after every call since the last acknowledged state.
+//!
+//! - After a daemon crash, the tree must be the latest one, with or without the interrupted call.
+//!   Each file must be in one of its states since its last acknowledged sync.
+//! - After losing the local disk, both may be older, but not older than the last acknowledgement at
+//!   a level above `LOCAL_DURABILITY`. A file whose content never reached a backend may instead
+//!   have the content of the file that it was renamed over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
@@ -21,21 +21,21 @@ use rustix::fs::{FallocateFlags, XattrFlags};
 
 use super::crash_model::{DirectoryContents, Entry, FileModel, Random, Tree};
 
-/// What an acknowledged sync means in this life of the mount.
+/// The guarantee that a successful sync gives in the current mount session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ack {
-    /// It is on the local disk, and nothing is said of backends.
+    /// The data is on the local disk, with no guarantee about backends.
     Local,
-    /// It is on backends, too.
+    /// The data is also on backends.
     Remote,
 }
 
-/// Why a writer ended.
+/// The reason a writer stopped.
 #[derive(Debug)]
 pub enum Stop {
     /// The mount is dead.
     Dead,
-    /// The mount answered what it must not.
+    /// The mount returned an incorrect result.
     Wrong(String),
 }
 
@@ -49,7 +49,7 @@ pub struct Writer {
     mount: PathBuf,
     random: Random,
     tree: Tree,
-    /// Trees since the one that backends have.
+    /// Every tree since the last one that backends acknowledged.
     trees: Vec<Tree>,
     files: HashMap<u64, FileModel>,
     next_id: u64,
@@ -61,7 +61,7 @@ pub struct Writer {
     pub calls: u64,
     pub acknowledged: u64,
     pub refused: u64,
-    /// What was done last, for messages.
+    /// Recent operations, for failure messages.
     trail: Vec<String>,
 }
 
@@ -111,8 +111,8 @@ impl Writer {
             // ENOTCONN, ECONNABORTED, ENODEV, ESHUTDOWN: the connection is gone.
             matches!(error.raw_os_error(), Some(107 | 103 | 19 | 108))
         };
-        // The kernel answers EIO to some calls that the death of the mount cuts off.
-        // statfs is never answered from a cache.
+        // The kernel returns EIO for some calls that are interrupted when the daemon dies. Check
+        // with statfs, which is never cached.
         let died = || rustix::fs::statvfs(&self.mount).is_err_and(|error| dead(&error.into()));
         match error.raw_os_error() {
             _ if dead(error) => Stop::Dead,
@@ -121,7 +121,7 @@ impl Writer {
         }
     }
 
-    /// One call that changes names or attributes.
+    /// Performs a call that changes names or xattrs, and records `next` as the resulting tree.
     fn change(
         &mut self,
         what: String,
@@ -139,7 +139,7 @@ impl Writer {
         Ok(())
     }
 
-    /// One call that changes a file's bytes.
+    /// Performs a call that changes a file's content, and records `next` as the resulting state.
     fn write(
         &mut self,
         what: String,
@@ -169,7 +169,7 @@ impl Writer {
         self.calls += 1;
         match act() {
             Ok(()) => self.acknowledge(id),
-            // Too few copies: nothing was acknowledged.
+            // EIO means too few replicas, so nothing was acknowledged.
             Err(error) if error.raw_os_error() == Some(5) => self.refused += 1,
             Err(error) => return Err(self.failed(&what, &error)),
         }
@@ -234,7 +234,7 @@ impl Writer {
         Ok(Some((id, file)))
     }
 
-    /// Makes the directory that it works in.
+    /// Creates the writer's directory.
     pub fn begin(&mut self, mount: &Path) -> Result<(), Stop> {
         mount.clone_into(&mut self.mount);
         match fs::create_dir(self.dir(mount)) {
@@ -243,12 +243,12 @@ impl Writer {
         }
     }
 
-    /// Closes all that it has open.
+    /// Closes all open files.
     pub fn close(&mut self) {
         self.open.clear();
     }
 
-    /// One random thing.
+    /// Performs one random operation.
     pub fn step(&mut self, mount: &Path) -> Result<(), Stop> {
         match self.random.below(100) {
             0..16 => self.create(mount),
@@ -268,7 +268,7 @@ impl Writer {
             89..92 => self.attribute(mount),
             92..95 => self.copy(mount),
             95..97 => {
-                // Closed: it is committed, sooner or later.
+                // Closing a file causes it to be committed eventually.
                 if !self.open.is_empty() {
                     let at = self.random.below(self.open.len());
                     let (id, _file) = self.open.swap_remove(at);
@@ -328,7 +328,7 @@ impl Writer {
             1 => before.len(),
             _ => self.random.below(before.len() + 6000),
         };
-        // Bounded: models are kept for many states.
+        // Limit the file size, because the model keeps many states in memory.
         let at = at.min(4_000_000);
         let data = self.random.bytes(len);
         let mut next = before.as_ref().clone();
@@ -378,7 +378,7 @@ impl Writer {
     fn rename(&mut self, mount: &Path) -> Result<(), Stop> {
         let Some((from, id)) = self.any_file() else { return Ok(()) };
         let to = self.any_name("f", FILES);
-        // Two names of one file: rename(2) does nothing.
+        // rename(2) does nothing if both names refer to the same file.
         if self.tree.entries.get(&to) == Some(&Entry::File(id)) {
             return Ok(());
         }
@@ -571,7 +571,7 @@ impl Writer {
         Ok(())
     }
 
-    /// After the death of the daemon: compares what is there, and goes on from it.
+    /// Checks the directory after a daemon crash and adopts its state as the new baseline.
     pub fn check_after_crash(&mut self, mount: &Path) -> Result<(), String> {
         self.open.clear();
         let mut trees = vec![self.tree.clone()];
@@ -594,7 +594,7 @@ impl Writer {
                 let text = self.torn(*id, bytes);
                 return Err(text);
             }
-            // It was found, so it stays.
+            // Content that survived this crash must also survive later ones.
             if *file.now() != *bytes {
                 file.states.push(Arc::new(bytes.clone()));
             }
@@ -606,7 +606,7 @@ impl Writer {
         Ok(())
     }
 
-    /// After the loss of the disk and a recovery.
+    /// Checks the directory after recovery from disk loss and adopts its state as the new baseline.
     pub fn check_after_loss(&mut self, mount: &Path) -> Result<(), String> {
         self.open.clear();
         let mut cut_off = None;
@@ -616,8 +616,8 @@ impl Writer {
             None => {}
         }
         let found = DirectoryContents::read(&self.dir(mount))?;
-        // The newest first: of two that fit, the one with more is meant. Two trees may
-        // have the same names for other files (one was replaced, one made anew).
+        // Prefer the newest matching tree. Two trees can use the same names for different files
+        // (one replaced, one recreated), so compare contents too.
         let trees: Vec<Tree> = self.trees.iter().rev().cloned().collect();
         let fitting = trees.iter().filter(|tree| {
             found.is(tree).is_ok_and(|ids| {
@@ -646,7 +646,7 @@ impl Writer {
                 return Err(self.torn(*id, bytes));
             }
             if !bytes.is_empty() {
-                // It has a content to fall back on: what came before the others is past.
+                // The recovered content supersedes all older fallback versions.
                 file.earlier.clear();
             }
             let (on_backends, earlier) = (file.on_backends, file.past());
@@ -657,7 +657,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Nobody promised its bytes, and they are gone: so are its names.
+    /// Unlinks every name of a file whose unacknowledged content was lost.
     fn remove_lost(&mut self, mount: &Path, id: u64) -> Result<(), String> {
         for path in self.paths(|entry| *entry == Entry::File(id)) {
             let place = self.dir(mount).join(&path);
@@ -688,7 +688,7 @@ impl Writer {
         )
     }
 
-    /// Finds the tree that is there; which inode each file is.
+    /// Adopts the first of `trees` that matches `found`, and maps each file ID to its inode number.
     fn matching(
         &mut self,
         found: &DirectoryContents,

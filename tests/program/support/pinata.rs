@@ -1,7 +1,8 @@
-//! A fake of Pinata: what answers like its Files API v3, its uploads and the gateway of an
-//! account, as far as docs.pinata.cloud and its own client say how those answer. It is made
-//! here, as nobody has a server of it. The archives that it takes go into a real Kubo, which
-//! checks and serves them.
+//! A fake Pinata server: the Files API v3, uploads and an account's gateway.
+//!
+//! Pinata cannot be self-hosted, so this follows the behaviour described by docs.pinata.cloud and
+//! the official client. Uploaded archives are imported into a real Kubo, which validates and serves
+//! them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,26 +20,26 @@ use serde_json::{Value, json};
 
 use super::{KuboDaemon, World, http_client};
 
-/// Looked for where no secret may be.
+/// The account's token. Tests search output for it to detect leaked secrets.
 pub const JWT: &str = "fake-jwt-of-an-account";
-/// The longest list, whatever was asked for.
+/// Maximum page size of a listing, regardless of the requested limit.
 const PAGE: usize = 5;
 const BODY_MAX: usize = 300 << 20;
 
-/// What it does beside what it is asked.
+/// Faults and restrictions to simulate.
 #[derive(Debug, Clone, Default)]
 pub struct Behaviour {
-    /// Files have no CID until they were looked at so often.
+    /// Number of polls before a new file reports its CID.
     pub pending_polls: u32,
-    /// The gateway wants this key.
+    /// Access key that the gateway requires.
     pub key: Option<&'static str>,
-    /// Archives vanish when they are taken in.
+    /// Accept archives but silently discard them.
     pub refuses: bool,
-    /// Archives become something else.
+    /// Report the wrong root CID for an archive.
     pub mangles: bool,
-    /// Pieces that are taken, and answered with 500.
+    /// Number of upload chunks to store but respond to with HTTP 500.
     pub breaks: u32,
-    /// Pieces that come so late are refused.
+    /// Number of upload chunks to accept before rejecting the rest.
     pub pieces: Option<u32>,
 }
 
@@ -64,12 +65,12 @@ struct Account {
     files: Mutex<Vec<File>>,
     partials: Mutex<HashMap<String, PartialUpload>>,
     number: AtomicU64,
-    /// Bytes of archives that came, and uploads that were begun.
+    /// Archive bytes received. `begun` counts the uploads started.
     sent: AtomicU64,
     begun: AtomicU64,
 }
 
-/// A running one; it ends with its test.
+/// A running fake server, stopped on drop.
 pub struct FakePinata<'w> {
     pub kubo: KuboDaemon<'w>,
     port: u16,
@@ -78,7 +79,7 @@ pub struct FakePinata<'w> {
 }
 
 impl<'w> FakePinata<'w> {
-    /// `None` where Kubo is not installed (an error in CI).
+    /// Starts the server, or returns `None` if Kubo is not installed (a failure in CI).
     pub fn start(world: &'w World, test: &str) -> Option<Self> {
         let kubo = KuboDaemon::start(world, test)?;
         let account = Arc::new(Account {
@@ -113,29 +114,29 @@ impl<'w> FakePinata<'w> {
         *self.account.behaviour.lock() = behaviour;
     }
 
-    /// A backend's URL, without `auth=`.
+    /// Returns a backend URL without `auth=`.
     pub fn bare(port: u16, folder: &str) -> String {
         let at = format!("http://127.0.0.1:{port}");
         format!("pinata://{folder}?api={at}/v3&uploads={at}/v3&gateway={at}")
     }
 
-    /// A backend's URL.
+    /// Returns a backend URL with valid credentials.
     pub fn url(&self, world: &World, folder: &str) -> String {
         let key = world.path("jwt");
         format!("{}&auth=file:{}", Self::bare(self.port, folder), key.display())
     }
 
-    /// Files of the account.
+    /// Returns the number of files in the account.
     pub fn files(&self) -> usize {
         self.account.files.lock().len()
     }
 
-    /// Somebody deletes them at the account.
+    /// Deletes every file in the account, as a third party might.
     pub fn lose_files(&self) {
         self.account.files.lock().clear();
     }
 
-    /// Bytes of archives that came, and uploads that were begun.
+    /// Returns the archive bytes received and the number of uploads started.
     pub fn uploaded(&self) -> (u64, u64) {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         (get(&self.account.sent), get(&self.account.begun))
@@ -178,7 +179,7 @@ impl Account {
         format!("0192868e-{:08}", self.number.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Imports an archive, as the account's pin; a file that is there already is it.
+    /// Imports and pins an archive. Returns the existing file if one has the same root.
     async fn take_in(
         &self,
         archive: Bytes,
@@ -284,7 +285,7 @@ impl Account {
         }
     }
 
-    /// TUS 1.0.0.
+    /// Creates a resumable upload (TUS 1.0.0).
     fn begin(&self, headers: &HeaderMap) -> Response {
         let text = |name: &str| headers[name].to_str().unwrap();
         assert_eq!(text("tus-resumable"), "1.0.0");
@@ -342,12 +343,13 @@ impl Account {
             behaviour.breaks -= 1;
             return refuse(StatusCode::INTERNAL_SERVER_ERROR, "taken, and broken off");
         }
-        // That of an archive that is not taken in yet is none.
+        // Omit the CID header while the import is pending.
         at.retain(|(_, value)| value != "pending");
         bare(StatusCode::NO_CONTENT, &at)
     }
 
-    /// As a restricted one: what is below the root of a file of the account.
+    /// Acts as a restricted gateway, which serves only paths under the roots of the account's
+    /// files.
     async fn gateway(&self, path: &str, headers: &HeaderMap, query: &str) -> Response {
         let key = self.behaviour.lock().key;
         if key.is_some_and(|key| headers.get("x-pinata-gateway-token").is_none_or(|h| h != key)) {
@@ -367,7 +369,7 @@ impl Account {
     }
 }
 
-/// The fields of a form, and its file.
+/// Parses a multipart form into its text fields and its file.
 fn parse_form(kind: &str, body: &Bytes) -> (HashMap<String, String>, Bytes) {
     let boundary = format!("--{}", kind.split("boundary=").nth(1).unwrap());
     let find = |from: usize, what: &[u8]| {
@@ -438,7 +440,7 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
     }
 }
 
-/// Whether a Kubo gives a content by its own CID.
+/// Returns whether `kubo` serves the bytes `wanted` under the file's own CID.
 pub fn is_public(kubo: &KuboDaemon<'_>, id: &Cid, wanted: &[u8]) -> bool {
     let run = kubo.ipfs(&["cat", &id.to_string()]);
     run.code == 0 && run.stdout.as_bytes() == wanted

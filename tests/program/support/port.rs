@@ -1,21 +1,21 @@
-//! Ports for servers that cannot choose one by themselves.
+//! Port allocation for servers that cannot bind an ephemeral port themselves.
 
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Below what the kernel gives to connections and to who asks for any port (32768 and above;
-/// `net.ipv4.ip_local_port_range`): another test would be given it before the server is up.
+/// The range is below the kernel's ephemeral ports (32768 and above;
+/// `net.ipv4.ip_local_port_range`), which another test could be assigned before the server binds.
 const FIRST: u32 = 10_000;
 const COUNT: u32 = 22_000;
 
 static PORTS_TRIED: AtomicU32 = AtomicU32::new(0);
 
-/// An unused port that no other test is given while this process runs.
+/// Returns an unused port and reserves it against other tests until this process exits.
 pub fn free_port() -> u16 {
     for _ in 0..COUNT {
-        // Processes begin far from each other.
+        // Start each process at a different offset to reduce collisions.
         let begin = std::process::id().wrapping_mul(7919);
         let number = begin.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT;
         let port = u16::try_from(FIRST + number).unwrap();

@@ -1,4 +1,4 @@
-//! A proxy of HTTP that does harm, in turn, to one request of some, and who waits it out.
+//! A fault-injecting HTTP proxy, and a backend wrapper that retries through its faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -13,38 +13,38 @@ use async_trait::async_trait;
 use cairnfs::backends::wrap::{Around, Attempt, Timeout, Wrapped};
 use cairnfs::backends::{Backend, BackendError, BackendSpec, Operation, open};
 
-/// One request of so many is harmed, and nothing that is asked is harmed twice: a call of
-/// many requests comes through when it is made again often enough.
+/// One in this many requests gets a fault. The same request never gets a second one, so an
+/// operation with many requests succeeds after enough retries.
 const FAULT_INTERVAL: u64 = 13;
-/// One answer of so many has another bit.
+/// One in this many responses has a bit flipped.
 const FLIP_INTERVAL: u64 = 5;
-/// One harm of so many is silence, which takes all of a deadline, and another one is an
-/// answer that does not come to its end within it.
+/// One in this many faults is a hang, which uses up the whole deadline. The fault at offset
+/// `DRIPPING` in each cycle is a response too slow to finish in time.
 const SILENT: u64 = 100;
 const DRIPPING: u64 = 20;
-/// Between two bytes of that.
+/// Delay between the bytes of a slow response.
 const DRIP: Duration = Duration::from_millis(500);
-/// Of a call: many times what the slowest takes on a machine that does much else.
+/// Timeout for a backend call, many times what the slowest call takes on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Nobody waits for longer.
+/// Read timeout of the proxy's sockets.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// What is done to a request.
+/// A fault injected into one request.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// The connection ends before anything is handed on.
+    /// Close the connection without forwarding the request.
     Reset,
-    /// It is carried out, and the connection ends without a word.
+    /// Forward the request, then close the connection without a response.
     Swallowed,
-    /// It is carried out, and the answer breaks off in its middle.
+    /// Forward the request, then send only half of the response.
     Half,
-    /// An answer of the proxy's own, which the server knows nothing of.
+    /// Respond with this status without forwarding the request.
     Status(u16),
-    /// Nobody answers, for as long as anybody waits.
+    /// Send nothing until the client gives up.
     Silence,
-    /// It is carried out, and the answer comes byte by byte, for as long as anybody waits.
+    /// Forward the request, then send the response one byte at a time until the client gives up.
     Drip,
-    /// One bit of what is answered is another one.
+    /// Flip one bit of the response body.
     Flip,
 }
 
@@ -59,7 +59,7 @@ impl Fault {
     ];
 }
 
-/// What was asked, and what was harmed.
+/// Request counters and fault-injection state.
 #[derive(Default)]
 struct ProxyState {
     asked: u64,
@@ -67,20 +67,20 @@ struct ProxyState {
     /// Requests by method.
     methods: BTreeMap<String, u64>,
     mode: Mode,
-    /// The server that listings come from, when it is another one, and how many did.
+    /// Port of an alternative server for listings. `listed` counts the requests sent there.
     listings: Option<u16>,
     listed: u64,
 }
 
-/// What a proxy does.
+/// Selects which faults the proxy injects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Mode {
-    /// Each [`Fault`] in turn.
+    /// Cycle through the kinds of [`Fault`].
     #[default]
     Fault,
-    /// It counts, and nothing else.
+    /// Only count requests.
     Count,
-    /// It changes a bit of some answers.
+    /// Flip a bit in some responses.
     Flip,
 }
 
@@ -109,7 +109,7 @@ impl ProxyState {
     }
 }
 
-/// A running proxy; it ends with its test.
+/// A running proxy, stopped on drop.
 pub struct Proxy {
     port: u16,
     counts: Arc<Mutex<ProxyState>>,
@@ -118,32 +118,32 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// In front of a server on this port of loopback.
+    /// Starts a fault-injecting proxy for the server on loopback port `server`.
     pub fn start(server: u16) -> Self {
         Self::start_with(server, Mode::Fault)
     }
 
-    /// One that does no harm and counts.
+    /// Starts a proxy that only counts requests.
     pub fn counting(server: u16) -> Self {
         Self::start_with(server, Mode::Count)
     }
 
-    /// From now on it changes bits, or does not any more.
+    /// Enables or disables bit flips.
     pub fn flip(&self, flips: bool) {
         self.counts.lock().unwrap().mode = if flips { Mode::Flip } else { Mode::Count };
     }
 
-    /// From now on an S3 server on another port says what is listed.
+    /// Redirects S3 listing requests to the server on another port, or stops doing so.
     pub fn list_from(&self, server: Option<u16>) {
         self.counts.lock().unwrap().listings = server;
     }
 
-    /// Listings that came from there.
+    /// Returns the number of redirected listing requests.
     pub fn listed(&self) -> u64 {
         self.counts.lock().unwrap().listed
     }
 
-    /// Requests so far, by method.
+    /// Returns the number of requests so far, by method.
     pub fn methods(&self) -> BTreeMap<String, u64> {
         self.counts.lock().unwrap().methods.clone()
     }
@@ -160,7 +160,7 @@ impl Proxy {
                     return;
                 }
                 let seen = Arc::clone(&seen);
-                // Whoever hangs up in the middle is served no further.
+                // Ignore errors from clients that disconnect mid-request.
                 std::thread::spawn(move || serve(client, server, &seen).unwrap_or_default());
             }
         };
@@ -172,7 +172,7 @@ impl Proxy {
         self.port
     }
 
-    /// Requests that were harmed.
+    /// Returns the number of requests that had a fault injected.
     pub fn harmed(&self) -> usize {
         self.counts.lock().unwrap().harmed.len()
     }
@@ -181,7 +181,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::Release);
-        // It waits for a connection.
+        // Wake the listener, which is blocked in accept.
         drop(TcpStream::connect(("127.0.0.1", self.port)));
         if let Some(listener) = self.listener.take() {
             listener.join().unwrap();
@@ -189,11 +189,11 @@ impl Drop for Proxy {
     }
 }
 
-/// Asks again as long as a queue would; so often it has to be enough.
+/// Retries temporary errors as the replication queue would, up to [`ATTEMPTS_MAX`] attempts.
 struct RetryTemporary;
 
-/// A call ends at its first failure, and each of its requests may be harmed once: of
-/// hundreds of them in one call, as many tries are needed at the worst.
+/// A call aborts at its first failure and each of its requests can fail once, so a call with
+/// hundreds of requests may need as many attempts.
 const ATTEMPTS_MAX: usize = 1000;
 
 #[async_trait]
@@ -217,7 +217,7 @@ impl Around for RetryTemporary {
     }
 }
 
-/// A backend with a deadline of its own, whose failures that may pass are waited out.
+/// Opens a backend that applies a timeout to each call and retries temporary errors.
 pub fn open_with_retries(spec: &BackendSpec) -> Arc<dyn Backend> {
     let mut opened = open(spec, true);
     for _ in 1..ATTEMPTS_MAX {
@@ -233,7 +233,7 @@ pub fn open_with_retries(spec: &BackendSpec) -> Arc<dyn Backend> {
     Arc::new(Wrapped::new(Arc::new(timed), RetryTemporary))
 }
 
-/// One request a connection: the server is asked to end it after its answer.
+/// Proxies a single request. The server is asked to close the connection after responding.
 fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::Result<()> {
     client.set_read_timeout(Some(PATIENCE))?;
     let request = Request::read(&mut client)?;
@@ -246,7 +246,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
     match fault {
         Some(Fault::Reset) => return Ok(()),
         Some(Fault::Silence) => {
-            // Until it hangs up.
+            // Block until the client disconnects.
             return client.read(&mut [0]).map(drop);
         }
         Some(Fault::Status(status)) => {
@@ -260,7 +260,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
     let mut upstream = TcpStream::connect(("127.0.0.1", server))?;
     upstream.set_read_timeout(Some(PATIENCE))?;
     let mut answer = Vec::new();
-    // A server may say no and hang up before it has read all.
+    // The server may reject the request and close the connection before reading all of it.
     let sent = upstream.write_all(&request.data);
     match upstream.read_to_end(&mut answer) {
         Err(error) if answer.is_empty() => return Err(error),
@@ -276,7 +276,8 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
             client.set_read_timeout(Some(DRIP))?;
             for byte in answer {
                 client.write_all(&[byte])?;
-                // It says nothing more, until it hangs up.
+                // The client sends nothing more, so this read either times out or sees a
+                // disconnect.
                 match client.read(&mut [0]) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     other => return other.map(drop),
@@ -296,13 +297,13 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
     }
 }
 
-/// A whole request, with the wish that the connection ends after it.
+/// A complete HTTP request, with `Connection: close` added.
 struct Request {
     data: Vec<u8>,
     method: String,
-    /// Whether it asks an S3 server for a listing.
+    /// Whether this is an S3 listing request.
     lists: bool,
-    /// Of what is asked: its first line and its body; headers have the time in them.
+    /// Hash of the request line and body. Headers are excluded because they contain timestamps.
     print: u64,
 }
 

@@ -1,8 +1,10 @@
+//! Runs a child process with a deadline and captures its output.
+
 use std::io::Read;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How a program ended. All of it is for the messages of failed tests.
+/// The outcome of a finished process. All fields are printed when an assertion fails.
 #[derive(Debug, Clone)]
 pub struct Run {
     #[expect(dead_code, reason = "shown by Debug")]
@@ -19,7 +21,8 @@ impl Run {
         self
     }
 
-    /// Ended with `code` and said each of `words` on standard error.
+    /// Asserts that the process exited with `code` and that standard error contains each of
+    /// `words`.
     #[track_caller]
     pub fn fails(self, code: i32, words: &[&str]) -> Self {
         assert_eq!(self.code, code, "{self:#?}");
@@ -35,14 +38,14 @@ impl Run {
     }
 }
 
-/// Also by way of another program, which sets limits for it.
+/// Returns whether `command` runs `cairn mount`, directly or through a wrapper that sets limits.
 fn is_cairn_mount(command: &Command) -> bool {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let mut own = words.skip_while(|word| *word != env!("CARGO_BIN_EXE_cairn"));
     own.nth(1).is_some_and(|verb| verb == "mount")
 }
 
-/// Runs a program to its end; a program that hangs is killed and fails the test.
+/// Runs a program to completion. Kills it and panics if it exceeds `deadline`.
 pub fn run(mut command: Command, deadline: Duration) -> Run {
     if let Ok(options) = std::env::var("CAIRN_TEST_MOUNT_OPTIONS")
         && is_cairn_mount(&command)

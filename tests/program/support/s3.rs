@@ -1,4 +1,4 @@
-//! Object stores of others, on loopback, each in a folder of its own.
+//! Third-party S3 servers, each on loopback with its own directory.
 
 use std::fs;
 use std::net::TcpStream;
@@ -10,10 +10,10 @@ use super::{World, free_port, skip, wait_until};
 
 pub const BUCKET: &str = "bucket";
 const KEY: &str = "cairn-test-key";
-/// Looked for where no secret may be.
+/// The secret access key. Tests search output for it to detect leaked secrets.
 pub const SECRET: &str = "cairn-test-secret-0123456789";
 
-/// Whose software it is.
+/// The S3 server software to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S3Implementation {
     /// <https://github.com/s3s-project/s3s>
@@ -29,8 +29,9 @@ impl S3Implementation {
         [Self::VersityGw].into_iter().chain(second).collect()
     }
 
-    /// The longest name of a place that it keeps: s3s-fs makes one file name of a key, in
-    /// base64, and has none for 160 bytes and more. Names of volumes have some 90.
+    /// Returns the longest backend name that the server can store. s3s-fs encodes a key as one
+    /// base64 file name, which fails for keys of 160 bytes or more. Volumes use names of about 90
+    /// bytes.
     pub fn longest_name(self) -> usize {
         match self {
             Self::S3sFs => 120,
@@ -46,18 +47,18 @@ impl S3Implementation {
     }
 }
 
-/// A running store; it ends with its test.
+/// A running S3 server, killed on drop.
 pub struct S3Server {
     software: S3Implementation,
     dir: PathBuf,
     port: u16,
     child: Option<Child>,
-    /// Certificate and key, for https.
+    /// Certificate and key files for HTTPS.
     tls: Option<(PathBuf, PathBuf)>,
 }
 
 impl S3Server {
-    /// `None` where it is not installed (an error in CI).
+    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
     pub fn start(world: &World, software: S3Implementation, test: &str) -> Option<Self> {
         Self::start_with(world, software, test, None)
     }
@@ -86,7 +87,7 @@ impl S3Server {
         Some(store)
     }
 
-    /// After [`Self::kill`]: the same store at the same address.
+    /// Restarts the server after [`Self::kill`], with the same data and address.
     pub fn restart(&mut self) {
         assert!(self.child.is_none(), "it runs");
         let (data, port) = (self.dir.join("data"), self.port);
@@ -111,11 +112,11 @@ impl S3Server {
         wait_until("the store listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
-    /// Another one that has what this one has now, and stays so.
+    /// Starts a second server on a snapshot of this server's current data.
     pub fn start_copy(&self) -> Self {
         let dir = self.dir.join("as-it-was");
         fs::create_dir(&dir).unwrap();
-        // With the attributes that a server keeps beside its objects.
+        // Use -a to preserve the xattrs in which the server keeps object metadata.
         let from = [self.dir.join("data"), self.keys()];
         let copied = Command::new("cp").arg("-a").args(from).arg(&dir).status().unwrap();
         assert!(copied.success());
@@ -125,19 +126,19 @@ impl S3Server {
         store
     }
 
-    /// As a machine that loses its power.
+    /// Kills the server without a clean shutdown.
     pub fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// A place in its bucket; `more` settings begin with `&`.
+    /// Returns a backend URL for `prefix` in the bucket. Extra settings in `more` start with `&`.
     pub fn url(&self, prefix: &str, more: &str) -> String {
         self.url_by(self.port, prefix, more)
     }
 
-    /// The same, by way of another port.
+    /// Like [`Self::url`], but connects through `port`.
     pub fn url_by(&self, port: u16, prefix: &str, more: &str) -> String {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!(
@@ -162,14 +163,14 @@ impl S3Server {
         self.software
     }
 
-    /// Where the objects under a prefix are files.
+    /// Creates and returns the directory that stores the objects under `prefix`.
     pub fn folder(&self, prefix: &str) -> PathBuf {
         let folder = self.dir.join("data").join(BUCKET).join(prefix);
         fs::create_dir_all(&folder).unwrap();
         folder
     }
 
-    /// What the store keeps under a prefix.
+    /// Returns the files that the server stores under `prefix`.
     pub fn files(&self, prefix: &str) -> Vec<PathBuf> {
         let mut found = Vec::new();
         walk(&self.dir.join("data").join(BUCKET).join(prefix), &mut found);

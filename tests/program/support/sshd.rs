@@ -1,3 +1,5 @@
+//! An `OpenSSH` server for SFTP backend tests.
+
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
@@ -11,22 +13,22 @@ use super::{World, free_port, skip, wait_until};
 const SSHD: &str = "/usr/sbin/sshd";
 const SERVER: &str = "/usr/lib/openssh/sftp-server";
 
-/// OpenSSH's server of a test's own, on loopback, for who runs the test.
+/// An `OpenSSH` server on loopback that accepts logins as the current user.
 pub struct Sshd<'w> {
     world: &'w World,
     port: u16,
-    /// What it gives instead of SFTP, when it is not that.
+    /// The value of the `Subsystem` setting, normally the SFTP server.
     subsystem: String,
     child: Option<Child>,
 }
 
 impl<'w> Sshd<'w> {
-    /// `None` where it is not installed (an error in CI).
+    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
     pub fn start(world: &'w World, test: &str) -> Option<Self> {
         Self::start_with(world, test, &format!("sftp {SERVER}"))
     }
 
-    /// With another program as its subsystem.
+    /// Like [`Self::start`], with a custom subsystem.
     pub fn start_with(world: &'w World, test: &str, subsystem: &str) -> Option<Self> {
         for program in [SSHD, SERVER] {
             if !PathBuf::from(program).exists() {
@@ -47,7 +49,7 @@ impl<'w> Sshd<'w> {
         fs::write(world.path("known"), format!("test-host {public}")).unwrap();
         fs::copy(world.path("key.pub"), world.path("authorized")).unwrap();
         if rustix::process::geteuid().is_root() {
-            // Where it shuts in what is not trusted yet; its package's unit makes it.
+            // The privilege separation directory, normally created by the package's systemd unit.
             fs::create_dir_all("/run/sshd").unwrap();
         }
         let mut server = Self { world, port, subsystem: subsystem.to_owned(), child: None };
@@ -55,7 +57,7 @@ impl<'w> Sshd<'w> {
         Some(server)
     }
 
-    /// Starts it, and waits until it listens.
+    /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
         let path = |name: &str| self.world.path(name).display().to_string();
         let config = format!(
@@ -77,10 +79,10 @@ impl<'w> Sshd<'w> {
         wait_until("sshd listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
-    /// It and its sessions end at once.
+    /// Kills the server and all of its sessions.
     pub fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
-        // Sessions are processes of their own.
+        // Each session is a child process.
         let mut command = Command::new("pkill");
         command.args(["-KILL", "-P", &child.id().to_string()]);
         run(command, Duration::from_mins(1));
@@ -92,20 +94,20 @@ impl<'w> Sshd<'w> {
         self.port
     }
 
-    /// A backend's URL, for a folder of this home.
+    /// Returns a backend URL for `folder` in the test's home directory.
     pub fn url(&self, folder: &str) -> String {
         self.url_by(self.port, folder)
     }
 
-    /// The same, by way of another port.
+    /// Like [`Self::url`], but connects through `port`.
     pub fn url_by(&self, port: u16, folder: &str) -> String {
         self.url_with(port, folder, "key", "known")
     }
 
-    /// With another key, or other known hosts.
+    /// Like [`Self::url_by`], with a different identity or known-hosts file.
     pub fn url_with(&self, port: u16, folder: &str, key: &str, known: &str) -> String {
         let config = self.world.path("ssh_config");
-        // The same host, whatever leads to it.
+        // Look up the same host key regardless of the port.
         fs::write(&config, "HostKeyAlias test-host\n").unwrap();
         fs::set_permissions(&config, fs::Permissions::from_mode(0o600)).unwrap();
         let path = |name: &str| self.world.path(name).display().to_string();

@@ -1,3 +1,5 @@
+//! TLS termination for test servers that only support plain connections.
+
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
@@ -5,15 +7,15 @@ use std::process::{Child, Stdio};
 
 use super::{World, free_port, skip, wait_until};
 
-/// What speaks TLS before a server that does not, as a proxy in front of it would: stunnel.
+/// A stunnel process that terminates TLS in front of a server, as a reverse proxy would.
 pub struct TlsFront {
     port: u16,
     child: Child,
 }
 
 impl TlsFront {
-    /// In front of a server on this port of loopback. `None` where stunnel is not installed
-    /// (an error in CI).
+    /// Starts stunnel for the server on loopback port `server`, or returns `None` if it is not
+    /// installed (a failure in CI).
     pub fn start(world: &World, test: &str, server: u16, cert: &Path, key: &Path) -> Option<Self> {
         let port = free_port();
         let conf = world.path(&format!("stunnel-{port}.conf"));

@@ -1,4 +1,4 @@
-//! Trees: making one with everything in it, and comparing two.
+//! Creates a directory tree with many kinds of entry, and compares trees.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use ring::digest::{Context, SHA256};
 use rustix::fs::{AtFlags, CWD, Mode, Timespec, Timestamps, XattrFlags};
 
-/// What `rsync -aHAX --checksum` would compare.
+/// The properties of an entry that `rsync -aHAX --checksum` would compare.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub kind: &'static str,
@@ -18,10 +18,10 @@ pub struct Entry {
     pub owner: (u32, u32),
     pub size: u64,
     pub mtime: (i64, i64),
-    /// Digest of the bytes, or a link's target.
+    /// A file's SHA-256 digest, a symlink's target, or a device number.
     pub content: Vec<u8>,
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The first path (in order) that names the same inode.
+    /// The first path, in sort order, that refers to the same inode.
     pub same_as: PathBuf,
 }
 
@@ -71,7 +71,7 @@ impl std::io::Write for DigestWriter<'_> {
     }
 }
 
-/// Everything below `top`, by path from it.
+/// Returns every entry under `top`, keyed by relative path.
 pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
     let (mut found, mut first) = (BTreeMap::new(), BTreeMap::new());
     let mut stack = vec![top.to_owned()];
@@ -98,7 +98,7 @@ pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
             kind: kind(&meta),
             mode: meta.mode() & 0o7777,
             owner: (meta.uid(), meta.gid()),
-            // Directories: every filesystem has its own idea of their size.
+            // Directory sizes differ between filesystems, so ignore them.
             size: if meta.is_dir() { 0 } else { meta.size() },
             mtime: (meta.mtime(), meta.mtime_nsec()),
             content,
@@ -110,7 +110,7 @@ pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
     found
 }
 
-/// How two trees differ, for a message; empty when they do not.
+/// Describes each difference between two trees. The result is empty if they are equal.
 pub fn difference(a: &BTreeMap<PathBuf, Entry>, b: &BTreeMap<PathBuf, Entry>) -> Vec<String> {
     let keys: std::collections::BTreeSet<_> = a.keys().chain(b.keys()).collect();
     let differs = keys.into_iter().filter(|key| a.get(*key) != b.get(*key));
@@ -119,16 +119,16 @@ pub fn difference(a: &BTreeMap<PathBuf, Entry>, b: &BTreeMap<PathBuf, Entry>) ->
         .collect()
 }
 
-/// Sets the modification time of anything, links too.
+/// Sets the access and modification times without following symlinks.
 fn set_mtime(path: &Path, seconds: i64, nanoseconds: i64) {
     let time = Timespec { tv_sec: seconds, tv_nsec: nanoseconds };
     let times = Timestamps { last_access: time, last_modification: time };
     rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
 }
 
-/// A tree with every kind of thing that must come back: nesting, odd names,
-/// modes, owners (as root), times before 1970, xattrs, hard links, symlinks,
-/// sparse and empty files, a pipe, and files of one and of several leaves.
+/// Creates a tree with everything that must survive a round trip: nesting, unusual names, modes,
+/// owners (as root), times before 1970, xattrs, hard links, symlinks, sparse and empty files, a
+/// FIFO, and single-leaf and multi-leaf files.
 pub fn make_tree(top: &Path) {
     fs::create_dir_all(top.join("deep/er/and/deeper")).unwrap();
     fs::write(top.join("empty"), b"").unwrap();

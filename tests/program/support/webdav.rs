@@ -1,4 +1,4 @@
-//! `WebDAV` servers of others, on loopback, each in a folder of its own.
+//! Third-party `WebDAV` servers, each on loopback with its own directory.
 
 use std::fs;
 use std::net::TcpStream;
@@ -9,17 +9,17 @@ use std::process::{Child, Command, Stdio};
 use super::{World, free_port, skip, wait_until};
 
 const USER: &str = "cairn";
-/// Looked for where no secret may be.
+/// The password. Tests search output for it to detect leaked secrets.
 pub const DAV_SECRET: &str = "cairn-dav-secret-0123456789";
 
-/// Whose software it is.
+/// The server software to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DavKind {
-    /// `rclone serve webdav`, which stands on Go's own: <https://rclone.org>
+    /// `rclone serve webdav`, built on Go's `WebDAV` package: <https://rclone.org>
     Rclone,
     /// Apache's `mod_dav`.
     Apache,
-    /// What Nextcloud and ownCloud stand on: <https://sabre.io/dav>
+    /// The library behind Nextcloud and `ownCloud`: <https://sabre.io/dav>
     Sabre,
 }
 
@@ -30,7 +30,7 @@ $server->setBaseUri('/');
 $server->exec();
 ";
 
-/// A running one; it ends with its test.
+/// A running server, killed on drop.
 pub struct DavServer<'w> {
     world: &'w World,
     kind: DavKind,
@@ -39,7 +39,7 @@ pub struct DavServer<'w> {
 }
 
 impl<'w> DavServer<'w> {
-    /// `None` where it is not installed (an error in CI).
+    /// Starts the server, or returns `None` if it is not installed (a failure in CI).
     pub fn start(world: &'w World, kind: DavKind, test: &str) -> Option<Self> {
         let (program, package) = match kind {
             DavKind::Rclone => ("rclone", "/usr/bin/rclone"),
@@ -62,12 +62,12 @@ impl<'w> DavServer<'w> {
         Some(server)
     }
 
-    /// Where it keeps what it has.
+    /// Returns the server's data directory.
     pub fn dir(&self) -> PathBuf {
         self.world.path("dav")
     }
 
-    /// Starts it, and waits until it listens.
+    /// Starts the process and waits until it accepts connections.
     pub fn up(&mut self) {
         assert!(self.child.is_none(), "it runs");
         let (at, dir) = (format!("127.0.0.1:{}", self.port), self.dir());
@@ -99,7 +99,8 @@ impl<'w> DavServer<'w> {
         wait_until("the server listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
     }
 
-    /// Its settings. As root it serves as somebody else, who has to reach the folder.
+    /// Writes Apache's configuration and returns its path. When started as root, Apache switches to
+    /// `nobody`, which needs access to the data directory.
     fn apache(&self) -> PathBuf {
         let (home, dir) = (self.world.path(""), self.dir());
         if rustix::process::geteuid().is_root() {
@@ -123,7 +124,7 @@ impl<'w> DavServer<'w> {
         path
     }
 
-    /// As a machine that loses its power.
+    /// Kills the server without a clean shutdown.
     pub fn kill(&mut self) {
         let mut child = self.child.take().unwrap();
         child.kill().unwrap();
@@ -134,12 +135,12 @@ impl<'w> DavServer<'w> {
         self.port
     }
 
-    /// A folder there; `more` settings begin with `&`.
+    /// Returns a backend URL for `folder`. Extra settings in `more` start with `&`.
     pub fn url(&self, folder: &str, more: &str) -> String {
         self.url_by(self.port, folder, more)
     }
 
-    /// The same, by way of another port.
+    /// Like [`Self::url`], but connects through `port`.
     pub fn url_by(&self, port: u16, folder: &str, more: &str) -> String {
         let auth = match self.kind {
             DavKind::Rclone => format!("&auth=file:{}", self.world.path("dav-secret").display()),
