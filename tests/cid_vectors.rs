@@ -1,8 +1,8 @@
-//! CIDs that independent implementations agree on: `tests/fixtures/cids.json`
-//! (generators and CIDs from IPIP-499 and cross-checked runs of other tools).
+//! Checks CIDs against those of independent implementations. `tests/fixtures/cids.json` holds the
+//! input generators and expected CIDs, from IPIP-499 and cross-checked runs of other tools.
 //!
-//! This is a test binary of its own because it generates 2 GiB of input, and the program tests
-//! are compiled without optimisation.
+//! This is a separate test binary because it generates 2 GiB of input, and the program tests are
+//! compiled without optimisation.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test fails on unexpected input")]
 
@@ -135,7 +135,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
 fn cids_equal_those_of_other_implementations() {
     let text = include_str!("fixtures/cids.json");
     let vectors: Vec<Value> = serde_json::from_str(text).unwrap();
-    // The two of 1 GiB are streamed: a few seconds, no memory.
+    // The two 1 GiB inputs are streamed, which takes a few seconds and little memory.
     for vector in &vectors {
         let profile: Profile = vector["profile"].as_str().unwrap().parse().unwrap();
         let how = &vector["how_to_generate"];

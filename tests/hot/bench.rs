@@ -1,6 +1,8 @@
-//! The hottest paths: how long each takes (`cargo bench --bench hot`, criterion), and by
-//! `hot count NAME` under callgrind how many instructions, which `scripts/count` compares with
-//! what they took before. Times on shared machines are noisy; instructions are not.
+//! Benchmarks of the hot paths.
+//!
+//! `cargo bench --bench hot` measures time with criterion. `hot count NAME` runs one path under
+//! callgrind to count instructions, which `scripts/count` compares with a baseline. Unlike timings,
+//! instruction counts are stable on shared machines.
 #![expect(clippy::unwrap_used, reason = "a path that fails is not measured")]
 
 mod paths;
@@ -9,7 +11,7 @@ use criterion::Criterion;
 
 use self::paths::PATHS;
 
-/// What callgrind counts (`--toggle-collect`): the path alone, without its preparation.
+/// The function that callgrind measures (`--toggle-collect`), which excludes setup.
 #[inline(never)]
 fn counted(work: &mut dyn FnMut()) {
     work();
@@ -25,7 +27,7 @@ fn main() {
                 std::process::exit(2);
             };
             let mut work = make();
-            // What is made at the first call of all counts for nothing.
+            // Warm up, so that one-time initialization is not counted.
             work();
             counted(&mut *work);
         }

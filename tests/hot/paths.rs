@@ -1,3 +1,5 @@
+//! The workloads that the hot-path benchmarks measure.
+
 use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,7 @@ const PROFILE: &Profile = &Profile::UNIXFS_V1_2025;
 
 type Work = Box<dyn FnMut()>;
 
-/// Each makes ready, and then does the same work at each call.
+/// Named benchmarks. Each function does its setup and returns a closure that repeats the same work.
 pub const PATHS: &[(&str, fn() -> Work)] = &[
     ("hash 4 MiB of a file", hash),
     ("build a directory of 4,000 entries", directory),
@@ -62,7 +64,7 @@ fn create_embedded() -> Work {
 }
 
 fn create(engine: Arc<dyn Engine>, dir: Option<TempDir>) -> Work {
-    // The engine ends before its folder does.
+    // The tuple drops the engine before its directory.
     let held = (Namespace::open(engine, NOW).unwrap(), dir);
     let node = |kind| NewNode {
         kind,
@@ -108,7 +110,7 @@ fn backend(n: u64) -> BackendId {
     format!("backend-{:02}", n % 20).parse().unwrap()
 }
 
-/// A content with copies here and at two of the backends; one in ten lacks one.
+/// Returns a pin with a local replica and two on backends. One pin in ten is missing a replica.
 fn content(n: u64) -> (Cid, ContentRecord) {
     let copy = |backend: BackendId| CopyRecord {
         backend,

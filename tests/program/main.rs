@@ -1,7 +1,7 @@
-//! The `cairn` program as a user meets it: verbs, real mounts, crashes, recovery.
+//! End-to-end tests of the `cairn` binary: commands, real mounts, crashes and recovery.
 //!
-//! Tests that need FUSE are passed over, loudly, where there is none, and fail
-//! instead when `CI=true`. Every mount is taken away when its test ends.
+//! Tests that need FUSE are skipped with a message if it is unavailable, or fail if `CI=true`.
+//! Every mount is removed when its test ends.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test ends at its first surprise")]
 

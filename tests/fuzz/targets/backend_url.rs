@@ -1,4 +1,4 @@
-//! Backend URLs. They are only parsed: nothing is opened and no connection is made.
+//! Fuzzes backend URL parsing. No backend is opened and no connection is made.
 
 #![no_main]
 

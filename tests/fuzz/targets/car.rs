@@ -1,4 +1,4 @@
-//! CAR framing: both header versions, sections and the index.
+//! Fuzzes CAR framing: both header versions, sections and the index.
 
 #![no_main]
 
@@ -7,7 +7,7 @@ use cairnfs::content::car::{CarReader, read_index};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Ok(mut reader) = CarReader::new(input) else { return };
-    // Unchecked, so that mutated blocks do not hide the framing behind them.
+    // Skip hash checks, so that a mutated block does not hide the framing after it.
     while let Ok(Some(read)) = reader.next_unchecked() {
         assert!(read.section.offset + read.body.len() as u64 <= input.len() as u64);
     }

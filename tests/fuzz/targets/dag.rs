@@ -1,5 +1,5 @@
-//! Whole DAGs with valid hashes, which mutating an archive never produces: the import's walks
-//! and limits. The input is a list of nodes, each linking to earlier ones.
+//! Fuzzes import traversal and limits with DAGs that have valid hashes, which mutating an archive
+//! never produces. The input is a list of nodes, each linking to earlier ones.
 
 #![no_main]
 
@@ -13,9 +13,9 @@ use cairnfs::types::Cid;
 struct Built {
     cid: Cid,
     size: u64,
-    /// Directory entries below it, repetitions counted.
+    /// Directory entries under this node, counting repetitions.
     entries: u64,
-    /// The same with shards.
+    /// Like `entries`, but also counting shards.
     work: u64,
 }
 
@@ -56,7 +56,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let spool = tempfile::tempdir().unwrap();
     let read = Archive::read(&mut &dag.car(&[root.cid])[..], spool.path(), &mut |_| {});
     let Ok(archive) = read else { return };
-    // In between, a plan is allowed and only slow.
+    // Between these bounds, planning is allowed but too slow to fuzz.
     if root.work > 8_000_000 {
         assert!(archive.plan().is_err());
     } else if root.work < 2000

@@ -1,4 +1,4 @@
-//! Replay of the metadata's write-ahead log.
+//! Fuzzes replay of the metadata write-ahead log.
 
 #![no_main]
 

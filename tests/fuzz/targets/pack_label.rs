@@ -1,4 +1,4 @@
-//! Pack labels, and the CAR and Parquet packs that carry them.
+//! Fuzzes pack labels and the CAR and Parquet packs that contain them.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Policy text, alone and as the rules of nested directories (separated by `;`).
+//! Fuzzes policy parsing, alone and as the rules of nested directories (separated by `;`).
 
 #![no_main]
 

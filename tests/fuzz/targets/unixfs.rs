@@ -1,4 +1,4 @@
-//! One dag-pb block with its `UnixFS` message, and the walks that start from it.
+//! Fuzzes one dag-pb block with its `UnixFS` message, and the traversals that start from it.
 
 #![no_main]
 
@@ -16,7 +16,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     if let Node::File { data, links, size, .. } = &node {
         assert_eq!(*size, data.len() as u64 + links.iter().map(|link| link.size).sum::<u64>());
     }
-    // Children exist only where an identity CID carries them.
+    // Child blocks exist only if they are inlined in an identity CID.
     let load = &mut |id: &Cid| match *id == root {
         true => Ok(block.clone()),
         false => Err(ContentError::Missing(*id)),

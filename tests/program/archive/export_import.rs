@@ -1,4 +1,4 @@
-//! CAR archives through the program.
+//! Tests of CAR export and import from the command line.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -82,9 +82,9 @@ fn what_an_import_makes_is_seen_as_it_is_by_who_watched_it_being_made() {
     assert!(inotify::Reader::new(&inotify, &mut buffer).next().is_ok(), "no event");
 }
 
-/// Asks for the attributes of everything below hidden names.
+/// Stats every entry under the hidden import directories.
 fn look_at_hidden(dir: &Path, seen: &mut BTreeSet<PathBuf>) {
-    // What is renamed or removed meanwhile is not there any more.
+    // The directory may have been renamed or removed concurrently.
     let Ok(entries) = fs::read_dir(dir) else { return };
     for path in entries.filter_map(Result::ok).map(|entry| entry.path()) {
         if !path.to_string_lossy().contains("/.cairn-import-") {

@@ -1,5 +1,4 @@
-//! Archives of `ipfs-car` (the JavaScript implementation) come in, and ours open
-//! there.
+//! Tests CAR interoperability in both directions with `ipfs-car`, the JavaScript implementation.
 
 use std::fs;
 use std::process::Command;
@@ -40,7 +39,7 @@ fn ipfs_car_reads_our_archives_and_we_read_its() {
     world.cairn(&["car", "verify", car]).ok();
     world.cairn(&["import", car, &mount.text("in")]).ok();
     same(text, &mount.text("in"));
-    // It builds files and flat directories as the default profile does.
+    // ipfs-car builds files and flat directories the same way as the default profile.
     let cid = world.cairn(&["cid", &mount.text("in")]).ok().stdout;
     assert_eq!(cid.split_whitespace().next(), Some(root.as_str()));
     for version in ["1", "2"] {

@@ -1,4 +1,4 @@
-//! Archives and CIDs against Kubo itself (`ipfs` in the PATH, offline).
+//! Tests archives and CIDs against an offline Kubo (`ipfs` in `PATH`).
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use crate::support::{Random, Run, World, run, skip};
 
-/// Kubo with a repository of its own; nothing of it touches the network.
+/// The Kubo command line with a private repository and no network access.
 struct Kubo<'w>(&'w World);
 
 impl<'w> Kubo<'w> {
-    /// `None` where it is not installed (an error in CI).
+    /// Returns `None` if Kubo is not installed (a failure in CI).
     fn new(world: &'w World, test: &str) -> Option<Self> {
         if Command::new("ipfs").arg("version").output().is_err() {
             skip(test, "ipfs (Kubo) is not in the PATH");
@@ -30,7 +30,7 @@ impl<'w> Kubo<'w> {
     }
 }
 
-/// Small and large files, a link, a folder of 3,000 names (a HAMT).
+/// Creates small and large files, a symlink, and a directory of 3,000 entries (a HAMT).
 fn plant(world: &World) -> String {
     let top = world.make_dir("tree");
     fs::create_dir_all(top.join("sub/many")).unwrap();
@@ -92,7 +92,7 @@ fn kubo_reads_our_archives_and_we_read_its() {
         kubo.run(&["get", "-o", out, &cid]).ok();
         same(&world, &tree, out);
     }
-    // What it exports of the same tree comes in here, under the same CID.
+    // Kubo's export of the same tree imports with the same CID.
     let car = world.path("theirs.car");
     let mut export = world.command("ipfs");
     export
@@ -107,10 +107,10 @@ fn kubo_reads_our_archives_and_we_read_its() {
     assert_eq!(first_word(world.cairn(&["cid", &mount.text("back")])), cid);
 }
 
-/// Trees of one directory.
+/// Number of random trees, all in one parent directory.
 const TREES: usize = 200;
-/// Names that programs get wrong: composed and not, right to left, outside of the first plane,
-/// with what shells and URLs mean something by.
+/// Names that programs often mishandle: composed and decomposed characters, right-to-left text,
+/// characters outside the BMP, and shell and URL metacharacters.
 const NAMES: [&str; 14] = [
     "a",
     "ab.txt",
@@ -127,12 +127,12 @@ const NAMES: [&str; 14] = [
     "new\nline",
     "*?",
 ];
-/// Lengths around those at which something changes.
+/// File sizes around boundary values.
 const LENGTHS: [usize; 6] = [0, 1, 4095, 4096, 262_144, 262_145];
 const CHUNK: usize = 1 << 20;
 
-/// A tree of a few files, links and directories, some of them empty; every twentieth has a
-/// file around the length of a chunk or two.
+/// Creates a small tree of files, symlinks and directories, some empty. Every twentieth tree has a
+/// file of about one or two chunks.
 fn plant_random(at: &Path, number: usize, random: &mut Random) {
     fs::create_dir(at).unwrap();
     let mut dirs = vec![at.to_owned()];
@@ -157,7 +157,7 @@ fn plant_random(at: &Path, number: usize, random: &mut Random) {
         fs::write(at.join("chunks"), random.bytes(len)).unwrap();
     }
     if number + 1 == TREES {
-        // More than 256 KiB of names: a HAMT.
+        // More than 256 KiB of names forces a HAMT.
         let long = "long ".repeat(45);
         (0..1200).for_each(|n| fs::write(at.join(format!("{long}{n}")), b"").unwrap());
     }
@@ -180,7 +180,7 @@ fn kubo_gives_200_random_trees_the_cids_that_the_mount_shows_and_takes_them_as_t
     let mut copy = world.command("cp");
     copy.args(["-a", tree]).arg(&mount.at);
     run(copy, Duration::from_mins(2)).ok();
-    // "added CID trees/t000", and so of all that is in them.
+    // The output has a line like "added CID trees/t000" for each entry.
     let added = kubo.run(&["add", "-r", "--hidden", "--progress=false", tree]).ok().stdout;
     let theirs = |name: &str| {
         let line = added.lines().find(|line| line.ends_with(&format!(" {name}")));
@@ -196,7 +196,7 @@ fn kubo_gives_200_random_trees_the_cids_that_the_mount_shows_and_takes_them_as_t
     for (name, ours) in names.iter().zip(&ours[1..]) {
         assert_eq!(*ours, theirs(name), "{name}");
     }
-    // In another repository, which has none of it.
+    // Import into a fresh repository that has none of the blocks.
     let car = world.path("trees.car");
     let car = car.to_str().unwrap();
     world.cairn(&["export", &mount.text("trees"), "-o", car]).ok();

@@ -1,4 +1,4 @@
-//! Small archives that stand for enormous trees, and imports that are interrupted.
+//! Tests of small archives that expand to enormous trees, and of interrupted imports.
 
 mod dag;
 mod gateway;
@@ -18,7 +18,7 @@ use crate::support::{HttpMount, KuboDaemon, Mount, World, http_client, token, wa
 
 const POLICY: &str = "min=1,target=1,max=1";
 
-/// An archive of the root that `build` makes; it is given a file of one byte.
+/// Returns an archive of the root made by `build`, which receives the CID of a one-byte file.
 fn car(build: impl FnOnce(&mut Dag, Cid) -> Cid) -> Vec<u8> {
     let mut dag = Dag::default();
     let x = dag.raw(b"x");
@@ -26,18 +26,18 @@ fn car(build: impl FnOnce(&mut Dag, Cid) -> Cid) -> Vec<u8> {
     dag.car(&[root])
 }
 
-/// `levels` of file nodes, each with `fan` links to the one below.
+/// Builds `levels` levels of file nodes, each with `fan` links to the level below.
 fn tower(dag: &mut Dag, leaf: &[u8], fan: usize, levels: usize) -> Cid {
     let leaf = (dag.raw(leaf), leaf.len() as u64);
     (0..levels).fold(leaf, |part, _| (dag.file(&vec![part; fan]), part.1 * fan as u64)).0
 }
 
-/// The same of directories.
+/// Like [`tower`], with directories.
 fn nest(dag: &mut Dag, inner: Cid, fan: usize, levels: usize) -> Cid {
     (0..levels).fold(inner, |below, _| dag.directory((0..fan).map(|n| (n.to_string(), below))))
 }
 
-/// The same of the shards of one directory.
+/// Like [`tower`], with the shards of one directory.
 fn shards(dag: &mut Dag, last: &[(String, Cid)], levels: usize) -> Cid {
     (0..levels).fold(dag.shard(last), |below, _| dag.shard(&vec![(String::new(), below); 256]))
 }
@@ -142,7 +142,7 @@ fn deep_sparse_and_repetitive_trees_are_imported() {
     let (sparse, mut end) = (fs::File::open(mount.path("sparse")).unwrap(), [1; 8]);
     sparse.read_exact_at(&mut end, (1 << 50) - 8).unwrap();
     assert_eq!((sparse.metadata().unwrap().len(), end), (1 << 50, [0; 8]));
-    // Millions of entries pass; importing them would take minutes.
+    // Millions of entries are within the limits. Only verify, because importing takes minutes.
     write(&world, "many", &car(|dag, x| nest(dag, x, 2000, 2)));
     world.cairn(&["car", "verify", "many"]).ok();
 }
@@ -180,7 +180,7 @@ fn start_import(mount: &Mount<'_>, from: &str) -> Child {
     command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// Starts an import of 160,000 files, and waits until it has made the first.
+/// Starts an import of 160,000 files and waits until it has created the first entry.
 fn start_long_import(mount: &Mount<'_>) -> Child {
     let child = start_import(mount, &write(mount.world, "long", &car(|d, x| nest(d, x, 400, 2))));
     wait_until("the import makes files", || fs::read_dir(&mount.at).unwrap().next().is_some());
@@ -195,7 +195,7 @@ fn an_import_stops_when_its_client_ends() {
     for signal in [Signal::TERM, Signal::KILL] {
         let mut client = start_long_import(&mount);
         kill_process(Pid::from_child(&client), signal).unwrap();
-        // Before the client is reaped: a zombie counts as gone.
+        // Check before reaping the client: a zombie must count as exited.
         wait_until("the partial tree is removed", || is_clean(&mount));
         client.wait().unwrap();
     }

@@ -1,4 +1,4 @@
-//! CAR archives out of and into a mount.
+//! Tests of exporting a mounted tree to a CAR archive and importing it again.
 
 use std::fs;
 use std::io::Write;
@@ -28,7 +28,7 @@ fn exports_come_back_with_and_without_metadata() {
         fs::read(world.path("tree/sub/large")).unwrap()
     );
     assert_eq!(fs::read_link(mount.path("plain/link")).unwrap().to_str(), Some("sub/file-1"));
-    // The CIDs of an import, of its source and of the disk are one.
+    // The import, its source and the tree on disk have the same CID.
     let cid =
         |path: &str| world.cairn_ok(&["cid", path]).split_whitespace().next().unwrap().to_owned();
     assert_eq!(cid(&mount.text("copy")), cid(&mount.text("plain")));

@@ -1,5 +1,5 @@
-//! Mode and time of `UnixFS` 1.5 in archives that others make: built here by hand,
-//! byte for byte.
+//! Tests importing `UnixFS` 1.5 mode and mtime from third-party archives, which are encoded here
+//! byte by byte.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -18,7 +18,7 @@ fn varint(mut value: u64) -> Vec<u8> {
     out
 }
 
-/// A protobuf field of bytes.
+/// Encodes a length-delimited protobuf field.
 fn field(number: u8, body: &[u8]) -> Vec<u8> {
     [vec![number << 3 | 2], varint(body.len() as u64), body.to_vec()].concat()
 }
@@ -27,7 +27,7 @@ fn number(number: u8, value: u64) -> Vec<u8> {
     [vec![number << 3], varint(value)].concat()
 }
 
-/// `UnixFS` fields 7 and 8: mode and mtime.
+/// Encodes `UnixFS` fields 7 and 8: mode and mtime.
 fn attributes(mode: Option<u32>, mtime: Option<(i64, Option<u32>)>) -> Vec<u8> {
     let mut out = mode.map(|mode| number(7, mode.into())).unwrap_or_default();
     if let Some((seconds, nanoseconds)) = mtime {
@@ -52,7 +52,7 @@ impl Builder {
         id
     }
 
-    /// A dag-pb node: links of (name, CID, size), then `UnixFS` data.
+    /// Adds a dag-pb node with links of (name, CID, size) and `UnixFS` data.
     fn node(&mut self, links: &[(&str, Cid, u64)], unixfs: &[u8]) -> Cid {
         let mut block = Vec::new();
         for (name, id, size) in links {
@@ -66,7 +66,7 @@ impl Builder {
         id
     }
 
-    /// A `CARv1` of one root.
+    /// Returns a `CARv1` archive with a single root.
     fn car(&self, root: Cid) -> Vec<u8> {
         let id = root.to_bytes();
         let mut header = vec![0xa2, 0x65];
@@ -91,7 +91,7 @@ const DIRECTORY: u64 = 1;
 const SYMLINK: u64 = 4;
 const SHARD: u64 = 5;
 
-/// A file of two raw leaves, 7 bytes.
+/// Builds a 7-byte file with two raw leaves.
 fn two_leaves(builder: &mut Builder, extra: &[u8]) -> Cid {
     let (one, two) = (builder.raw(b"1234"), builder.raw(b"567"));
     let unixfs =
@@ -153,7 +153,7 @@ fn mode_and_time_of_files_directories_shards_and_links_come_in_and_live_on() {
     check(&mount);
     assert_eq!(fs::read(mount.path("in/inline")).unwrap(), b"hi");
     assert_eq!(fs::read(mount.path("in/linked")).unwrap(), b"1234567");
-    // An untouched file keeps its blocks, and so its CID, with what is in them.
+    // An unmodified file keeps its blocks, including their attributes, and therefore its CID.
     let first = |words: &[&str]| {
         world.cairn(words).ok().stdout.split_whitespace().next().unwrap().to_owned()
     };
@@ -164,14 +164,14 @@ fn mode_and_time_of_files_directories_shards_and_links_come_in_and_live_on() {
     world.cairn(&["import", out, &mount.text("again")]).ok();
     let again = fs::metadata(mount.path("again/inline")).unwrap();
     assert_eq!((again.mode() & 0o7777, again.mtime(), again.mtime_nsec()), (0o4711, -5, 7));
-    // With the volume's own metadata it is the row that counts, not the block.
+    // With --metadata, the inode's attributes take precedence over the block's.
     let mut chmod = world.command("chmod");
     chmod.arg("640").arg(mount.path("in/inline"));
     run(chmod, crate::support::PATIENCE).ok();
     world.cairn(&["export", &mount.text("in"), "-o", out, "--metadata"]).ok();
     world.cairn(&["import", out, &mount.text("rows")]).ok();
     assert_eq!(fs::metadata(mount.path("rows/inline")).unwrap().mode() & 0o7777, 0o640);
-    // A changed file is built anew, without them.
+    // A modified file is rebuilt without embedded attributes.
     let file = fs::File::options().write(true).open(mount.path("in/linked")).unwrap();
     file.write_all_at(b"8", 7).unwrap();
     drop(file);

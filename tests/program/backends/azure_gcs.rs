@@ -1,5 +1,5 @@
-//! Backends in stores that are neither S3's nor alike: Azure's, by Microsoft's own server for
-//! one machine, and Google's, by another's, on loopback.
+//! Tests of the Azure and Google Cloud Storage backends on loopback, against Azurite and a
+//! third-party emulator.
 
 use std::fs;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn another_cloud_behind_a_bad_network_does_what_every_backend_does() {
         let count = AtomicU32::new(0);
         let make = || {
             let prefix = format!("n/{}", count.fetch_add(1, Ordering::Relaxed));
-            // Made by the good way: nobody is asked again while a backend is added.
+            // Bypass the proxy for initialization, because adding a backend does not retry.
             opened(&cloud.url(&prefix, ""), true);
             let spec = BackendSpec::parse(&cloud.url_by(proxy.port(), &prefix, ""), &[]).unwrap();
             async move { open_with_retries(&spec) }
@@ -85,7 +85,7 @@ fn more_than_a_page_is_listed_by_several_at_a_time_counted_and_deleted() {
         let mut seen: Vec<Cid> = Vec::new();
         let mut from = None::<String>;
         loop {
-            // Who begins anew, and who goes on from a page before, disturb nobody.
+            // Restarting the listing or repeating an earlier page does not affect other cursors.
             let first = page(None);
             assert_eq!(page(first.next.as_deref()), page(first.next.as_deref()));
             let here = page(from.as_deref());

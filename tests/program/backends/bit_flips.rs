@@ -1,4 +1,4 @@
-//! A network that changes what is answered: before each kind of backend that is reached by one.
+//! Tests network backends behind a proxy that corrupts responses.
 
 use std::fs;
 
@@ -10,8 +10,8 @@ use crate::support::{
 
 const FILES: usize = 16;
 
-/// A volume on one place that is reached through these proxies, which change a bit of each
-/// fifth answer: it is recovered from there alone, read and proven.
+/// Recovers, reads and verifies a volume whose only backend is behind `proxies`, which flip a bit
+/// in every fifth response.
 fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     let flip = |flips| proxies.iter().for_each(|proxy| proxy.flip(flips));
     let volume = world.volume(&[], "min=1,target=2,max=2");
@@ -24,7 +24,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     flip(true);
-    // A manifest that does not match is not believed; an older one may be.
+    // A corrupted manifest is rejected, so recovery may fall back to an older one.
     wait_until("it is recovered", || {
         drop(fs::remove_dir_all(&volume.dir));
         world.cairn(&["recover", "--from", url, "--volume", &volume.text()]).code == 0
@@ -47,13 +47,13 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
             }
         });
     }
-    // Its copies are read back: what came changed is not taken for lost.
+    // Verification must not mistake corruption in transit for a lost replica.
     drop(world.cairn(&["pin", "verify", &mount.text(""), "--wait"]));
     wait_until("all are proven", || volume.is_settled());
     let harmed: usize = proxies.iter().map(Proxy::harmed).sum();
     assert!(harmed > 5, "{harmed} were harmed");
     mount.umount().ok();
-    // By a good way all is there.
+    // Without bit flips, everything is recovered.
     flip(false);
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", url, "--volume", &volume.text()]).ok();

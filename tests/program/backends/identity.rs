@@ -1,4 +1,5 @@
-//! A backend is what its marker says: aliases, rollbacks, replacements and revoked credentials.
+//! Tests that a backend is identified by its marker: aliases, rollbacks, replacements and revoked
+//! credentials.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! IPFS Cluster as a backend: two real peers, each before a real Kubo, on loopback.
+//! Tests of the IPFS Cluster backend against two real peers on loopback, each with its own Kubo.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +12,7 @@ use cairnfs::types::{Block, Cid};
 
 use crate::support::{ClusterPeer, Proxy, Volume, World, open_with_retries, wait_until};
 
-/// Both peers have to have each block.
+/// Settings that require both peers to store every block.
 const EVERYWHERE: &str = "&replication_min=2&replication_max=-1";
 
 fn backend(url: &str) -> Arc<dyn Backend> {
@@ -73,7 +73,7 @@ fn a_block_at_another_peer_is_read_from_its_kubo_or_not_at_all_unless_asked() {
     let Some(peers) = ClusterPeer::start(&world, "ipfs_cluster::places", 2) else { return };
     let bridge = Bridge::start(2).unwrap();
     let one_copy = "&replication_min=1&replication_max=1&durable=1";
-    // From one of the Kubos alone a part of them could not be read.
+    // A single Kubo could not serve all blocks, so this URL is rejected.
     let spec = BackendSpec::parse(&peers[0].url("p", one_copy), &[]).unwrap();
     let refused = open(&spec, true).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::Invalid);
@@ -90,7 +90,7 @@ fn a_block_at_another_peer_is_read_from_its_kubo_or_not_at_all_unless_asked() {
     for part in all.chunks(10) {
         wait(&bridge, place.put_many(part)).unwrap();
     }
-    // Each lies at one peer, and by what is free there it is not always the same one.
+    // Each block is on exactly one peer, chosen by free space.
     let has = |peer: usize, block: &Block| peers[peer].kubo.has(&block.cid.to_string());
     for block in &all {
         assert!(has(0, block) != has(1, block), "{}", block.cid);
@@ -98,14 +98,14 @@ fn a_block_at_another_peer_is_read_from_its_kubo_or_not_at_all_unless_asked() {
     }
     let found = wait(&bridge, place.presence(&cids(&all))).unwrap();
     assert!(found.iter().all(|found| matches!(found, Presence::Present(1207))), "{found:?}");
-    // Read where the other one's Kubo is not asked.
+    // Read without querying the other peer's Kubo.
     let elsewhere: Vec<&Block> = all.iter().filter(|block| !has(0, block)).collect();
     let here: Vec<&Block> = all.iter().filter(|block| has(0, block)).collect();
     let narrow = open(&spec, false).unwrap();
     for block in here.iter().take(3) {
         assert_eq!(wait(&bridge, narrow.get(&block.cid, None)).unwrap(), block.data);
     }
-    // Were all of them at the first, the second would be the one that lacks them.
+    // If the first peer has every block, test with the second one instead.
     let (lacks, lacked) = if elsewhere.is_empty() { (1, here) } else { (0, elsewhere) };
     let url = |more: &str| peers[lacks].url("p", &format!("{one_copy}{more}"));
     let narrow = open(&BackendSpec::parse(&url(""), &[]).unwrap(), false).unwrap();
@@ -136,10 +136,10 @@ fn a_put_counts_when_enough_peers_have_it_and_what_failed_is_tried_again() {
     let usage = wait(&bridge, place.usage()).unwrap();
     assert!(usage.available_bytes.is_some_and(|bytes| bytes > 1 << 30), "{usage:?}");
     wait(&bridge, place.probe()).unwrap();
-    // A pin that is lost at one peer is seen, and brought back by the next put.
+    // A pin lost on one peer is detected, and the next put restores it.
     let pins = || {
         let all = peers[1].kubo.ipfs(&["pin", "ls", "--type=recursive", "--quiet"]).ok().stdout;
-        // Holders lie in their own CIDs.
+        // Holder nodes are inlined in identity CIDs.
         let ours = all.lines().filter(|pin| pin.starts_with("bafyaa"));
         ours.map(str::to_owned).collect::<std::collections::BTreeSet<String>>()
     };
@@ -160,14 +160,14 @@ fn a_put_is_refused_while_a_peer_that_is_needed_is_away_and_taken_when_it_is_bac
     let place = backend(&peers[0].url("", EVERYWHERE));
     let all = blocks(4, 3);
     wait(&bridge, place.put(&all[0])).unwrap();
-    // The second one's Kubo alone: the peer is there and cannot pin.
+    // Kill only the second Kubo: its peer stays up but cannot pin.
     peers[1].kubo.kill();
     let refused = wait(&bridge, place.put(&all[1])).unwrap_err();
     assert!(refused.kind != ErrorKind::Invalid, "it may be tried again: {refused}");
     peers[1].kubo.up();
     wait_until("it is pinned at both", || wait(&bridge, place.put(&all[1])).is_ok());
     assert!(peers.iter().all(|peer| peer.kubo.has(&all[1].cid.to_string())));
-    // The whole peer.
+    // Kill the peer itself.
     peers[1].kill();
     wait_until("the other one knows that it is away", || {
         let told = wait(&bridge, place.probe()).err().map(|error| error.message);
@@ -190,7 +190,7 @@ fn what_was_deleted_goes_and_what_is_lost_or_wrong_at_a_kubo_is_seen_and_put_rig
     let world = World::new();
     let Some(mut peers) = ClusterPeer::start(&world, "ipfs_cluster::rot", 1) else { return };
     let bridge = Bridge::start(2).unwrap();
-    // What is asked of each pin is there; what ends by itself counts for no copy.
+    // Pin options are applied, and pins that expire do not count as durable replicas.
     let brief = backend(&peers[0].url("m", "&durable=1&metadata=owner:me&expire_in=30d"));
     assert!(!brief.capabilities().durable);
     wait(&bridge, brief.put(&Block::raw("brief".into()))).unwrap();
@@ -227,7 +227,7 @@ fn what_was_deleted_goes_and_what_is_lost_or_wrong_at_a_kubo_is_seen_and_put_rig
     }
     let pages = wait(&bridge, place.list(None, 100)).unwrap().blocks;
     assert_eq!(pages.len(), 4);
-    // A listing goes on when the peer was started anew, and in another process.
+    // A listing cursor survives a peer restart and works in another process.
     let first = wait(&bridge, place.list(None, 2)).unwrap();
     peers[0].kill();
     peers[0].up();
@@ -280,14 +280,14 @@ fn a_volume_on_a_cluster_goes_on_without_it_and_comes_back_from_it_alone() {
     let (first, second) = (data(2_500_000, 1), data(300_000, 2));
     write("first", &first);
     assert_eq!(volume.copies_at("cluster"), 1, "fsync waits for it");
-    // What was written here is read by `ipfs cat` at the second peer.
+    // The file is readable through the second peer's Kubo.
     let cid = world.cairn(&["cid", &mount.text("first")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let got = world.path("got");
     peers[1].kubo.gc();
     peers[1].kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
     assert_eq!(fs::read(&got).unwrap(), first, "what the second peer's Kubo gives");
-    // The peer is killed amid the work, which goes on.
+    // Writes continue while the peer is down.
     peers[0].kill();
     write("second", &second);
     let small: Vec<Vec<u8>> = (0..10).map(|n| data(3000 + n, n as u8)).collect();
@@ -298,8 +298,7 @@ fn a_volume_on_a_cluster_goes_on_without_it_and_comes_back_from_it_alone() {
     peers[0].up();
     wait_until("all is there", || volume.copies_at("cluster") == 12);
     mount.umount().ok();
-    // The disk is lost; the cluster alone has everything, names and all: asked at the
-    // other peer.
+    // Lose the local disk, then recover data and metadata from the cluster through the other peer.
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &peers[1].url("", EVERYWHERE)]).ok();
     let mount = volume.mount();
@@ -319,7 +318,7 @@ fn peers_of_a_cluster_are_copies_of_their_own() {
     let ids: Vec<String> =
         peers.iter().map(|peer| peer.asks("/id")["id"].as_str().unwrap().to_owned()).collect();
     let url = |peer: usize| {
-        // Each is asked by way of the first.
+        // Both peers are accessed through the first peer's API.
         format!(
             "ipfs-cluster://127.0.0.1:{}/f{peer}?peer={}&kubo=ipfs://127.0.0.1:{}&durable=1",
             peers[0].port,
@@ -328,7 +327,7 @@ fn peers_of_a_cluster_are_copies_of_their_own() {
         )
     };
     let (one, two) = (url(0), url(1));
-    // The Kubo of another peer gives nothing of this one.
+    // A URL that names another peer's Kubo is rejected.
     let wrong = two.replace(&peers[1].kubo.port().to_string(), &peers[0].kubo.port().to_string());
     world.cairn(&["backend", "test", &wrong, "--make"]).fails(1, &["kubo=ipfs://HOST:5001"]);
     let none = one.replace(&ids[0], "12D3KooWnone");
@@ -352,7 +351,7 @@ fn peers_of_a_cluster_are_copies_of_their_own() {
         peer.kubo.gc();
         peer.kubo.ipfs(&["--offline", "cat", "-l", "10", &cid]).ok();
     }
-    // One peer is away: that is one copy less, and not both.
+    // One offline peer costs one replica, not both.
     peers[1].kill();
     let state = |id: &str| {
         let status = volume.status();

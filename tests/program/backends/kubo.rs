@@ -1,4 +1,5 @@
-//! Kubo as a backend: a real daemon on loopback, offline, and its collector amid all.
+//! Tests of the Kubo backend against a real offline daemon on loopback, including concurrent
+//! garbage collection.
 
 use std::fs;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ fn wait<T>(bridge: &Bridge, call: impl Future<Output = T>) -> T {
     bridge.wait(Duration::from_mins(10), call).unwrap()
 }
 
-/// Blocks of which the last is a node over the others.
+/// Returns the blocks of a file, root last.
 fn content(seed: u8) -> Vec<Block> {
     let mut blocks = Vec::new();
     // No two leaves are the same.
@@ -42,7 +43,7 @@ fn a_real_kubo_passes_the_conformance_suite() {
     let Some(kubo) = KuboDaemon::start(&world, "kubo::conformance") else { return };
     let bridge = Bridge::start(2).unwrap();
     let number = AtomicU64::new(0);
-    // A folder of its own is an empty place: others' blocks in the same Kubo are not seen.
+    // Each folder is an empty backend that does not see other blocks in the same Kubo.
     let empty = || {
         let folder = format!("c{}", number.fetch_add(1, Ordering::Relaxed));
         let opened = backend(&kubo, &folder);
@@ -75,14 +76,14 @@ fn kubos_collection_takes_nothing_that_counts_and_everything_that_was_deleted() 
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&kubo, "");
     let (kept, gone) = (content(1), content(2));
-    // Children before parents, a collection after each put.
+    // Put children before parents, with a GC run after each put.
     for part in kept.chunks(2) {
         wait(&bridge, place.put_many(part)).unwrap();
         kubo.gc();
     }
     wait(&bridge, place.put_many(&gone)).unwrap();
     wait(&bridge, place.put_name("volumes/v/x", &kept[0].cid)).unwrap();
-    // While many are put, too.
+    // Also run GC concurrently with a large put.
     let many: Vec<Block> =
         (0..200u32).map(|n| Block::raw(n.to_le_bytes().repeat(300).into())).collect();
     std::thread::scope(|scope| {
@@ -92,13 +93,13 @@ fn kubos_collection_takes_nothing_that_counts_and_everything_that_was_deleted() 
         }
         collector.join().unwrap();
     });
-    // Two folders hold one block each for itself.
+    // Two folders pin the same block independently.
     let other = backend(&kubo, "other");
     wait(&bridge, other.put(&gone[0])).unwrap();
     let cids = |blocks: &[Block]| blocks.iter().map(|block| block.cid).collect::<Vec<Cid>>();
     wait(&bridge, place.delete_many(&cids(&gone))).unwrap();
     kubo.gc();
-    // Nor does a daemon that is killed forget.
+    // Pins survive a daemon crash.
     kubo.kill();
     kubo.up();
     kubo.gc();
@@ -135,16 +136,16 @@ fn blocks_that_share_a_pin_go_one_by_one_whoever_deletes_them() {
     let before = pins(&kubo);
     wait(&bridge, one.put_many(&blocks)).unwrap();
     assert_eq!(pins(&kubo) - before, 3);
-    // Both know the pins as they are now.
+    // Both instances load the current pins.
     for place in [&one, &two] {
         let found = wait(&bridge, place.presence(&cids)).unwrap();
         assert!(found.iter().all(|found| *found == Presence::Present(40)));
     }
-    // The second one deletes in a list that the first one has replaced.
+    // The second instance deletes from a list that the first has already replaced.
     wait(&bridge, one.delete_many(&cids[..10])).unwrap();
     wait(&bridge, two.delete_many(&cids[5..20])).unwrap();
     wait(&bridge, one.delete(&cids[299])).unwrap();
-    // What was deleted and comes again is there, alone or with others.
+    // A deleted block can be stored again, alone or in a batch.
     wait(&bridge, two.put(&blocks[0])).unwrap();
     wait(&bridge, one.put_many(&blocks[1..3])).unwrap();
     kubo.gc();
@@ -201,7 +202,7 @@ fn a_directory_is_published_under_a_name_that_stays_until_it_is_ended() {
     let got = world.path("got");
     kubo.ipfs(&["get", "-o", got.to_str().unwrap(), first["ipfs"].as_str().unwrap()]).ok();
     assert_eq!(fs::read(got.join("sub/large")).unwrap(), data);
-    // The next one takes its place, under the same names.
+    // A new publication replaces the previous one under the same names.
     fs::write(mount.path("site/index.html"), "second").unwrap();
     let second = published();
     assert_eq!(second["ipns"], name);
@@ -209,7 +210,7 @@ fn a_directory_is_published_under_a_name_that_stays_until_it_is_ended() {
     assert_eq!(kubo.ipfs(&["files", "read", "/www/site/index.html"]).ok().stdout, "second");
     kubo.gc();
     assert!(!kubo.has(first["cid"].as_str().unwrap()), "nobody needs the first one");
-    // What is somebody else's stays.
+    // An MFS path that Cairn does not own is left alone.
     kubo.ipfs(&["files", "mkdir", "/theirs"]).ok();
     let there = ["publish", &site, "--to", "kubo", "--mfs", "/theirs"];
     world.cairn(&there).fails(1, &["something else", "files rm"]);
@@ -234,13 +235,13 @@ fn pins_of_the_user_and_ours_of_one_content_know_nothing_of_each_other() {
         kubo.gc();
         kubo.ipfs(&["--offline", "cat", &text]).code == 0
     };
-    // Ours first, then theirs; theirs goes, ours stays.
+    // Removing the user's pin leaves Cairn's pin intact.
     wait(&bridge, place.put_many(&blocks)).unwrap();
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     kubo.ipfs(&["pin", "rm", &text]).ok();
     assert!(whole(), "their unpinning took ours away");
     assert!(matches!(wait(&bridge, place.presence(&cids)).unwrap()[0], Presence::Present(_)));
-    // Theirs again; ours goes, theirs stays, and so does what is in their MFS.
+    // Removing Cairn's pin leaves the user's pin and MFS files intact.
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     let leaf = blocks[0].cid.to_string();
     kubo.ipfs(&["files", "cp", &format!("/ipfs/{leaf}"), "/leaf"]).ok();
@@ -251,7 +252,7 @@ fn pins_of_the_user_and_ours_of_one_content_know_nothing_of_each_other() {
     kubo.ipfs(&["pin", "rm", &text]).ok();
     assert!(!whole(), "nobody holds it");
     assert!(kubo.has(&leaf), "our deletion took a file of their MFS");
-    // What is there without us is not taken for ours, and is when it is put.
+    // A block that Kubo holds for someone else counts as present only after Cairn puts it.
     let found = wait(&bridge, place.presence(&[blocks[0].cid])).unwrap();
     assert_eq!(found, [Presence::Absent]);
     wait(&bridge, place.put(&blocks[0])).unwrap();
@@ -271,7 +272,7 @@ fn what_rots_or_is_lost_in_kubos_repo_is_seen_and_put_right() {
     for block in all {
         wait(&bridge, place.put(block)).unwrap();
     }
-    // The last is their user's, too.
+    // The user also pins the last block.
     kubo.ipfs(&["pin", "add", &theirs.cid.to_string()]).ok();
     fs::write(kubo.file_of(&rotten), [9; 5000]).unwrap();
     fs::write(kubo.file_of(&short), [2; 100]).unwrap();
@@ -282,7 +283,7 @@ fn what_rots_or_is_lost_in_kubos_repo_is_seen_and_put_right() {
     assert_eq!(found(&lost), Presence::Absent);
     let wrong = wait(&bridge, place.get(&rotten.cid, None)).unwrap();
     assert_eq!(cid::verify(&rotten.cid, &wrong), cid::Verdict::Mismatch);
-    // As a repair does: what is wrong is deleted, then all is put.
+    // Mimic a repair: delete the corrupt blocks, then put all of them.
     for block in [&rotten, &theirs] {
         wait(&bridge, place.delete(&block.cid)).unwrap();
     }
@@ -292,7 +293,7 @@ fn what_rots_or_is_lost_in_kubos_repo_is_seen_and_put_right() {
         assert_eq!(found(block), Presence::Present(5000));
     }
     kubo.gc();
-    // A block whose bytes are gone is deleted all the same: no pin of it is left.
+    // Deleting a block whose data is missing still removes its pin.
     fs::remove_file(kubo.file_of(&lost)).unwrap();
     wait(&bridge, place.delete_many(&all.map(|block| block.cid))).unwrap();
     assert_eq!(wait(&bridge, place.list(None, 100)).unwrap().blocks, []);
@@ -311,7 +312,7 @@ fn a_listing_goes_on_when_kubo_was_started_anew() {
     let all = wait(&bridge, place.list(None, 1000)).unwrap().blocks;
     assert_eq!(all.len(), 60);
     let first = wait(&bridge, place.list(None, 25)).unwrap();
-    // Its connection is gone; and another process goes on with a cursor.
+    // The cursor survives a lost connection and works in another process.
     kubo.kill();
     kubo.up();
     let next = wait(&bridge, place.list(first.next.as_deref(), 25)).unwrap();
@@ -383,14 +384,14 @@ fn a_volume_on_kubo_goes_on_without_it_heals_and_comes_back_from_it_alone() {
     let mount = volume.mount();
     let first = write(&mount, "first", 2_500_000, 1);
     assert_eq!(volume.copies_at("kubo"), 1, "fsync waits for it");
-    // Its address in IPFS is what the mount shows.
+    // The CID that the mount reports resolves in IPFS.
     let cid = world.cairn(&["cid", &mount.text("first")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let got = world.path("got");
     kubo.gc();
     kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
     assert_eq!(fs::read(&got).unwrap(), first, "what Kubo gives");
-    // It is killed amid the work, which goes on.
+    // Writes continue while Kubo is down.
     kubo.kill();
     let second = write(&mount, "second", 300_000, 2);
     let small: Vec<Vec<u8>> =
@@ -403,7 +404,7 @@ fn a_volume_on_kubo_goes_on_without_it_heals_and_comes_back_from_it_alone() {
     wait_until("all is there", || volume.copies_at("kubo") == 22);
     kubo.gc();
     mount.umount().ok();
-    // The disk is lost; Kubo alone has everything, names and all.
+    // Lose the local disk, then recover data and metadata from Kubo alone.
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &url]).ok();
     let mount = volume.mount();
@@ -413,7 +414,7 @@ fn a_volume_on_kubo_goes_on_without_it_heals_and_comes_back_from_it_alone() {
         assert_eq!(fs::read(mount.path(&format!("small-{n}"))).unwrap(), *wanted, "small-{n}");
     }
     assert_eq!(volume.copies_at("kubo"), 22, "it is known under its id");
-    // Its repository is lost: that is found by looking, and healed.
+    // Verification detects the loss of the repository, and the replicas are repaired.
     kubo.lose_repo();
     let look = ["pin", "verify", &mount.text(""), "--backend", "kubo", "--wait"];
     wait_until("it is back, and was read", || world.cairn(&look).code != 4);

@@ -1,5 +1,5 @@
-//! Leaves that a real Kubo takes while they are read (decision 0023): its collector, an end amid
-//! them, and a token that allows less.
+//! Tests streaming uploads of leaves to a real Kubo (decision 0023): concurrent garbage collection,
+//! interrupted uploads, and restricted tokens.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::support::{KuboDaemon, World};
 
-/// Two inventories.
+/// Enough leaves for two inventories.
 const COUNT: usize = 200;
 const LEN: u64 = 4096;
 
@@ -38,7 +38,7 @@ fn cids(blocks: &[Block]) -> Vec<Cid> {
     blocks.iter().map(|block| block.cid).collect()
 }
 
-/// Gives blocks; before the one at `stop` it says so and waits for leave, or fails.
+/// A block source that signals before block `stop`, then waits for permission to continue or fails.
 struct PausingSource {
     blocks: Vec<Block>,
     stop: usize,
@@ -58,7 +58,8 @@ impl Source for PausingSource {
     }
 }
 
-/// Leaves that stop in the second inventory; what tells of it, and what lets them go on.
+/// Returns leaves that pause in the second inventory, a receiver that signals the pause, and a
+/// sender that resumes them.
 fn stopping(blocks: &[Block]) -> (Leaves, Receiver<()>, Sender<()>) {
     let ((reached, stopped), (leave, go_on)) = (channel(), channel());
     let go_on = Mutex::new(go_on);
@@ -67,7 +68,7 @@ fn stopping(blocks: &[Block]) -> (Leaves, Receiver<()>, Sender<()>) {
     (Leaves::new(rows, Arc::new(shelf)), stopped, leave)
 }
 
-/// How many pins there are beside Kubo's own, of an empty directory.
+/// Counts pins, excluding Kubo's own pin of the empty directory.
 fn pins(kubo: &KuboDaemon<'_>) -> usize {
     kubo.ipfs(&["pin", "ls", "--type=recursive", "--quiet"]).ok().stdout.lines().count() - 1
 }
@@ -81,7 +82,7 @@ fn a_collection_amid_leaves_takes_none_of_them() {
     std::thread::scope(|scope| {
         let put = scope.spawn(|| wait(&bridge, place.put_leaves(&leaves)));
         stopped.recv().unwrap();
-        // It fails at a pin that leads to a list of blocks which is not there.
+        // GC would fail on a pin that refers to a missing block list.
         kubo.gc();
         leave.send(()).unwrap();
         put.join().unwrap().unwrap();
@@ -92,7 +93,7 @@ fn a_collection_amid_leaves_takes_none_of_them() {
     for block in &blocks {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
-    // Another life finds them by their pins, and ends these.
+    // A new instance finds the blocks through their pins and can unpin them.
     let again = backend(&kubo.url(""));
     assert_eq!(wait(&bridge, again.list(None, 1000)).unwrap().blocks.len(), COUNT);
     wait(&bridge, again.delete_many(&cids(&blocks))).unwrap();
@@ -110,7 +111,7 @@ fn leaves_that_end_amid_their_way_stop_no_collection_and_go_like_others() {
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("disk is gone"), "{error}");
     stopped.recv().unwrap();
     assert_eq!(pins(&kubo), 1, "what came whole stays");
-    // Now the caller is gone before it can end the pin.
+    // This time, cancel the call before it can remove the pin.
     let (leaves, stopped, leave) = stopping(&blocks);
     wait(&bridge, async {
         let reached = tokio::task::spawn_blocking(move || stopped.recv());
@@ -125,7 +126,7 @@ fn leaves_that_end_amid_their_way_stop_no_collection_and_go_like_others() {
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found[..128], vec![Presence::Present(LEN); 128]);
     assert_eq!(found[128..], vec![Presence::Absent; COUNT - 128]);
-    // Some of what did not come is deleted, then put, then all.
+    // Delete and then upload some of the leaves that never arrived, then all of them.
     wait(&bridge, place.delete_many(&cids(&blocks[140..160]))).unwrap();
     wait(&bridge, place.put_many(&blocks[150..170])).unwrap();
     kubo.gc();

@@ -1,4 +1,4 @@
-//! Each backend kind against its server, and backends that misbehave.
+//! Tests of each backend type against its server, and of misbehaving backends.
 
 mod azure_gcs;
 mod bit_flips;

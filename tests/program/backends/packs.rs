@@ -1,4 +1,5 @@
-//! Blocks that share objects: what they cost, who opens them, and what a loss leaves.
+//! Tests of packs on backends: request cost, compatibility with other tools, and recovery from
+//! damage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,7 @@ use crate::support::{
     wait_until,
 };
 
-/// Different from each other, and of this length.
+/// Returns `len` bytes that are distinct for each `n`.
 fn content(n: u32, len: usize) -> Vec<u8> {
     n.to_le_bytes().into_iter().cycle().take(len).collect()
 }
@@ -40,9 +41,9 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
         return;
     };
     let proxy = Proxy::counting(store.port());
-    // However slowly they are written here.
+    // Use a long batching window in case this machine writes slowly.
     let url = store.url_by(proxy.port(), "many", "&id=s3&gather=5s");
-    // Nobody waits for each file: who does has a request for each.
+    // Do not wait for replication, which would cost one request per file.
     let policy = "min=1,target=2,max=2,level=LOCAL_DURABILITY";
     let volume = world.volume_on(&[url], policy);
     let mount = volume.mount();
@@ -64,8 +65,8 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     let methods = proxy.methods();
     eprintln!("{FILES} files of 4 KiB: {methods:?}");
     assert!(methods["PUT"] <= 100, "{methods:?}");
-    // Their proofs read them back, some together: fewer where the machine does much else, as
-    // what was read of a pack is kept for a time only.
+    // Verification reads share some requests. The saving is smaller on a loaded machine, because
+    // pack data is cached only briefly.
     assert!(methods["GET"] < u64::from(FILES) / 2, "{methods:?}");
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
@@ -102,7 +103,7 @@ fn archives_of_a_directory_open_in_other_tools_and_bring_everything_back() {
         command.args(["blocks", text]);
         let blocks = run(command, Duration::from_mins(1)).ok().stdout;
         assert!(blocks.lines().count() >= 2, "{text}: {blocks}");
-        // A root that links to nothing: pinning it asks nobody for anything.
+        // The root has no links, so pinning it fetches nothing.
         kubo.ipfs(&["dag", "import", "--pin-roots=true", text]).ok();
     }
     let mut cat = world.command("ipfs");
@@ -112,7 +113,7 @@ fn archives_of_a_directory_open_in_other_tools_and_bring_everything_back() {
     let before = snapshot(&mount.at);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
-    // All but the archives is lost.
+    // Lose everything except the CAR packs.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &url, "--volume", &volume.text()]).ok();
     let mount = volume.mount();
@@ -131,7 +132,7 @@ fn a_volume_comes_back_from_tables_alone_which_take_less_than_it_has() {
     for n in 0..40 {
         fs::write(mount.path(&format!("deep/{n}")), content(n, 100 << (n % 8))).unwrap();
     }
-    // Leaves of a MiB, text and what does not compress.
+    // Files with 1 MiB leaves, one compressible and one not.
     fs::write(mount.path("text"), content(77, 8_000_001)).unwrap();
     fs::write(mount.path("noise"), Random::new(7).bytes(3_000_000)).unwrap();
     let ids = ["text", "noise"].map(|name| world.cairn(&["cid", &mount.text(name)]).ok().stdout);
@@ -146,13 +147,13 @@ fn a_volume_comes_back_from_tables_alone_which_take_less_than_it_has() {
     let before = snapshot(&mount.at);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
-    // All but the tables is lost.
+    // Lose everything except the Parquet packs.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &url, "--volume", &volume.text()]).ok();
     let mount = volume.mount();
     let after = snapshot(&mount.at);
     assert_eq!(crate::support::difference(&before, &after), Vec::<String>::new());
-    // Compression is of the place: CIDs are as they were.
+    // Compression is internal to the backend, so CIDs are unchanged.
     for (name, id) in ["text", "noise"].iter().zip(ids) {
         assert_eq!(world.cairn(&["cid", &mount.text(name)]).ok().stdout, id);
     }
@@ -172,7 +173,7 @@ fn damage_in_a_table_is_found_and_mended_from_elsewhere() {
 fn damage_is_mended(form: &str) {
     let Some(world) = World::mountable("packs::damage") else { return };
     let url = world.archives_url(form, "archives");
-    // What does not compress is found in each of them.
+    // Incompressible data appears verbatim in both formats.
     let content = |n: u32, len: usize| Random::new(u64::from(n) + 1).bytes(len);
     let volume = world.volume_on(&[url], "min=2,target=2,max=2");
     let mount = volume.mount();
@@ -182,7 +183,7 @@ fn damage_is_mended(form: &str) {
     volume.cairn(&["sync"]).ok();
     wait_until("all are proven", || settled(&volume) && copies_at(&volume, "archives") == 30);
     let folder = world.path("archives/packs");
-    // One byte of one file, where a reader would not look.
+    // Corrupt one byte of one file, where a normal read would not notice.
     let wanted = content(7, 10_000);
     let (path, at) = archives(&folder, form)
         .into_iter()
@@ -199,7 +200,7 @@ fn damage_is_mended(form: &str) {
     let found = verify();
     eprintln!("{}{}", found.stdout, found.stderr);
     wait_until("it is mended", || verify().code == 0 && settled(&volume));
-    // The good copy is in another archive now.
+    // The repaired block is in a different pack.
     let good = archives(&folder, form)
         .into_iter()
         .filter(|other| *other != path)
@@ -209,11 +210,11 @@ fn damage_is_mended(form: &str) {
         let all = archives(&folder, form).into_iter();
         all.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
     };
-    // The end of one goes, and with it what other tools, or all of them, look for.
+    // Truncate a pack, which destroys the trailer that other tools rely on.
     let file = fs::File::options().write(true).open(largest()).unwrap();
     file.set_len(file.metadata().unwrap().len() - 40).unwrap();
     wait_until("its blocks are found", || verify().code == 0 && settled(&volume));
-    // A whole archive goes.
+    // Delete a whole pack.
     fs::remove_file(largest()).unwrap();
     let found = verify();
     eprintln!("{}{}", found.stdout, found.stderr);

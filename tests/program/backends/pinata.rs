@@ -1,4 +1,4 @@
-//! Pinata as a backend, against a fake of it whose archives go into a real Kubo.
+//! Tests of the Pinata backend against a fake server that imports archives into a real Kubo.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -77,13 +77,13 @@ fn a_thousand_small_blocks_are_two_files_and_public_by_their_own_cids() {
     assert_eq!((fake.files(), fake.uploaded().1), (2, 2));
     assert!(is_public(&fake.kubo, &text.cid, &text.data));
     assert_eq!(wait(&bridge, place.get(&text.cid, None)).unwrap(), text.data);
-    // Another machine finds them by the account alone.
+    // Another machine finds the blocks using only the account.
     let other = backend(&fake.url(&world, "s"));
     let asked: Vec<_> = all.iter().map(|block| block.cid).collect();
     let found = wait(&bridge, other.presence(&asked)).unwrap();
     assert!(found.iter().all(|one| matches!(one, Presence::Present(_))));
     assert_eq!(wait(&bridge, other.get(&all[700].cid, Some(3..9))).unwrap(), all[700].data[3..9]);
-    // Half of them go: nothing is sent for that, and what lives is written anew once.
+    // Deleting blocks uploads nothing. Compaction then rewrites the live blocks once.
     wait(&bridge, other.delete_many(&asked[..300])).unwrap();
     assert_eq!((fake.files(), fake.uploaded().1), (2, 2));
     while wait(&bridge, other.compact()).unwrap() {}
@@ -92,7 +92,7 @@ fn a_thousand_small_blocks_are_two_files_and_public_by_their_own_cids() {
     assert_eq!(listed.blocks.len(), 701);
     wait(&bridge, place.delete_many(&asked)).unwrap();
     assert_eq!(fake.files(), 0);
-    // Somebody takes files away at the account.
+    // A third party deletes the account's files.
     wait(&bridge, place.put_many(&all[..9])).unwrap();
     fake.lose_files();
     assert_eq!(wait(&bridge, place.presence(&asked[..1])).unwrap(), [Presence::Absent]);
@@ -113,7 +113,7 @@ fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
     let place = backend(&fake.url(&world, "l"));
     let all: Vec<Block> = (0..110).map(|n| block(n, 1 << 20)).collect();
     let bytes = 110 << 20;
-    // A piece that was taken and answered with an error is not sent again.
+    // A chunk that was stored but got an error response is not uploaded again.
     fake.set_behaviour(Behaviour { breaks: 1, pending_polls: 1, ..Behaviour::default() });
     wait(&bridge, place.put_many(&all)).unwrap();
     let (sent, begun) = fake.uploaded();
@@ -122,7 +122,7 @@ fn a_long_archive_goes_in_pieces_and_goes_on_where_it_stopped() {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
     wait(&bridge, place.delete_many(&all.iter().map(|b| b.cid).collect::<Vec<_>>())).unwrap();
-    // One that stops altogether is gone on with by the next call.
+    // The next call resumes an upload that failed.
     fake.set_behaviour(Behaviour { pieces: Some(1), ..Behaviour::default() });
     let error = wait(&bridge, place.put_many(&all)).unwrap_err();
     assert!(error.message.contains("no more pieces"), "{error}");
@@ -190,7 +190,7 @@ fn a_volume_on_a_fake_of_pinata_comes_back_from_it_alone() {
     let mount = volume.mount();
     write_files(&mount.at, 0..30);
     wait_until("all are proven", || volume.copies_at("pinata") == 30 && volume.is_settled());
-    // The account has lost its gateway's key, as it were, and gets it back.
+    // The gateway key is temporarily invalid.
     fake.set_behaviour(Behaviour { key: Some("another"), ..Behaviour::default() });
     write_files(&mount.at, 30..34);
     fake.set_behaviour(Behaviour::default());

@@ -1,5 +1,5 @@
-//! A pinning service as a backend: the one of a real IPFS Cluster, which fetches from a real
-//! Kubo of ours into one of its own, on loopback.
+//! Tests of the pinning service backend on loopback. The service is a real IPFS Cluster, which
+//! fetches blocks from the client's Kubo into its own.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -16,7 +16,7 @@ use crate::support::{
     write_files,
 };
 
-/// A service, and our Kubo.
+/// A pinning service and the client's Kubo.
 struct Service<'w> {
     peer: ClusterPeer<'w>,
     ours: KuboDaemon<'w>,
@@ -95,11 +95,11 @@ fn what_a_service_has_is_asked_of_its_gateway_and_never_of_our_kubo() {
     let (one, two) = (block(1, 300_000), block(2, 300_000));
     wait(&bridge, place.put(&one)).unwrap();
     wait(&bridge, keeps.put(&two)).unwrap();
-    // What the service has pinned need not stay at our Kubo.
+    // Blocks that the service has pinned need not remain in the client's Kubo.
     service.ours.gc();
     let ours = |service: &Service<'_>, block: &Block| service.ours.has(&block.cid.to_string());
     assert_eq!((ours(&service, &one), ours(&service, &two)), (false, true));
-    // It goes on without our Kubo, but for what is new.
+    // Without the client's Kubo, everything works except new uploads.
     service.ours.kill();
     assert_eq!(wait(&bridge, place.get(&one.cid, None)).unwrap(), one.data);
     let asked = [one.cid, block(9, 5).cid];
@@ -111,7 +111,7 @@ fn what_a_service_has_is_asked_of_its_gateway_and_never_of_our_kubo() {
     let reads = open(&BackendSpec::parse(&service.url("g"), &[]).unwrap(), false).unwrap();
     assert_eq!(wait(&bridge, reads.get(&one.cid, Some(5..9))).unwrap(), one.data[5..9]);
     service.ours.up();
-    // What the service lost is not there, though ours has it.
+    // A block that the service lost is missing, even if the client's Kubo has it.
     let file = service.peer.kubo.file_of(&two);
     service.peer.kubo.kill();
     fs::remove_file(file).unwrap();
@@ -162,7 +162,7 @@ fn a_volume_on_a_pinning_service_comes_back_from_it_alone() {
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     wait_until("all are proven", || volume.copies_at("service") == 8 && volume.is_settled());
-    // Nobody gives the service blocks: the queue has them until somebody does.
+    // Uploads stay queued until the client's Kubo can provide the blocks again.
     service.ours.kill();
     write_files(&mount.at, 8..12);
     assert_eq!(volume.copies_at("service"), 8);

@@ -1,4 +1,4 @@
-//! Backends in S3 stores: two servers of others, on loopback.
+//! Tests of the S3 backend against two third-party servers on loopback.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ fn block(seed: u32, len: usize) -> Block {
     Block::raw(seed.to_le_bytes().into_iter().cycle().take(len).collect::<Vec<u8>>().into())
 }
 
-/// Runs a future, as a daemon's threads do.
+/// Blocks on a future, as the daemon's threads do.
 fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -36,7 +36,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
         .block_on(future)
 }
 
-/// Each store that is installed.
+/// Calls `run` for each installed server under test.
 fn with_each(test: &str, run: impl Fn(&World, S3Server)) {
     for software in S3Implementation::under_test() {
         let world = World::new();
@@ -54,7 +54,7 @@ fn places_in_s3_stores_do_what_every_backend_does() {
         for more in ["", "&packs=0", "&checksum=md5", "&conditional=0&checksum=none"] {
             let make = || {
                 let url = store.url(&format!("c/{}", count.fetch_add(1, Ordering::Relaxed)), more);
-                // As volumes use them: what breaks for a moment is tried again.
+                // Use the same wrappers as a volume, which retry temporary errors.
                 async move {
                     let settings = PlaceSettings::default();
                     wrap::standard(opened(&url, true), Duration::from_secs(30), &settings)
@@ -76,7 +76,7 @@ fn a_store_behind_a_bad_network_does_what_every_backend_does() {
         let count = AtomicU32::new(0);
         let make = || {
             let prefix = format!("n/{}", count.fetch_add(1, Ordering::Relaxed));
-            // Made by the good way: nobody is asked again while a backend is added.
+            // Bypass the proxy for initialization, because adding a backend does not retry.
             opened(&store.url(&prefix, ""), true);
             let spec = BackendSpec::parse(&store.url_by(proxy.port(), &prefix, ""), &[]).unwrap();
             async move { open_with_retries(&spec) }
@@ -116,7 +116,7 @@ fn more_than_a_page_is_listed_counted_and_deleted() {
             assert_eq!(place.list(None, 10).await.unwrap().blocks, []);
             assert_eq!(place.usage().await.unwrap().used_bytes, Some(0));
             place.put(&block(9999, 60_000)).await.unwrap();
-            // Who opens it later counts what is there.
+            // A newly opened instance counts existing objects towards the capacity.
             let again = opened(&store.url("many", "&packs=0&capacity=100kB"), false);
             let error = again.put(&block(9998, 60_000)).await.unwrap_err();
             assert_eq!(error.kind, ErrorKind::Full, "{error}");
@@ -143,7 +143,7 @@ fn full_packs_are_repacked_and_what_lives_in_them_is_read() {
             place.delete_many(&dead).await.unwrap();
             while place.compact().await.unwrap() {}
             assert!(packs().len() > before.len(), "readers have an hour: {:?}", packs());
-            // Whoever opens it now finds the living in the new ones.
+            // A newly opened instance finds the live blocks in the new packs.
             let again = opened(&store.url("packs", ""), false);
             for (n, block) in blocks.iter().enumerate() {
                 let found = again.get(&block.cid, None).await;
@@ -218,7 +218,7 @@ fn a_place_that_was_emptied_or_made_anew_says_nothing_of_what_is_absent() {
                 lost(place.names("").await.unwrap_err());
                 lost(place.probe().await.unwrap_err());
             }
-            // Nobody's objects are taken for a place, nor is a place made among them.
+            // A prefix with unrelated objects is neither opened nor initialized as a backend.
             let other = opened(&store.url("q/inner", ""), true);
             other.put(&block(1, 10)).await.unwrap();
             let error = open(&BackendSpec::parse(&store.url("q", ""), &[]).unwrap(), true);
@@ -251,13 +251,13 @@ fn a_backend_in_a_store_is_tested_by_a_verb_that_says_what_fails_and_shows_no_se
         let refused = world.cairn(&["backend", "test", &by(&wrong)]);
         refused.clone().fails(1, &["secret key is wrong"]);
         assert!(!format!("{refused:?}").contains("another-secret"), "{refused:?}");
-        // Nor is a key that the store does not know a place that is not there.
+        // An unknown access key is not reported as a missing backend.
         let unknown = fs::read_to_string(store.keys()).unwrap().replace("-test-key", "-no-key");
         fs::write(&wrong, unknown).unwrap();
         world.cairn(&["backend", "test", &by(&wrong)]).fails(1, &["access key"]);
         let none = world.path("none");
         world.cairn(&["backend", "test", &by(&none)]).fails(1, &["none: "]);
-        // From the environment and from a profile.
+        // Credentials from the environment and from a profile.
         let bare = format!("s3://bucket/t?endpoint={}", store.endpoint());
         let run = |url: &str, set: &dyn Fn(&mut Command)| {
             let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
@@ -283,7 +283,7 @@ fn a_backend_in_a_store_is_tested_by_a_verb_that_says_what_fails_and_shows_no_se
         .unwrap();
         run(&format!("{bare}&profile=work"), &|command| {
             command.env("AWS_SHARED_CREDENTIALS_FILE", &shared);
-            // What the URL says goes before it.
+            // The URL takes precedence over the environment.
             command.env("AWS_PROFILE", "default");
         })
         .ok();
@@ -316,7 +316,7 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
         let url = store.url("volumes", "&id=s3");
         let volume = world.volume(&[], "min=2,target=2,max=3");
         volume.cairn(&["backend", "add", &url]).ok();
-        // The library shows its keys to who looks closely.
+        // The signing library logs its keys at trace level.
         let mount = volume.mount_with(&["--log-level", "debug,reqsign_core=trace"]);
         write_files(&mount.at, 0..FILES);
         wait_until("all are proven", || volume.is_settled());
@@ -338,7 +338,7 @@ fn a_volume_goes_on_while_its_store_is_away_heals_and_is_got_back_from_the_store
         assert_eq!(has_secret(&volume.dir), None, "a secret was written down");
         assert_eq!(has_secret(&world.path("mnt")), None);
         fs::remove_dir_all(&volume.dir).unwrap();
-        // Another machine, where the keys lie elsewhere.
+        // Simulate another machine, where the key file has a different path.
         let moved = world.path("other-keys");
         fs::rename(store.keys(), &moved).unwrap();
         let from = url.replace(store.keys().to_str().unwrap(), moved.to_str().unwrap());
@@ -375,7 +375,7 @@ fn a_store_that_lists_what_was_there_before_costs_no_file_and_makes_no_false_cop
         wait_until("all are proven", || volume.is_settled());
         let old = store.start_copy();
         proxy.list_from(Some(old.port()));
-        // What it shows goes, and a part comes again; what is new it does not show.
+        // The stale listing shows deleted objects, some of which are recreated, and omits new ones.
         remove(0..16);
         collect();
         write_files(&mount.at, 0..24);
@@ -425,7 +425,7 @@ fn what_lies_in_a_bucket_is_a_directory_backend_when_it_is_copied_into_a_folder(
     });
 }
 
-/// A certificate for 127.0.0.1 and its key, and the authority that signed it.
+/// Creates a certificate for 127.0.0.1, its key, and the CA that signed it.
 pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
     let at = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     let (ca, ca_key, request) = (at("ca.pem"), at("ca.key"), at("request"));
@@ -488,7 +488,7 @@ fn a_bucket_of_others_is_adopted_where_it_lies() {
         let mount = volume.mount();
         write_files(&mount.at, 0..FILES);
         volume.cairn(&["sync"]).ok();
-        // An archive of all, and a block as Kubo names it in a bucket.
+        // Add an archive of the whole tree, and a block named as Kubo names it in a bucket.
         let archive = store.folder("theirs/archives").join("all.car");
         world.cairn(&["export", &mount.text(""), "-o", archive.to_str().unwrap()]).ok();
         fs::write(mount.path("late"), "a block of its own").unwrap();
@@ -506,7 +506,7 @@ fn a_bucket_of_others_is_adopted_where_it_lies() {
         assert_eq!((&done["adopted"], &done["incomplete"]), (&(FILES + 1).into(), &0.into()));
         wait_until("they are proven", || volume.is_settled());
         assert_eq!(volume.copies_at("theirs"), FILES as u64 + 1);
-        // All other copies are lost.
+        // Lose all other replicas.
         volume.cairn(&["backend", "remove", "b", "--force"]).ok();
         mount.umount().ok();
         fs::remove_dir_all(volume.dir.join("store")).unwrap();

@@ -1,4 +1,4 @@
-//! A folder behind SFTP as a backend: OpenSSH's own server, on loopback.
+//! Tests of the SFTP backend against `OpenSSH` on loopback.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -37,7 +37,7 @@ fn block(seed: u32, len: usize) -> Block {
     Block::raw(seed.to_le_bytes().into_iter().cycle().take(len).collect::<Vec<u8>>().into())
 }
 
-/// What happens to a connection after so many bytes in both directions.
+/// The fault applied once a connection has carried its byte limit, counting both directions.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Ended,
@@ -45,11 +45,11 @@ enum Fault {
     Silent,
 }
 
-/// Bytes that each connection carries, in turn. The first allows little more than the login; 3 MB
-/// allow the largest block, so that every call can succeed.
+/// Byte limits of successive connections. The first allows little more than the login; 3 MB fits
+/// the largest block, so that every call can succeed.
 const BYTES_BEFORE_HARM: [usize; 4] = [7_000, 3_000_000, 300_000, 3_000_000];
 
-/// A way to a server on which no connection lasts.
+/// A TCP proxy that eventually breaks every connection.
 struct FaultyProxy {
     port: u16,
     harmed: Arc<AtomicUsize>,
@@ -69,7 +69,8 @@ impl FaultyProxy {
                 }
                 let Ok(upstream) = TcpStream::connect(("127.0.0.1", server)) else { continue };
                 let most = BYTES_BEFORE_HARM[number % BYTES_BEFORE_HARM.len()];
-                // Both rarer kinds can cost a deadline: a bit of a packet's length is silence too.
+                // Keep these two faults rare, since each can cost a timeout: a corrupt packet
+                // length also hangs.
                 let harm = match number {
                     6 => Fault::Silent,
                     2 | 9 | 12 => Fault::Flipped,
@@ -83,7 +84,7 @@ impl FaultyProxy {
                     let (left, count) = (Arc::clone(&left), Arc::clone(&count));
                     thread::spawn(move || {
                         carry((&mut from, &mut to), harm, (&left, &count));
-                        // The other direction ends, too.
+                        // Close the other direction too.
                         for end in [from, to] {
                             drop(end.shutdown(Shutdown::Both));
                         }
@@ -115,7 +116,7 @@ fn carry(
             match harm {
                 Fault::Ended => return,
                 Fault::Flipped => part[len / 2] ^= 4,
-                // Until somebody hangs up.
+                // Discard data until the connection closes.
                 Fault::Silent => {
                     while matches!(from.read(&mut part), Ok(1..)) {}
                     return;
@@ -151,7 +152,7 @@ fn a_folder_behind_a_bad_network_does_what_every_backend_does() {
     let number = AtomicUsize::new(0);
     let empty = || {
         let folder = format!("n{}", number.fetch_add(1, Ordering::Relaxed));
-        // Made by the good way: nobody is asked again while a backend is added.
+        // Bypass the proxy for initialization, because adding a backend does not retry.
         backend(&server.url(&folder));
         let spec = BackendSpec::parse(&server.url_by(proxy.port, &folder), &[]).unwrap();
         async move { open_with_retries(&spec) }
@@ -169,7 +170,7 @@ fn it_is_a_directory_to_the_machine_that_has_it() {
     let (far, path) = (backend(&server.url("place")), world.path("place"));
     let near = backend(path.to_str().unwrap());
     assert_eq!(far.id(), near.id());
-    // Larger than a packet, and several of one shard.
+    // Include blocks larger than a packet, and several in the same shard.
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 1 + n as usize * 3000)).collect();
     wait(&bridge, far.put_many(&blocks)).unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
@@ -185,7 +186,7 @@ fn it_is_a_directory_to_the_machine_that_has_it() {
     let last = &blocks[299];
     let part = wait(&bridge, far.get(&last.cid, Some(300_000..700_001))).unwrap();
     assert_eq!(part, last.data[300_000..700_001]);
-    // Small ones that share a file there are read, given up and written anew from here.
+    // Small blocks packed on the server can be read, deleted and repacked over SFTP.
     let small: Vec<Block> = (500..600).map(|n| block(n, 1000)).collect();
     wait(&bridge, near.put_many(&small)).unwrap();
     let packs = || {
@@ -203,13 +204,13 @@ fn it_is_a_directory_to_the_machine_that_has_it() {
         assert_eq!(found, [Presence::Absent, Presence::Present(1000), Presence::Present(1000)]);
     }
     assert_eq!(packs().count(), 1);
-    // Nothing that is written is left behind, and files are their owner's.
+    // No temporary files remain, and files are private to their owner.
     assert_eq!(fs::read_dir(path.join("tmp")).unwrap().count(), 0);
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&path), mode(&path.join("cairn-backend.json"))), (0o700, 0o600));
     wait(&bridge, near.put_name("a/b", &cids[0])).unwrap();
     assert_eq!(wait(&bridge, far.names("a")).unwrap(), [("a/b".to_owned(), cids[0])]);
-    // What it holds is counted where a limit is set, and kept.
+    // With a capacity limit, usage is tracked and the limit is enforced.
     let small = backend(&format!("{}&capacity=200MB", server.url("place")));
     let large = block(999, 2_000_000);
     let full = (0..60u32).find_map(|n| {
@@ -219,7 +220,7 @@ fn it_is_a_directory_to_the_machine_that_has_it() {
     assert_eq!((count, error.kind), (32, ErrorKind::Full), "{error}");
     wait(&bridge, small.delete_many(&[block(1000, 2_000_000).cid])).unwrap();
     wait(&bridge, small.put(&large)).unwrap();
-    // A folder that is gone says nothing of what is absent.
+    // A missing directory is an error and must not be reported as absent blocks.
     fs::rename(&path, world.path("away")).unwrap();
     for error in [
         wait(&bridge, far.presence(&cids)).unwrap_err(),
@@ -267,7 +268,7 @@ fn who_is_not_let_in_is_told_why() {
     says(&other.url("x"), "cannot reach");
 }
 
-/// A disk of 6 MiB, unmounted when its test ends.
+/// A 6 MiB filesystem, unmounted on drop.
 struct Disk(PathBuf);
 
 impl Disk {
@@ -302,7 +303,7 @@ fn a_disk_that_is_full_there_or_read_only_is_told_apart() {
     assert_eq!(found.kind, ErrorKind::Full, "{found}");
     let usage = wait(&bridge, place.usage()).unwrap();
     assert_eq!(usage.capacity_bytes, Some(6 << 20), "{usage:?}");
-    // When the file that did not fit is closed there.
+    // The remount succeeds once the server closes the file that did not fit.
     wait_until("it is read-only", || disk.mount("remount,ro"));
     let refused = wait(&bridge, place.put(&block(77, 100))).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::ReadOnly, "{refused}");
@@ -338,7 +339,7 @@ fn a_volume_goes_on_while_the_server_is_away_and_comes_back_from_it_alone() {
     all_read(&mount.at, 12);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
-    // It ends with its daemon.
+    // The ssh process exits with the daemon.
     let alias = format!("-p {}", server.port());
     wait_until("no ssh is left", || {
         let found = Command::new("pgrep").args(["-f", "--", &alias]).output().unwrap();

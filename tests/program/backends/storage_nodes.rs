@@ -1,4 +1,4 @@
-//! Storage nodes: other Cairns on loopback.
+//! Tests of storage nodes: other Cairn instances on loopback.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -18,13 +18,13 @@ use crate::support::{
 
 const TOKEN: &str = "0123456789-token-of-a-test";
 
-/// `cairn serve`, which ends with its test.
+/// A `cairn serve` process, killed on drop.
 pub(crate) struct Node<'w> {
     world: &'w World,
     name: String,
     pub(crate) port: u16,
     tls: Option<(PathBuf, PathBuf, PathBuf)>,
-    /// With what it says: nobody may hang up on it.
+    /// The process and its standard output, which must stay open.
     child: Option<(Child, BufReader<ChildStdout>)>,
 }
 
@@ -48,7 +48,7 @@ impl<'w> Node<'w> {
     }
 
     fn store(&self) -> String {
-        // One of archives among them.
+        // Some nodes store CAR packs.
         let kind = if self.name == "n2" || self.name.starts_with('c') { "car" } else { "file" };
         format!("{kind}://{}", self.world.path(&self.name).display())
     }
@@ -72,7 +72,7 @@ impl<'w> Node<'w> {
         self.child = Some((child, said));
     }
 
-    /// As a machine that loses its power.
+    /// Kills the node without a clean shutdown.
     fn kill(&mut self) {
         let (mut child, _said) = self.child.take().unwrap();
         child.kill().unwrap();
@@ -127,7 +127,7 @@ fn three_nodes_are_a_replicated_store_that_a_dead_one_comes_back_to() {
     let since = Instant::now();
     wait_until("it catches up", || there(16));
     eprintln!("caught up after {:.1} s", since.elapsed().as_secs_f64());
-    // Again, by hand.
+    // Repeat, triggering the catch-up manually.
     nodes[2].kill();
     write_files(&mount.at, 16..24);
     nodes[2].up();
@@ -139,7 +139,7 @@ fn three_nodes_are_a_replicated_store_that_a_dead_one_comes_back_to() {
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
-    // Each has all that is needed, metadata included.
+    // Each node has everything needed for recovery, including metadata.
     let [_, archives, _] = &nodes;
     let from = archives.url();
     fs::remove_dir_all(&volume.dir).unwrap();
@@ -156,9 +156,9 @@ fn a_node_behind_a_bad_network_does_what_every_backend_does() {
     let world = World::new();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut harmed = 0;
-    // Over directories, and over archives.
+    // Test both directory and CAR storage.
     for kind in ["d", "c"] {
-        // A store for each part of the suite.
+        // Start a new node for each part of the suite.
         let nodes = std::sync::Mutex::new(Vec::new());
         let made = || {
             let mut nodes = nodes.lock().unwrap();
@@ -187,13 +187,13 @@ fn a_node_is_spoken_to_by_tls_and_refuses_strangers() {
     let test = |url: &str| -> Run { world.cairn(&["backend", "test", url]) };
     let url = node.url();
     test(&url).ok();
-    // Its own authority only.
+    // The certificate is trusted only with its CA.
     let strange = url.split("&ca=").next().unwrap();
     test(strange).fails(1, &["ca="]);
     secret(&world.path("token"), "another-token-of-a-test");
     let refused = test(&url).fails(1, &["token"]);
     assert!(!format!("{}{}", refused.stdout, refused.stderr).contains("another-token"));
-    // Others read its tokens, or guess them.
+    // Reject tokens that others could read or guess.
     let tokens = world.path("tokens");
     fs::set_permissions(&tokens, fs::Permissions::from_mode(0o644)).unwrap();
     let store = world.path("other");

@@ -1,4 +1,4 @@
-//! Servers that speak no TLS themselves, behind one that does it for them.
+//! Tests of plain-HTTP servers behind a TLS-terminating proxy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use cairnfs::types::Block;
 use crate::backends::s3::certificates;
 use crate::support::{ClusterPeer, KuboDaemon, TlsFront, World, skip};
 
-/// Trusted with its authority (`ca=`), and refused with what to do without, and with another.
+/// Asserts that `url` is trusted with its CA (`ca=`), and rejected with a hint if the CA is missing
+/// or different.
 fn is_trusted_by_its_authority_only(url: &str, ca: &Path, other: &Path) {
     let bridge = Bridge::start(2).unwrap();
     let by = |more: &str| open(&BackendSpec::parse(&format!("{url}{more}"), &[]).unwrap(), true);

@@ -1,4 +1,4 @@
-//! A backend whose disk never answers: bindfs, stopped by SIGSTOP.
+//! Tests with a backend whose disk hangs, simulated by stopping bindfs with SIGSTOP.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -57,8 +57,8 @@ impl Drop for HangingDirectory {
     }
 }
 
-/// A volume whose backend `b` can hang, and is probed every `probe` seconds. Its deadlines are
-/// longer than [`PATIENCE`], so a program that ends in time did not wait for one.
+/// Creates a volume whose backend `b` can hang and is probed every `probe` seconds. Its timeouts
+/// exceed [`PATIENCE`], so a program that exits in time did not wait for one.
 fn volume<'w>(world: &'w World, policy: &str, probe: u32) -> Volume<'w> {
     let volume = world.volume(&["hanging/b"], policy);
     let path = volume.dir.join("cairn.toml");
@@ -76,7 +76,7 @@ fn volume<'w>(world: &'w World, policy: &str, probe: u32) -> Volume<'w> {
     volume
 }
 
-/// Programs that do not outlive their test.
+/// Child processes that are killed on drop.
 struct KillOnDrop<const N: usize>([Child; N]);
 
 impl<const N: usize> Drop for KillOnDrop<N> {
@@ -87,9 +87,9 @@ impl<const N: usize> Drop for KillOnDrop<N> {
     }
 }
 
-/// A program that dies of signals, as one that a shell starts in the foreground.
+/// Starts a program with default signal handling, like a shell's foreground job.
 fn start(world: &World, words: &[&str]) -> Child {
-    // `env` undoes what a test runner may ignore.
+    // `env` resets signals that the test runner may be ignoring.
     let mut command = world.command("env");
     command.arg("--default-signal").args(words);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
@@ -148,7 +148,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
                 "cp" => &["cp", from, text],
                 _ => &["dd", &input, &output, "bs=64k", "conv=fsync"],
             };
-            // Each waits for copies of other bytes.
+            // Use different content each time, so that each program has to wait for replication.
             fs::write(&source, [text.as_bytes(), &bytes[text.len()..]].concat()).unwrap();
             let mut child = start(&world, words);
             wait_until("it has written", || has_len(&to, 200_000) && sleeps(&child));
@@ -160,7 +160,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
             made.push((to, fs::read(&source).unwrap()));
         }
     }
-    // In a container below its caller has a number that is seen from here.
+    // A caller in a child PID namespace has a PID that is visible to the daemon.
     if rustix::process::geteuid().is_root() {
         let to = mount.path("container");
         let script = "cp \"$0\" \"$1\"; true";
@@ -178,7 +178,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
     } else {
         skip(test, "a pid namespace needs root");
     }
-    // Who is interrupted is told so.
+    // An interrupted caller gets EINTR.
     let script = "import os, signal, sys\n\
         signal.signal(signal.SIGTERM, lambda *_: None)\n\
         f = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)\n\
@@ -194,7 +194,7 @@ fn a_signal_ends_what_waits_for_a_stuck_backend_and_the_bytes_are_kept() {
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let status = ends_within(&mut child, PATIENCE).unwrap();
     assert_eq!(status.code(), Some(7), "fsync is EINTR, and no success");
-    // What is written is there, and gets its copies when the disk answers again.
+    // The written data is readable, and is replicated once the disk responds again.
     for (path, bytes) in &made {
         assert!(fs::read(path).unwrap() == *bytes, "{}", path.display());
     }
@@ -219,7 +219,7 @@ fn waiting_closes_hold_up_nothing_else_however_many_they_are() {
     let mount = volume.mount();
     fs::write(mount.path("warm"), b"cached").unwrap();
     hanging.hang();
-    // In another process: what this one has open, each program that it starts closes.
+    // Use another process, because every child of this one would close its inherited descriptors.
     let script = "import os, sys, threading\n\
         os.chdir(sys.argv[1])\n\
         n = int(sys.argv[2])\n\
@@ -262,7 +262,7 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
         fs::write(mount.path(name), [name.as_bytes(), &bytes].concat()).unwrap();
     }
     mount.umount().ok();
-    // The local copies are lost: each block is read elsewhere.
+    // Delete the local replicas, so that every read needs the backend.
     for shard in fs::read_dir(lost.dir.join("store/segments")).unwrap() {
         fs::remove_dir_all(shard.unwrap().path()).unwrap();
     }
@@ -274,7 +274,7 @@ fn a_read_that_waits_for_a_stuck_backend_ends_by_a_signal_and_blocks_no_other() 
     assert!(
         readers.iter_mut().all(|child| ends_within(child, Duration::from_millis(20)).is_none())
     );
-    // A change in the middle needs bytes of the base, and only its own file waits.
+    // A write in the middle needs the base content, but blocks only its own file.
     let changed = mount.text("changed");
     let output = format!("of={changed}");
     let words = ["dd", "if=/dev/zero", &output, "bs=100", "seek=10001", "count=1", "conv=notrunc"];
@@ -316,7 +316,7 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
         fs::remove_dir_all(shard.unwrap().path()).unwrap();
     }
     let mount = lost.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
-    // A busy volume: there is always something to commit.
+    // Keep the volume busy, so that there is always something to commit.
     let writes = "import os, sys\n\
         os.chdir(sys.argv[1])\n\
         n = 0\n\
@@ -339,7 +339,7 @@ fn cids_of_directories_that_wait_for_a_stuck_backend_hold_up_nothing_and_end_by_
     let answers = || fs::metadata(&told).map_or(0, |meta| meta.len());
     wait_until("they are answered", || answers() > 300);
     hanging.hang();
-    // A page of a leaf that is not here: its commit needs the rest of it.
+    // Overwrite a page of a remote leaf. The commit has to fetch the rest of the leaf.
     let change = "import os, sys\n\
         os.pwrite(os.open(sys.argv[1], os.O_WRONLY), b'x' * 4096, 1052672)\n";
     let mut changer = start(&world, &["python3", "-c", change, &mount.text("a/b/base")]);
@@ -393,13 +393,13 @@ fn writes_that_wait_for_a_stuck_backend_keep_to_the_budget_however_many_they_are
     }
     wait_until("all is copied", || lost.status()["queue"]["pending"] == 0);
     mount.umount().ok();
-    // All blocks are in packs, and the local ones are lost.
+    // All blocks are in packs, so deleting them loses every local replica.
     for pack in fs::read_dir(lost.dir.join("store/packs")).unwrap() {
         fs::remove_file(pack.unwrap().path()).unwrap();
     }
     let mount = lost.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     hanging.hang();
-    // Each needs the bytes before it in its page.
+    // Each write needs the preceding bytes of its page.
     let script = "import os, sys, threading\n\
         os.chdir(sys.argv[1])\n\
         told = os.open(sys.argv[2], os.O_WRONLY | os.O_CREAT | os.O_APPEND)\n\
@@ -462,11 +462,11 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
         (b["state"].to_string(), b["last_error"].to_string())
     };
     assert!(state().0.contains("down") && state().1.contains("hang"), "{:?}", state());
-    // The other backend takes the copies.
+    // The other backend receives the replicas.
     fs::write(mount.path("second"), b"second").unwrap();
     wait_until("it has its copies", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
-    // A disk that begins to hang under a mount, and a daemon that is told to stop.
+    // Stop the daemon after the disk starts hanging during a mount.
     hanging.go_on();
     let mount = volume.mount();
     wait_until("it is up", || state().0.contains("up"));
@@ -474,8 +474,8 @@ fn a_volume_with_a_stuck_backend_mounts_works_says_so_and_ends() {
     fs::write(mount.path("third"), b"third").unwrap();
     kill_process(mount.pid(), Signal::TERM).unwrap();
     mount.forget();
-    // A call that the other filesystem has taken keeps its thread, and the process as
-    // a zombie, until it answers (the kernel waits it out); what matters is the volume.
+    // The kernel waits for a request that the hung filesystem has accepted, so the process remains
+    // a zombie until it responds. Check only that the volume is released.
     let lock = fs::File::open(volume.dir.join("lock")).unwrap();
     let how = rustix::fs::FlockOperation::NonBlockingLockShared;
     wait_until("the daemon releases the volume", || rustix::fs::flock(&lock, how).is_ok());
@@ -501,7 +501,7 @@ fn a_volume_is_recovered_and_mounted_beside_a_place_whose_mount_is_dead() {
     volume.cairn(&["sync"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
-    // The program behind it dies: every call there is answered with ENOTCONN.
+    // Kill bindfs, so that every call on its mount fails with ENOTCONN.
     hanging.send(Signal::KILL);
     wait_until("the place is dead", || {
         fs::metadata(hanging.at.join("b")).is_err_and(|e| e.raw_os_error() == Some(107))

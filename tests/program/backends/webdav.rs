@@ -1,4 +1,4 @@
-//! Folders on `WebDAV` servers as backends: three servers of others, on loopback.
+//! Tests of the `WebDAV` backend against three third-party servers on loopback.
 
 use std::fs;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ fn folders_on_webdav_servers_do_what_every_backend_does() {
             let make = || {
                 let folder = format!("My%20Files/c{}", count.fetch_add(1, Ordering::Relaxed));
                 let place = opened(&server.url(&folder, more), true);
-                // As volumes use them: what breaks for a moment is tried again.
+                // Use the same wrappers as a volume, which retry temporary errors.
                 async move { wrap::standard(place, Duration::from_secs(30), &PlaceSettings::default()) }
             };
             if let Err(violation) = wait(bridge, conformance::run(make)) {
@@ -64,7 +64,7 @@ fn a_webdav_server_behind_a_bad_network_does_what_every_backend_does() {
     let count = AtomicU32::new(0);
     let make = || {
         let folder = format!("n{}", count.fetch_add(1, Ordering::Relaxed));
-        // Made by the good way: nobody is asked again while a backend is added.
+        // Bypass the proxy for initialization, because adding a backend does not retry.
         opened(&server.url(&folder, ""), true);
         let spec = BackendSpec::parse(&server.url_by(proxy.port(), &folder, ""), &[]).unwrap();
         async move { open_with_retries(&spec) }
@@ -86,7 +86,8 @@ fn what_was_deleted_at_a_webdav_server_stays_so_when_it_dies_between_two_steps()
         for id in &ids[..3] {
             wait(bridge, place.delete(id)).unwrap();
         }
-        // Servers remove what they write over before its successor has its name.
+        // Servers delete an overwritten file before renaming its replacement. Simulate a crash in
+        // between.
         let head = format!("http://127.0.0.1:{}/p/packs/head", server.port());
         let gone = http_client().delete(head).basic_auth("cairn", Some(DAV_SECRET)).send();
         wait(bridge, gone).unwrap().error_for_status().unwrap();
@@ -113,7 +114,7 @@ fn a_name_at_a_webdav_server_is_its_first_writers_and_room_is_what_the_server_sa
             let of = |ended: bool, id: Cid| ended && found == [(name.clone(), id)];
             assert!(of(ended.0.is_ok(), a) || of(ended.1.is_ok(), b), "{ended:?} {found:?}");
         }
-        // Of these three only Sabre tells (RFC 4331).
+        // Of the three servers, only Sabre reports free space (RFC 4331).
         let usage = wait(bridge, one.usage()).unwrap();
         let tells = fs::read_to_string(server.dir().join("../sabre.php")).is_ok();
         assert_eq!(usage.available_bytes.is_some_and(|bytes| bytes > 1 << 20), tells, "{usage:?}");

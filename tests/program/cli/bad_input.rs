@@ -1,4 +1,4 @@
-//! Each mistake has a clear answer and loses nothing.
+//! Tests that user mistakes produce clear errors and lose no data.
 
 use std::fs;
 
@@ -86,7 +86,7 @@ fn a_read_only_backend_is_reported_and_the_rest_goes_on() {
         return;
     };
     let (b, c) = (world.backend_url("b"), format!("{}&read_only=1", world.backend_url("c")));
-    // The place is made by a volume that may write there.
+    // Initialize the backend from a volume that has write access.
     world.cairn_ok(&[
         "init",
         "--volume",

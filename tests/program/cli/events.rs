@@ -1,5 +1,4 @@
-//! `cairn events`: what happened is there, however the volume ended, and can be
-//! followed.
+//! Tests of `cairn events`: persistence across crashes, following, alarms and hooks.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -9,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::{Volume, World, wait_until};
 
-/// The events that these words ask for.
+/// Returns the events selected by the arguments `words`.
 fn events(volume: &Volume<'_>, words: &[&str]) -> Vec<Value> {
     let mut all = vec!["--json", "events"];
     all.extend_from_slice(words);
@@ -103,7 +102,7 @@ fn events_survive_a_killed_daemon_and_the_loss_of_the_disk() {
     let again = Volume { world: &world, dir: world.path("again") };
     again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let after = events(&again, &[]);
-    // The last checkpoint was written before the volume said that it is unmounted.
+    // The last checkpoint was written before the unmount event.
     let known: Vec<&Value> = before.iter().filter(|event| event["kind"] != "unmount").collect();
     assert!(after.iter().take(known.len()).eq(known), "{after:#?}");
     let recover = after.iter().find(|event| event["kind"] == "recover").unwrap();
@@ -132,18 +131,18 @@ fn a_follower_sees_what_happens_and_ends_with_the_mount() {
     assert!(follower.wait().unwrap().success(), "{rest:?}");
 }
 
-/// What is written over settings of `[events]`, and hooks.
+/// Shortens the alarm and probe intervals and appends `hooks` to the configuration.
 fn configure(volume: &Volume<'_>, hooks: &str) {
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();
     let text = text.replace("alarm_after_s = 60", "alarm_after_s = 1");
     let text = text.replace("probe_interval_s = 300", "probe_interval_s = 1");
-    // Whatever disk the tests run on, its space is no alarm here.
+    // Disable the disk space alarm, which depends on the test machine.
     let text = text.replace("full_percent = 90", "full_percent = 101");
     fs::write(&path, format!("{text}\n{hooks}")).unwrap();
 }
 
-/// Takes a backend's folder away, or gives it back.
+/// Takes a backend offline or restores it by renaming its directory.
 fn switch(world: &World, name: &str, on: bool) {
     let (here, away) = (world.path(name), world.path(&format!("{name}-away")));
     let (from, to) = if on { (away, here) } else { (here, away) };
@@ -185,7 +184,7 @@ fn a_backend_that_is_away_is_an_alarm_told_once_to_a_command_and_cleared_when_it
     switch(&world, "b", true);
     wait_until("and that it is over", || states() == ["raised", "cleared"]);
     assert_eq!(alarms(), 0);
-    // A second time in the same hour is an event, and not told.
+    // A repeat within the hour is recorded as an event but does not trigger the hook.
     switch(&world, "b", false);
     wait_until("it holds again", || alarms() == 1);
     switch(&world, "b", true);
@@ -302,7 +301,7 @@ fn a_webhook_is_told_of_an_alarm_of_a_mount_and_a_failure_is_an_event() {
     mount.umount().ok();
 }
 
-/// Answers HTTP requests on a loopback port, one a connection, with these heads.
+/// A loopback HTTP server that handles one request per connection with preset responses.
 struct Server {
     url: String,
     requests: std::sync::Arc<std::sync::Mutex<Vec<String>>>,
@@ -333,7 +332,7 @@ impl Server {
                         break;
                     }
                 }
-                // Recorded first: who was answered is seen.
+                // Record the request first, so that it is visible once the client has a response.
                 seen.lock().unwrap().push(String::from_utf8_lossy(&bytes).into_owned());
                 let rest = "content-length: 0\r\nconnection: close\r\n\r\n";
                 stream.write_all(format!("{answer}{rest}").as_bytes()).unwrap();

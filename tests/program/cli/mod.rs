@@ -1,4 +1,4 @@
-//! Command-line verbs, their output and their errors.
+//! Tests of the commands, their output and their errors.
 
 mod bad_input;
 mod events;

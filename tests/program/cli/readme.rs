@@ -1,4 +1,4 @@
-//! Every command of the README's walk-through works as it is printed.
+//! Runs the commands of the README's walk-through exactly as printed.
 
 use crate::support::{World, detach};
 

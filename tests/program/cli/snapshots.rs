@@ -1,4 +1,4 @@
-//! `cairn snapshot`: a directory as it was, whatever comes after.
+//! Tests that `cairn snapshot` preserves a directory regardless of later changes.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -31,7 +31,7 @@ fn a_snapshot_outlives_removal_collection_and_the_loss_of_the_disk() {
     let kept = mount.path(".snapshots/monday/tree");
     same(&kept);
 
-    // Nothing changes it, and nothing that copies a tree meets it.
+    // A snapshot is read-only and hidden from programs that copy the tree.
     let refused = [
         File::create(kept.join("new")).map(drop),
         fs::remove_dir_all(&kept),
@@ -47,7 +47,7 @@ fn a_snapshot_outlives_removal_collection_and_the_loss_of_the_disk() {
     assert_eq!(names, ["tree"]);
     same(&kept);
 
-    // All files go, and what is dead goes at once.
+    // Delete all files and collect garbage without a grace period.
     fs::remove_dir_all(mount.path("tree")).unwrap();
     wait_until("all is proven", || volume.is_settled());
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
@@ -59,7 +59,7 @@ fn a_snapshot_outlives_removal_collection_and_the_loss_of_the_disk() {
     let mount = volume.mount();
     same(&kept);
 
-    // Back beside what is there now; a part of it, too.
+    // Restore the snapshot, or part of it, next to the current files.
     let restore =
         |words: &[&str]| world.cairn(&[&["snapshot", "restore", "monday"], words].concat());
     restore(&["tree", "--to", &mount.text("back")]).ok();

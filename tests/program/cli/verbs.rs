@@ -1,4 +1,4 @@
-//! Verbs on volumes that nobody has mounted, and bad input.
+//! Tests of commands on unmounted volumes, and of invalid input.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -139,7 +139,7 @@ fn an_error_that_nobody_reads_is_no_panic() {
 #[test]
 fn a_read_only_directory_is_no_new_backend_and_is_named() {
     if rustix::process::geteuid().is_root() {
-        // Permissions do not bind root; a file in the way does.
+        // Root ignores permissions, so block the path with a file instead.
         let world = World::new();
         fs::write(world.path("file"), b"").unwrap();
         let below = world.path("file/b");
@@ -247,7 +247,7 @@ fn cids_are_those_that_ipfs_add_gives() {
         let stdout = world.cairn(words).ok().stdout;
         stdout.split_whitespace().next().unwrap().to_owned()
     };
-    // `ipfs add -Q --profile unixfs-v1-2025` and Kubo's older default.
+    // Expected CIDs are from `ipfs add -Q --profile unixfs-v1-2025` and Kubo's older default.
     assert_eq!(
         cid(&["cid", "hello"]),
         "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4"

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::support::{World, wait_until};
 
-/// The first word of `user.cairn.state`.
+/// Returns the first word of `user.cairn.state`.
 fn local_state(path: &Path) -> String {
     let mut value = [0; 128];
     let len = rustix::fs::getxattr(path, "user.cairn.state", &mut value).unwrap();
@@ -29,7 +29,7 @@ fn an_open_log_survives_a_crash() {
     for (name, _) in sizes {
         wait_until("the log is flushed", || local_state(&mount.path(name)) == "staged");
     }
-    // The record is in the log of the metadata, which outlives the daemon.
+    // The record is in the metadata log, which survives a daemon crash.
     let status = volume.status();
     let unreplicated = &status["safety"]["unreplicated"];
     assert_eq!((&unreplicated["files"], &unreplicated["bytes"]), (&3.into(), &3_101_000.into()));
@@ -63,7 +63,7 @@ fn an_open_log_reaches_the_backend() {
     assert!(volume.cairn(&["status"]).ok().stdout.contains("8 B waiting for copies"));
     volume.cairn(&["queue", "resume"]).ok();
     wait_until("it has its copies", || volume.status()["queue"]["pending"] == 0);
-    // Only a checkpoint: unlike `cairn sync`, it has nothing to commit by now.
+    // Write only a checkpoint. Unlike `cairn sync`, this does not commit the file.
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.kill();
     drop(log);

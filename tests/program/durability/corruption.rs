@@ -1,5 +1,5 @@
-//! Files of a volume or a backend that are damaged, cut, gone or not ours: each
-//! is repaired from another copy, or told clearly, and nothing is lost.
+//! Tests with corrupt, truncated, missing or foreign files in a volume or backend. Each must be
+//! repaired from another replica or reported clearly, without data loss.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -9,7 +9,7 @@ use crate::support::{Volume, World, difference, make_tree, run, snapshot, wait_u
 
 type Tree = std::collections::BTreeMap<PathBuf, crate::support::Entry>;
 
-/// All files below a folder, sorted.
+/// Returns all files under `top`, sorted.
 pub(crate) fn files(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(top).into_iter().flatten() {
@@ -20,12 +20,12 @@ pub(crate) fn files(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Turns bytes around in the middle of a file; its length and time stay.
+/// Corrupts bytes in the middle of a file, preserving its length and mtime.
 pub(crate) fn flip(path: &Path) {
     flip_at(path, fs::metadata(path).unwrap().len() / 2);
 }
 
-/// The same near its beginning.
+/// Like [`flip`], near the start of the file.
 fn flip_early(path: &Path) {
     flip_at(path, fs::metadata(path).unwrap().len().min(200) / 2);
 }
@@ -45,7 +45,7 @@ fn halve(path: &Path) {
     file.set_len(file.metadata().unwrap().len() / 2).unwrap();
 }
 
-/// A volume with two backends and a tree in it, unmounted and complete.
+/// Creates an unmounted, fully replicated volume with two backends and a sample tree.
 fn filled(world: &World) -> (Volume<'_>, Tree) {
     make_tree(&world.path("source"));
     for n in 0..20 {
@@ -61,7 +61,7 @@ fn filled(world: &World) -> (Volume<'_>, Tree) {
     (volume, original)
 }
 
-/// The tree is whole on a mount, and all damage is repaired by `fsck`.
+/// Asserts that the mounted tree is intact and that `fsck` repairs all damage.
 fn whole(volume: &Volume<'_>, original: &Tree, what: &str) {
     let mount = volume.mount();
     assert_eq!(difference(original, &snapshot(&mount.path("tree"))), [""; 0], "{what}");
@@ -71,7 +71,7 @@ fn whole(volume: &Volume<'_>, original: &Tree, what: &str) {
     volume.cairn(&["fsck", "--deep"]).ok();
 }
 
-/// The tree comes back from one backend.
+/// Asserts that the tree can be recovered from `backend` alone.
 fn recoverable(world: &World, backend: &str, original: &Tree) {
     let again = Volume { world, dir: world.path(&format!("from-{backend}")) };
     again.cairn(&["recover", "--from", &world.backend_url(backend)]).ok();
@@ -103,7 +103,7 @@ fn cut_and_missing_segments_are_read_elsewhere_and_repaired() {
     for (what, harm) in harms {
         let segments = files(&volume.dir.join("store/segments"));
         if segments.is_empty() {
-            // What was repaired lies in packs.
+            // Repaired blocks are stored in packs.
             break;
         }
         segments.iter().for_each(|segment| harm(segment));
@@ -165,14 +165,14 @@ fn damaged_checkpoint_files_are_found_rewritten_and_never_sent_as_whole() {
         ("dentries.parquet", |path| fs::remove_file(path).unwrap()),
         ("manifest-", |path| fs::remove_file(path).unwrap()),
     ] {
-        // A delta to damage, over the base there is.
+        // Create a delta on top of the existing base, so that there is one to corrupt.
         let mount = volume.mount();
         fs::write(mount.path("change"), part).unwrap();
         mount.umount().ok();
         let what = format!("{part} damaged");
         harmed(part).iter().for_each(|path| harm(path));
         if part != "manifest-" {
-            // Unless what brings it to the backends was faster, and there is a new one.
+            // The checkpoint upload may have found the damage first and written a new one.
             let run = volume.cairn(&["--json", "fsck"]);
             if run.code == 0 {
                 assert!(run.stdout.contains("was damaged"), "{run:#?}");
@@ -180,7 +180,7 @@ fn damaged_checkpoint_files_are_found_rewritten_and_never_sent_as_whole() {
                 run.fails(6, &["checkpoint"]);
             }
         }
-        // A backend that comes new gets it all, whatever is damaged here.
+        // A newly added backend receives everything, despite the local damage.
         volume.cairn(&["backend", "add", &world.backend_url("late")]).ok();
         whole(&volume, &original, &what);
         recoverable(&world, "late", &original);
@@ -209,7 +209,7 @@ fn metadata_that_is_gone_or_old_is_refused_and_its_checkpoints_are_not_buried() 
     fs::remove_dir_all(&meta).unwrap();
     fs::rename(&old, &meta).unwrap();
     refused();
-    // Even without the local checkpoints nothing newer is buried on a backend.
+    // Even without local checkpoints, newer checkpoints on a backend are not superseded.
     fs::remove_dir_all(volume.dir.join("checkpoints")).unwrap();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("tree/later")).unwrap(), b"later");
@@ -221,7 +221,7 @@ fn metadata_that_is_gone_or_old_is_refused_and_its_checkpoints_are_not_buried() 
     assert_eq!(fs::read(mount.path("tree/later")).unwrap(), b"later");
     fs::remove_file(mount.path("tree/later")).unwrap();
     let mut back = snapshot(&mount.path("tree"));
-    // The top's time moved with the removal.
+    // The removal changed the top directory's mtime.
     with_later.remove(Path::new(""));
     back.remove(Path::new(""));
     assert_eq!(difference(&with_later, &back), [""; 0]);
@@ -262,7 +262,8 @@ fn every_damaged_file_of_the_metadata_is_an_error_with_advice_or_does_no_harm() 
             let label = format!("{} {what}", name.display());
             let mounted = volume.cairn(&["mount", at.to_str().unwrap()]);
             if mounted.code == 0 {
-                // What mounts has everything, or fails to read: it is never less.
+                // If the volume mounts, it is either complete or returns errors. It never silently
+                // omits data.
                 let seen = std::panic::catch_unwind(|| snapshot(&at.join("tree")));
                 world.cairn(&["umount", "--force", at.to_str().unwrap()]);
                 if let Ok(seen) = seen {
@@ -299,7 +300,7 @@ fn swapped_cut_and_missing_blocks_of_a_backend_are_never_served_and_are_replaced
             _ => {}
         }
     }
-    // All has to come from the backends, and b has nothing good to say.
+    // Every block must be fetched from the backends, and b has no good blocks.
     fs::remove_dir_all(volume.dir.join("store")).unwrap();
     whole(&volume, &original, "blocks of b swapped");
     recoverable(&world, "c", &original);
@@ -324,7 +325,7 @@ fn recovery_takes_the_newest_checkpoint_that_is_whole_and_says_what_it_passed_ov
     mount.umount().ok();
     let later = names().pop().unwrap();
     assert_ne!(newest, later);
-    // The newest name leads to bytes that are not its manifest.
+    // Corrupt the manifest that the newest name points to.
     let cid = fs::read_to_string(&later).unwrap();
     let cid = cid.trim();
     let shard = &cid[cid.len() - 3..cid.len() - 1];
@@ -339,7 +340,7 @@ fn recovery_takes_the_newest_checkpoint_that_is_whole_and_says_what_it_passed_ov
     assert_eq!(difference(&original, &snapshot(&mount.path("tree"))), [""; 0]);
     mount.umount().ok();
     fs::remove_dir_all(&again.dir).unwrap();
-    // No manifest at all is whole.
+    // Corrupt every manifest.
     flip(&manifest);
     for name in names() {
         let cid = fs::read_to_string(&name).unwrap();
@@ -422,7 +423,7 @@ fn metadata_that_rots_at_a_backend_is_found_and_brought_again() {
         .filter(|path| path.to_str().is_some_and(|path| path.contains("/base-")))
         .map(|path| fs::read(path).unwrap())
         .collect();
-    // Wherever a backend has them: small blocks share files.
+    // Search every file on the backend, because small blocks are packed.
     let mut harmed = 0;
     for path in files(&world.path("b")) {
         let bytes = fs::read(&path).unwrap();

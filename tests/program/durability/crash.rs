@@ -1,4 +1,4 @@
-//! `kill -9` of the daemon in the middle of a copy.
+//! Tests that kill the daemon with SIGKILL during writes.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::World;
 
-/// Rounds; `CAIRN_TEST_KILLS=50` for the long run.
+/// Returns the number of rounds. The long run sets `CAIRN_TEST_KILLS=50`.
 fn rounds() -> u64 {
     std::env::var("CAIRN_TEST_KILLS").ok().and_then(|text| text.parse().ok()).unwrap_or(4)
 }
@@ -35,7 +35,7 @@ fn after_each_kill_the_mount_works_what_was_synced_is_there_and_fsck_is_clean() 
                     if stop.load(Ordering::Acquire) {
                         return;
                     }
-                    // Errors after the kill are what a dead mount answers.
+                    // Errors are expected once the daemon has been killed.
                     let Ok(mut file) = File::create(mount.path(&format!("{round}-{number}")))
                     else {
                         return;
@@ -48,7 +48,7 @@ fn after_each_kill_the_mount_works_what_was_synced_is_there_and_fsck_is_clean() 
                     }
                 }
             });
-            // Some files are acknowledged before the blow, however slow the disk.
+            // Wait for some acknowledgements before the kill, however slow the disk is.
             for _ in 0..=(round % 5) {
                 acknowledged.push((round, done.recv_timeout(Duration::from_mins(1)).unwrap()));
             }
@@ -63,7 +63,7 @@ fn after_each_kill_the_mount_works_what_was_synced_is_there_and_fsck_is_clean() 
             let back = fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
             assert!(back == bytes_of(*round, *number), "{} is not what was synced", path.display());
         }
-        // Files that were not synced are whole or older, never torn: they can be read.
+        // Unsynced files may be stale but are never torn, so they must be readable.
         for entry in fs::read_dir(&mount.at).unwrap() {
             fs::read(entry.unwrap().path()).unwrap();
         }
@@ -86,7 +86,7 @@ fn a_kill_beside_collections_loses_nothing_that_was_synced() {
     for round in 0..rounds() {
         let mount = volume.mount();
         let start = std::time::Instant::now();
-        // Beyond some collections, and to another moment of one each time.
+        // Run through several GC passes, and stop at a different point of a pass in each round.
         let end = Duration::from_millis(2500 + 170 * round);
         let mut number = 0;
         while start.elapsed() < end {
@@ -120,7 +120,7 @@ fn a_dead_mount_is_cleared_by_umount_and_by_the_next_mount() {
     world.cairn(&["umount", mount.at.to_str().unwrap()]).ok();
     mount.forget();
     let mount = volume.mount();
-    // The kernel forgets the root's attributes, and would have to ask for them.
+    // Invalidate the root's cached attributes, so that stat has to reach the daemon.
     fs::create_dir(mount.path("new")).unwrap();
     kill_only(&mount);
     assert!(fs::metadata(&mount.at).is_err());
@@ -131,13 +131,13 @@ fn a_dead_mount_is_cleared_by_umount_and_by_the_next_mount() {
 fn kill_only(mount: &crate::support::Mount<'_>) {
     let pid = mount.pid();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-    // Never answered from a cache. What the death cuts off is ECONNABORTED.
+    // statfs is never cached. A call interrupted by the kill fails with ECONNABORTED instead.
     crate::support::wait_until("the mount is dead", || {
         rustix::fs::statvfs(&mount.at).is_err_and(|errno| errno == rustix::io::Errno::NOTCONN)
     });
 }
 
-/// Says what a call on a handle of a dead mount answers.
+/// Returns the errno of `result`, or 0 if there is none.
 fn errno(result: std::io::Result<()>) -> i32 {
     result.err().and_then(|error| error.raw_os_error()).unwrap_or(0)
 }
@@ -162,7 +162,7 @@ fn a_handle_of_a_dead_mount_never_says_that_lost_bytes_are_there() {
             assert_eq!(errno(handle.sync_data()), ENOTCONN);
         }
         assert_eq!(errno(file.write_all(b"more")), ENOTCONN);
-        // A new mount in the same place does not bring them back.
+        // A new mount at the same path does not revive old handles.
         let at = mount.at.to_str().unwrap().to_owned();
         volume.cairn(&["mount", &at]).ok();
         assert_eq!(errno(file.sync_all()), ENOTCONN);
@@ -228,7 +228,7 @@ fn a_mount_that_was_detached_lazily_keeps_its_promises_to_open_files() {
     assert!(!mount.path("file").exists());
     file.write_all(b" and after").unwrap();
     file.sync_all().unwrap();
-    // The daemon serves it until it is closed; killed before that, it says so.
+    // The daemon serves the file until it is closed. If it is killed first, fsync fails.
     file.write_all(b" and lost").unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
     let errno = errno(file.sync_all());

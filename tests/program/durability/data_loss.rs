@@ -1,4 +1,4 @@
-//! Losing backends, blocks and the machine's own disk.
+//! Tests of losing backends, blocks and the local disk.
 
 use std::fs;
 
@@ -56,7 +56,7 @@ fn an_fsynced_file_survives_the_loss_of_the_disk_at_once() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"do not lose", 0).unwrap();
     file.sync_all().unwrap();
     drop(file);
-    // No unmount, no checkpoint: what fsync acknowledged is all there is.
+    // Skip the unmount and checkpoint, so that recovery relies on fsync alone.
     mount.kill();
     fs::remove_dir_all(world.path("volume")).unwrap();
     world.cairn_ok(&[

@@ -1,4 +1,4 @@
-//! The daemon dies at each named point, once, and what is left is looked at.
+//! Crashes the daemon once at each named failpoint and checks the resulting state.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,26 +14,26 @@ use cairnfs::types::cid;
 
 use crate::support::{Ack, Random, Run, Stop, Volume, World, Writer, run, wait_until};
 
-/// Volumes that are worked on at the same time: they wait more than they work.
+/// Number of volumes tested concurrently. They spend most of their time waiting.
 const PARALLEL: usize = 4;
-/// How long a workload may take to reach its point.
+/// Time limit for a workload to reach its failpoint.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// Where a point is met.
+/// The activity during which a failpoint is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scenario {
-    /// While files are written and collected.
+    /// Writing files and collecting garbage.
     Work,
-    /// At the mount after a crash at this other point.
+    /// Mounting after a crash at the given failpoint.
     Opening(&'static str),
-    /// At a mount whose log has a torn tail.
+    /// Mounting with a torn tail in the metadata log.
     Log,
     Import,
     Remove,
     Replace,
     Unmount,
     Recover,
-    /// At the mount of an old copy of the folder.
+    /// Mounting an old copy of the volume directory.
     FastForward,
 }
 
@@ -55,19 +55,19 @@ fn place_of(point: &str) -> Scenario {
     }
 }
 
-/// One volume on its way through one death.
+/// The volume and workload that test one failpoint.
 struct Case<'w> {
     volume: Volume<'w>,
-    /// Waits for copies, and for the local disk alone.
+    /// One writer waits for replication, the other only for the local disk.
     writers: [Writer; 2],
     random: Random,
-    /// It begins with packs that are mostly garbage.
+    /// Whether to start with packs that are mostly garbage.
     half_empty: bool,
-    /// `b2` has archives of this form.
+    /// The archive format of backend `b2`, if any.
     archives: Option<&'static str>,
 }
 
-/// Everything happens soon, and often.
+/// Settings that make background work start early and run often.
 const SETTINGS: &[(&str, &str)] = &[
     ("CAIRN_MOUNT_MEMORY_FILE_BYTES", "64KiB"),
     ("CAIRN_STORE_PACK_BYTES", "2MiB"),
@@ -79,9 +79,9 @@ const SETTINGS: &[(&str, &str)] = &[
     ("CAIRN_REPLICATION_COLLECT_GRACE_S", "0"),
 ];
 
-/// Points that a workload meets seldom: the first time will do.
+/// Rarely reached failpoints, which are armed for their first hit.
 const RARE: &[&str] = &[
-    // The daemon itself must not wait for an answer then.
+    // The daemon itself must not be waiting for a FUSE reply at the time.
     "fuse.",
     "store.pack.begun",
     "store.pack.rolled_over",
@@ -120,7 +120,7 @@ impl<'w> Case<'w> {
         }
     }
 
-    /// A cache so small that something always has to go.
+    /// Configures a cache so small that it is always evicting.
     fn make_cache(&self) {
         let settings = self.volume.dir.join("cairn.toml");
         let text = fs::read_to_string(&settings).unwrap();
@@ -133,7 +133,7 @@ impl<'w> Case<'w> {
         self.volume.world.path("mnt")
     }
 
-    /// `cairn mount`, told to die at `point`.
+    /// Runs `cairn mount` with `point` armed.
     fn mount_armed(&self, point: Option<&str>) -> Run {
         let world = self.volume.world;
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
@@ -149,7 +149,7 @@ impl<'w> Case<'w> {
         fs::read_to_string(self.volume.dir.join("daemon.log")).unwrap_or_default()
     }
 
-    /// The daemon is gone, by the point's hand.
+    /// Waits for the daemon to exit and asserts that `point` killed it.
     fn expect_death(&self, point: &str) {
         let lock = fs::File::open(self.volume.dir.join("lock")).unwrap();
         wait_until("the daemon is gone", || {
@@ -162,7 +162,7 @@ impl<'w> Case<'w> {
         assert!(self.log().contains(&format!("killed at {name}")), "{point}: {}", self.log());
     }
 
-    /// False when the mount is dead already.
+    /// Prepares the writers. Returns `false` if the mount is already dead.
     fn begin(&mut self) -> bool {
         let at = self.at();
         for writer in &mut self.writers {
@@ -175,12 +175,12 @@ impl<'w> Case<'w> {
         let near = at.join(NEAR);
         let policy = b"level=LOCAL_DURABILITY,wait_on=fsync";
         let flags = rustix::fs::XattrFlags::empty();
-        // A dead mount is met by the writers, too.
+        // Ignore errors: the writers will detect a dead mount.
         rustix::fs::lsetxattr(near, "user.cairn.policy", policy, flags).unwrap_or(());
         true
     }
 
-    /// Works until the mount is dead; false when it lives after all that.
+    /// Runs the workload until the mount dies. Returns `false` if it is still alive after `most`.
     fn work(&mut self, most: Duration) -> bool {
         let at = self.at();
         let until = Instant::now() + most;
@@ -208,7 +208,7 @@ impl<'w> Case<'w> {
     }
 
     fn die_at_work(&mut self, armed: &str) {
-        // It may die before it is mounted.
+        // The daemon may crash before the mount completes.
         if self.mount_armed(Some(armed)).code == 0 && self.begin() {
             if self.half_empty {
                 self.half_empty_packs();
@@ -233,8 +233,8 @@ impl<'w> Case<'w> {
         self.expect_death(armed);
     }
 
-    /// Many small files, of which few stay: none of the dead blocks covers a page
-    /// that could be punched out of its pack.
+    /// Writes many small files and deletes most, so that no dead block covers a whole page that
+    /// could be punched out of its pack.
     fn half_empty_packs(&self) {
         let dir = self.at().join("many");
         fs::create_dir(&dir).unwrap();
@@ -249,7 +249,7 @@ impl<'w> Case<'w> {
         for n in (0..1600).filter(|n| n % 20 != 0) {
             match fs::remove_file(dir.join(n.to_string())) {
                 Ok(()) => {}
-                // A collection came meanwhile, and it died in that: ECONNABORTED, ENOTCONN.
+                // A concurrent GC pass hit the failpoint (ECONNABORTED or ENOTCONN).
                 Err(error) if matches!(error.raw_os_error(), Some(103 | 107)) => return,
                 Err(error) => panic!("{n}: {error}"),
             }
@@ -266,15 +266,15 @@ impl<'w> Case<'w> {
     }
 
     fn umount(&self) {
-        // A program that another case starts may have our files for an instant.
+        // A process forked by another case may briefly hold our descriptors.
         let umount = || self.volume.world.cairn(&[Path::new("umount"), &self.at()]);
         let busy = 5;
         let last = (0..20).map(|_| umount()).find(|ended| ended.code != busy);
         last.unwrap_or_else(umount).ok();
     }
 
-    /// Removes everything; collections then leave no segment, no staging file,
-    /// and at most the pack that is open.
+    /// Removes all files and checks that GC leaves no segment, no staging file, and at most the
+    /// open pack.
     fn leaks_nothing(&self) {
         let at = self.at();
         for entry in fs::read_dir(&at).unwrap() {
@@ -297,7 +297,7 @@ impl<'w> Case<'w> {
         }
     }
 
-    /// Works until more was acknowledged by backends, and is killed.
+    /// Runs the workload until backends acknowledge another sync, then kills the daemon.
     fn work_and_die(&mut self) {
         assert!(self.begin());
         let (until, had) = (Instant::now() + PATIENCE, self.writers[0].acknowledged);
@@ -308,7 +308,7 @@ impl<'w> Case<'w> {
         self.kill();
     }
 
-    /// The disk is lost; a backend has everything that was acknowledged.
+    /// Deletes the volume and checks that a backend has everything that was acknowledged.
     fn lose(&mut self, armed: Option<&str>) {
         fs::remove_dir_all(&self.volume.dir).unwrap();
         let world = self.volume.world;
@@ -325,19 +325,19 @@ impl<'w> Case<'w> {
         if let Some(point) = armed {
             let died = recover(Some(point));
             assert!(died.stderr.contains(&format!("killed at {point}")), "{died:?}");
-            // What it left is in the way, and nothing else.
+            // The interrupted recovery only leaves a directory that must be removed.
             fs::remove_dir_all(&self.volume.dir).unwrap();
         }
         recover(None).ok();
         self.mount_armed(None).ok();
         let at = self.at();
         for writer in &mut self.writers {
-            // Nothing of the second was promised of a backend; it must be whole.
+            // The second writer has no guarantee on backends, but its state must be consistent.
             if let Err(reason) = writer.check_after_loss(&at) {
                 panic!("after the loss of the disk: {reason}");
             }
         }
-        // Nobody promised copies of these: they may be unreadable.
+        // These files were never acknowledged by backends, so they may be unreadable.
         for folder in ["churn", "many"].map(|name| at.join(name)) {
             if folder.exists() {
                 fs::remove_dir_all(folder).unwrap();
@@ -355,7 +355,7 @@ impl<'w> Case<'w> {
     }
 }
 
-/// Every block matches, and no node is without what it links to.
+/// Checks that every block matches its CID and that every link target is present.
 async fn verify(name: &str, place: &dyn Backend) {
     let (mut all, mut from) = (BTreeSet::new(), None::<String>);
     loop {
@@ -377,8 +377,8 @@ async fn verify(name: &str, place: &dyn Backend) {
     }
 }
 
-/// Small files that come and go, and a large one that is changed in the middle:
-/// packs and segments with much garbage.
+/// Creates and deletes small files and modifies a large one, to fill packs and segments with
+/// garbage.
 fn churn(at: &Path, seed: u64, until: Instant) -> std::io::Result<()> {
     let mut random = Random::new(seed);
     let dir = at.join("churn");
@@ -390,11 +390,11 @@ fn churn(at: &Path, seed: u64, until: Instant) -> std::io::Result<()> {
         for n in 0..48 {
             fs::write(dir.join(format!("c{n}")), random.bytes(45_000 + n))?;
         }
-        // Some stay for some collections: their packs are not all garbage.
+        // Keep some files for several GC passes, so that their packs are partly live.
         for n in 44..48 {
             fs::rename(dir.join(format!("c{n}")), dir.join(format!("k{}", round % 6 * 4 + n)))?;
         }
-        // The same leaves once more: those of the first file's segment go.
+        // Duplicate some leaves, so that those in the first file's segment are freed.
         let large = random.bytes(5 << 20);
         fs::write(dir.join("large"), &large)?;
         let again = [&large[..3 << 20], &random.bytes(1 << 20)].concat();
@@ -414,7 +414,7 @@ fn churn(at: &Path, seed: u64, until: Instant) -> std::io::Result<()> {
 fn walk(dir: &Path, files: &mut Vec<(String, u64)>) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.filter_map(Result::ok) {
-        // A collection may take it away meanwhile.
+        // GC may delete the file concurrently.
         let Ok(meta) = entry.metadata() else { continue };
         if meta.is_dir() {
             walk(&entry.path(), files);
@@ -427,12 +427,12 @@ fn walk(dir: &Path, files: &mut Vec<(String, u64)>) {
 fn die_at(point: &str, number: usize, seed: u64) {
     let world = World::new();
     let place = place_of(point);
-    // Of a place that is taken away, files are looked at.
+    // Removal scenarios inspect the backend's files directly, so they do not use archives.
     let stays = !matches!(place, Scenario::Remove | Scenario::Replace);
     let has = point.starts_with("backend.pack.") || (stays && number % 2 == 1);
     let archives = has.then_some(if number % 4 < 2 { "car" } else { "parquet" });
     let mut case = Case::new(&world, seed, archives);
-    // Not always the first time: by then there is something to lose.
+    // Sometimes skip the first hits, so that there is data to lose.
     let hit = if RARE.iter().any(|rare| point.starts_with(rare)) { 1 } else { 1 + number % 3 };
     let armed = format!("{point}:{hit}");
     if point == "store.compact.moved" {
@@ -446,7 +446,8 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.die_at_work(&armed);
         }
         Scenario::Opening(before) => {
-            // What it finds may have lost its last name: then there is nothing to do.
+            // The file to be recovered may have been unlinked, in which case the failpoint is not
+            // reached.
             let reached = (3..10).any(|hit| {
                 case.die_at_work(&format!("{before}:{hit}"));
                 let died = case.mount_armed(Some(point));
@@ -512,7 +513,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.mount_armed(None).ok();
             case.begin();
             case.work(Duration::from_millis(500));
-            // Before anything was promised of a backend it may have no checkpoint.
+            // There may be no checkpoint until a backend has acknowledged a sync.
             let until = Instant::now() + PATIENCE;
             while case.writers[0].acknowledged == 0 && Instant::now() < until {
                 case.work(Duration::from_millis(500));
@@ -536,7 +537,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
         }
     }
     case.lose((place == Scenario::Recover).then_some(point));
-    // It waits for some collections: not in every case.
+    // The leak check waits for several GC passes, so run it only in some cases.
     if number.is_multiple_of(3) {
         case.mount_armed(None).ok();
         case.leaks_nothing();
@@ -557,17 +558,17 @@ impl Case<'_> {
         crate::support::detach(&self.at());
     }
 
-    /// Puts `b3` in the place of `b2`; goes on with it, or finds that it was done.
+    /// Replaces `b2` with `b3`, resuming the replacement or detecting that it has finished.
     fn replace(&self) -> Run {
         let url = self.volume.world.backend_url("b3");
         let replaced = self.volume.cairn(&["backend", "replace", "b2", &url, "--wait"]);
         let status = self.volume.cairn(&["--json", "backend", "list"]);
-        // The mount itself ended it meanwhile.
+        // The daemon may already have finished it.
         let ended = status.code == 0 && !status.stdout.contains("\"b2\"");
         if ended { status } else { replaced }
     }
 
-    /// `b2` was removed; it is emptied, added again, and gets all copies anew.
+    /// Empties the removed `b2`, adds it again, and checks that it receives all replicas.
     fn comes_back_empty(&self) {
         let list = self.volume.cairn(&["--json", "backend", "list"]).ok().stdout;
         assert!(!list.contains("\"b2\""), "{list}");
@@ -587,7 +588,7 @@ impl Case<'_> {
         self.kill();
     }
 
-    /// Exports what is there and imports it beside: dies at it.
+    /// Exports the tree and imports it alongside, which triggers the failpoint.
     fn import(&self) {
         let world = self.volume.world;
         let (car, at) = (world.path("far.car"), self.at());
@@ -609,7 +610,7 @@ impl Case<'_> {
         assert_eq!(spool.map_or(0, Iterator::count), 0, "a spool is left");
     }
 
-    /// The machine stopped amid a write of the engine's log.
+    /// Simulates a power failure during a write to the metadata log.
     fn tear_log(&self) {
         let files = fs::read_dir(self.volume.dir.join("meta")).unwrap();
         let newest = files
@@ -620,7 +621,7 @@ impl Case<'_> {
         let bytes = fs::read(&newest).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let file = fs::File::options().write(true).open(&newest).unwrap();
-        // The head of a record, and no more.
+        // A record header without its body.
         let torn = [1, 2, 0, 0, 0, 9, 9, 9, 9, 9, 9, 9, 9, 2, 0];
         std::os::unix::fs::FileExt::write_all_at(&file, &torn, end as u64).unwrap();
     }
@@ -663,7 +664,7 @@ fn a_death_at_any_named_point_loses_nothing_that_was_acknowledged() {
     assert!(failures.is_empty(), "these points failed: {failures:?}");
 }
 
-/// Each recovery stands on the one before. `CAIRN_TEST_LOSSES`: how many.
+/// Each recovery builds on the previous one. `CAIRN_TEST_LOSSES` sets their number.
 #[test]
 fn one_loss_of_the_disk_after_another_leaves_what_was_acknowledged() {
     if World::mountable("failpoints::one_loss_of_the_disk_after_another").is_none() {

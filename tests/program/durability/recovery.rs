@@ -1,4 +1,4 @@
-//! The local disk is lost; everything comes back from one backend.
+//! Tests of recovering from a single backend after losing the local disk.
 
 use std::fs;
 use std::process::Command;
@@ -117,13 +117,13 @@ fn a_place_that_has_moved_is_the_same_one_when_its_id_says_so() {
     fs::rename(world.path("b"), world.path("elsewhere")).unwrap();
 
     let moved = world.backend_url("elsewhere");
-    // The id in its marker identifies it.
+    // The backend is identified by the ID in its marker.
     volume.cairn(&["recover", "--from", &moved]).ok();
     let settings = || fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
     assert_eq!(settings().matches("\nid = ").count(), 2, "{}", settings());
     fs::remove_dir_all(&volume.dir).unwrap();
 
-    // So does an id in the URL.
+    // An ID in the URL also identifies it.
     let told = volume.cairn(&["recover", "--from", &format!("{moved}&id=b")]).ok();
     assert!(!told.stderr.contains("with id=ID"), "{told:?}");
     let settings = settings();
@@ -132,7 +132,7 @@ fn a_place_that_has_moved_is_the_same_one_when_its_id_says_so() {
     assert!(is_moved, "{settings}");
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("precious")).unwrap(), b"acknowledged");
-    // What was proven before it moved is proven anew, and then all is as it was.
+    // Replicas verified before the move are verified again, which restores the previous state.
     wait_until("both are proven", || volume.is_settled());
     assert_eq!((volume.copies_at("b"), volume.copies_at("c")), (1, 1));
     mount.umount().ok();

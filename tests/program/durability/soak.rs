@@ -1,9 +1,9 @@
-//! Random work, death at random moments, and backends that fail meanwhile.
+//! A soak test with random operations, random crashes and backend faults.
 //!
-//! Each cycle mounts at a random level, compares everything with the writers'
-//! models, works, lets the second backend fail in some way, and kills the daemon:
-//! at work, at the unmount, or again in the midst of the next mount. Now and then
-//! the volume is lost and recovered from the first backend.
+//! Each cycle mounts at a random durability level, checks the tree against the writers' models,
+//! runs the workload, injects a fault into the second backend, and kills the daemon: during the
+//! workload, during the unmount, or again during the next mount. Periodically the volume is deleted
+//! and recovered from the first backend.
 
 use std::fs;
 use std::path::PathBuf;
@@ -29,7 +29,7 @@ const SETTINGS: &[(&str, &str)] = &[
     ("CAIRN_REPLICATION_LEVEL_DEADLINE_S", "1"),
 ];
 const WRITERS: u64 = 3;
-/// Cycles between two losses of the disk, and between two looks at all of it.
+/// Cycles between disk losses. `CHECK_EVERY` is the number between full checks.
 const LOSE_EVERY: u64 = 20;
 const CHECK_EVERY: u64 = 8;
 
@@ -41,17 +41,17 @@ fn number(name: &str, default: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     None,
-    /// Its disk is taken away.
+    /// The disk is disconnected.
     Cut,
     Full,
-    /// Its calls do not return.
+    /// Calls never return.
     Stuck,
-    /// They return late.
+    /// Calls are delayed.
     Slow,
 }
 
-/// The second backend: on a small disk of its own behind a filesystem that can
-/// be stopped, where that can be had; else a plain directory.
+/// The second backend. If possible, it is on a small dedicated disk behind a filesystem that can be
+/// stopped; otherwise it is a plain directory.
 struct FaultyBackend {
     place: PathBuf,
     disk: PathBuf,
@@ -176,7 +176,7 @@ impl Drop for FaultyBackend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Level {
     Local,
-    /// Replicated, but acknowledged without where it cannot be.
+    /// Waits for replication, but acknowledges without it if it is impossible.
     Queue,
     Quorum,
     All,
@@ -229,7 +229,7 @@ impl<'w> Soak<'w> {
     }
 
     fn command(&self, words: &[&str]) -> Command {
-        // Long runs bring a copy of their own.
+        // Long runs use their own copy of the binary.
         let program = std::env::var("CAIRN_BIN");
         let program = program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_cairn"));
         let mut command = self.volume.world.command(program);
@@ -264,12 +264,12 @@ impl<'w> Soak<'w> {
         if let Some(pid) = self.daemon()
             && self.held()
         {
-            // It may end by itself just now.
+            // The daemon may have just exited.
             kill_process(pid, Signal::KILL).unwrap_or(());
         }
     }
 
-    /// After a kill: waits for the end, and clears the dead mount away.
+    /// Waits for the killed daemon to exit and detaches the dead mount.
     fn bury(&self) {
         wait_until("the daemon is gone", || !self.held());
         detach(&self.at());
@@ -282,7 +282,7 @@ impl<'w> Soak<'w> {
             3..5 => Level::Quorum,
             _ => Level::All,
         };
-        // A fault of the last cycle may last until after the mount.
+        // Sometimes let the previous cycle's fault persist through the mount.
         if self.second.fault == Fault::Stuck || self.random.below(2) == 0 {
             self.second.heal();
         }
@@ -371,8 +371,8 @@ impl<'w> Soak<'w> {
                 ended.store(true, Ordering::Release);
             });
             if death != Death::Unmounting && fault == Fault::Stuck {
-                // A call that the other filesystem has taken cannot be killed (the
-                // kernel waits it out): the process ends when that goes on.
+                // A call that the hung filesystem has accepted cannot be killed, so the daemon
+                // exits only after that filesystem resumes.
                 self.second.heal();
             }
         });
@@ -381,7 +381,7 @@ impl<'w> Soak<'w> {
             self.writers.iter_mut().for_each(Writer::close);
             let umount = self.command(&["umount", "--force", at.to_str().unwrap()]);
             std::thread::scope(|scope| {
-                // It may be through before the blow, or not.
+                // The unmount races with the kill, and either may win.
                 let ended = scope.spawn(|| run(umount, Duration::from_mins(2)));
                 pause(unmount_for);
                 self.kill();
@@ -394,14 +394,14 @@ impl<'w> Soak<'w> {
         self.bury();
     }
 
-    /// Begins to mount, and is killed while it recovers.
+    /// Starts a mount and kills it during crash recovery.
     fn die_at_mount(&mut self, level: Level) {
         let before = self.daemon();
         let mut command = self.mount_command(level);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut child = command.spawn().unwrap();
         let until = Instant::now() + Duration::from_secs(10);
-        // A file without a pid, as it is made, names nobody to kill.
+        // A newly created lock file has no PID yet.
         while self.daemon().is_none_or(|pid| Some(pid) == before) && Instant::now() < until {
             pause(Duration::from_millis(1));
         }
@@ -442,8 +442,8 @@ impl<'w> Soak<'w> {
     }
 }
 
-/// Fills a range of a file through a shared mapping, and syncs it. None: the
-/// mount is dead.
+/// Fills a range of a file through a shared mapping and syncs it. Returns `None` if the mount is
+/// dead.
 fn map(words: &[String]) -> Option<bool> {
     const PROGRAM: &str = "import mmap, sys
 path, start, end, byte = sys.argv[1], *map(int, sys.argv[2:])
@@ -461,7 +461,7 @@ except OSError as e:
     match command.status().unwrap().code() {
         Some(0) => Some(true),
         Some(5) => Some(false),
-        // SIGBUS has no code: a page of a dead mount.
+        // Touching a page of a dead mount raises SIGBUS, which leaves no exit code.
         _ => None,
     }
 }

@@ -9,7 +9,7 @@ use crate::support::{
     Mount, Volume, World, content, has_block_of, run, snapshot, wait_until, write_files,
 };
 
-/// A folder that has file 0, and backends that also have files 1 and 2.
+/// Returns a volume that has only file 0, while its backends also have files 1 and 2.
 fn behind(world: &World) -> Volume<'_> {
     let volume = world.volume(&["b", "c"], "");
     write_files(&volume.mount().at, 0..1);
@@ -82,7 +82,7 @@ fn both_sides_of_a_conflict_are_kept_until_the_user_chooses() {
     let shown = volume.cairn(&["conflict", "show"]).ok().stdout;
     assert!(shown.contains("only theirs  /f1") && shown.contains("only mine    /f3"), "{shown}");
     assert!(!shown.contains("/f0"), "{shown}");
-    // The conflict is on the backends, so it outlives the folder.
+    // The conflict is stored on the backends, so it outlives the volume directory.
     let (_, recovery) = world.recover("c", "drill");
     assert!(recovery.stderr.contains("1 conflict"), "{recovery:?}");
 

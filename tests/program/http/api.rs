@@ -1,4 +1,4 @@
-//! The HTTP API and the dashboard of a mount.
+//! Tests of a mount's HTTP API and dashboard.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -26,7 +26,7 @@ impl HttpMount<'_> {
         self.by(&self.viewer, Method::GET, path, "")
     }
 
-    /// What a path answers, which is what its type says.
+    /// Gets `path` and asserts that the response matches the type `T`.
     fn typed<T: DeserializeOwned + Serialize>(&self, path: &str) -> Value {
         let got = self.get(path);
         assert_eq!(got.status, 200, "{path}: {}", got.body);
@@ -39,7 +39,7 @@ impl HttpMount<'_> {
     }
 }
 
-/// What the second value lacks of the first, or has otherwise; null and absent are one.
+/// Lists the fields of `value` that are missing or different in `typed`. Null equals absent.
 fn lacking(value: &Value, typed: &Value, at: &str) -> Vec<String> {
     match (value, typed) {
         (Value::Object(value), Value::Object(typed)) => value
@@ -58,7 +58,7 @@ fn lacking(value: &Value, typed: &Value, at: &str) -> Vec<String> {
     }
 }
 
-/// Without what another moment changes.
+/// Removes fields that vary over time.
 fn settled(mut value: Value) -> Value {
     const PASSING: [&str; 10] = [
         "memory",
@@ -156,7 +156,7 @@ fn every_route_of_the_document_answers_and_asks_who_comes() {
             let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
             let at = path.replace("{cid}", "bafkqaaa").replace("{path}", "x") + "?path=/";
             if method == Method::HEAD {
-                // Without a body, a refusal is its status.
+                // A HEAD response has no body, so check only the status.
                 assert_eq!(site.ask(method.clone(), &at, &[], "").status, 401, "{path}");
                 assert_eq!(site.by(&site.viewer, method, &at, "").status, 403, "{path}");
                 continue;
@@ -221,7 +221,7 @@ fn a_token_is_refused_when_it_was_revoked_and_bad_questions_say_what_to_write() 
     for path in ["/api/none", "/api/policies/explain?path=/none", "/assets/none"] {
         site.get(path).is(404, "not_found");
     }
-    // A name that leads here from elsewhere.
+    // An unknown host name, as in DNS rebinding.
     let bearer = format!("Bearer {}", site.viewer);
     let host = [("host", "evil.example"), ("authorization", bearer.as_str())];
     site.ask(Method::GET, "/api/health", &host, "").is(421, "unknown_host");
@@ -251,7 +251,7 @@ fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
         let name = part.split('"').next().unwrap();
         assert_eq!(site.ask(Method::GET, &format!("/assets/{name}"), &[], "").status, 200);
     }
-    // Another site's page, and one of another port of this machine, have the cookie at best.
+    // A page from another site, or another local port, can at most send the cookie.
     let post = |origin: &[(&str, &str)]| {
         let head = [&[("cookie", cookie)], origin].concat();
         site.ask(Method::POST, "/api/replication/status", &head, "")
@@ -265,7 +265,7 @@ fn a_browser_signs_in_once_and_only_our_own_pages_change_anything() {
     let own = [("cookie", cookie), ("origin", site.url.as_str())];
     assert_eq!(site.ask(Method::POST, "/sign-out", &own, "").status, 303);
     site.ask(Method::GET, "/api/health", &[("cookie", cookie)], "").is(401, "unauthenticated");
-    // By a token, in the form.
+    // Sign in by submitting a token in the form.
     let form =
         [("origin", site.url.as_str()), ("content-type", "application/x-www-form-urlencoded")];
     assert_eq!(site.ask(Method::POST, "/sign-in", &form, "token=wrong").status, 403);
@@ -301,7 +301,7 @@ fn it_listens_for_strangers_only_with_a_token_and_certificates_and_ends_with_the
     wait_until("nobody listens there", || TcpListener::bind(address).is_ok());
 }
 
-/// What came of a change: at once, or of its job when that has ended.
+/// Requests a change and returns its result, waiting for the job if it starts one.
 pub fn changed(
     site: &HttpMount<'_>,
     token: &str,
@@ -343,7 +343,7 @@ fn a_volume_is_operated_over_http_and_the_audit_names_who_did_it() {
     assert_eq!(scrubbed["contents"], 1, "{scrubbed}");
     let lost = operate(&operator, json!({ "operation": "simulate_loss", "backends": ["b"] }));
     assert!(lost.is_object(), "{lost}");
-    // What an operator may not.
+    // Operations that the operator role may not perform.
     let rebalance = json!({ "operation": "rebalance", "dry_run": true });
     let path = "/api/replication/operation";
     site.by(&operator, Method::POST, path, &rebalance.to_string()).is(403, "forbidden");
@@ -427,7 +427,7 @@ fn a_change_with_a_key_is_made_once_over_http() {
     };
     let first = add("c");
     assert_eq!((first.status, &first.json()["id"]), (200, &"c".into()));
-    // Without the key it would be refused: the backend is there.
+    // Without the idempotency key, this would fail because the backend exists.
     assert_eq!(add("c").json(), first.json());
     add("d").is(400, "usage");
     assert_eq!(site.get("/api/jobs").json().as_array().unwrap().len(), 1);
@@ -463,7 +463,7 @@ fn files_are_sent_whole_or_not_at_all_and_read_in_parts() {
     get(&operator, "/api/files/../../etc/passwd").is(404, "not_found");
     let info = site.typed::<answers::Info>("/api/info?path=/d/a%20b%ff");
     assert_eq!(info["cid"], sent.json()["cid"]);
-    // A connection that breaks leaves nothing, there or hidden.
+    // An aborted upload leaves no file, visible or hidden.
     let mut stream =
         std::net::TcpStream::connect(site.url.strip_prefix("http://").unwrap()).unwrap();
     let head = format!(
@@ -496,7 +496,7 @@ fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
     fs::write(&here, "first").unwrap();
     fs::set_permissions(&here, fs::Permissions::from_mode(0o640)).unwrap();
     rustix::fs::setxattr(&here, "user.colour", b"blue", XattrFlags::empty()).unwrap();
-    // The kernel knows the name now, and a program reads what it opened to its end.
+    // The kernel has the name cached, and an open handle can still read the old content.
     let mut open = fs::File::open(&here).unwrap();
     let first = tag(&ask(Method::GET, "d/file", None, ""));
     ask(Method::PUT, "d/file", None, "second").is(409, "busy");
@@ -512,7 +512,7 @@ fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
     let mut colour = [0; 8];
     let len = rustix::fs::getxattr(&here, "user.colour", &mut colour[..]).unwrap();
     assert_eq!(&colour[..len], b"blue");
-    // Who still goes by what was there before replaces nothing, and removes nothing.
+    // A stale ETag can neither replace nor delete the file.
     ask(Method::PUT, "d/file", Some(&first), "third").is(412, "precondition_failed");
     ask(Method::DELETE, "d/file", Some(&first), "").is(412, "precondition_failed");
     assert_eq!(tag(&ask(Method::GET, "d/file", None, "")), tag(&second));
@@ -527,7 +527,7 @@ fn a_file_is_replaced_or_removed_over_http_only_as_the_caller_knows_it() {
         assert!(!site.mount.path(path).exists(), "{path}");
     }
     ask(Method::DELETE, "d/file", None, "").is(404, "not_found");
-    // Links lead nowhere: what is outside stays.
+    // Symlinks are not followed, so files outside the volume are safe.
     let outside = world.path("outside");
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), "kept").unwrap();
@@ -550,7 +550,7 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
             all.extend(head);
             site.ask(method, path, &all, body)
         };
-    // `d/a b`
+    // The path is `d/a b` in base64.
     let to = ("upload-metadata", "filename eA==,path ZC9hIGI=");
     let begun = ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "10")], "");
     assert_eq!(begun.status, 201, "{}", begun.body);
@@ -564,7 +564,7 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
     assert_eq!(offset(&piece(&site, "0", "0123")), "4");
     piece(&site, "9", "9").is(409, "busy");
     piece(&site, "4", "4567890").is(400, "usage");
-    // A connection that breaks leaves what it brought.
+    // An aborted request keeps the bytes received so far.
     let host = site.url.strip_prefix("http://").unwrap();
     let mut stream = std::net::TcpStream::connect(host).unwrap();
     let head = format!(
@@ -586,7 +586,7 @@ fn a_file_is_sent_in_pieces_and_gone_on_with_after_a_crash() {
     assert_eq!((last.status, offset(&last).as_str()), (204, "10"), "{}", last.body);
     assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"0123456789");
     assert_eq!(ask(&site, Method::HEAD, &at, &[], "").status, 404);
-    // The same path again, an empty one, one piece with the request, and one given up.
+    // Cover an existing path, an empty file, data in the creation request, and a cancelled upload.
     ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "3")], "").is(409, "busy");
     let again = ("upload-metadata", "path ZC9hIGI=,replace dHJ1ZQ==");
     let kind = ("content-type", "application/offset+octet-stream");

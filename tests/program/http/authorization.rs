@@ -1,4 +1,4 @@
-//! Who may read and write which files over HTTP, and archives of all of them.
+//! Tests of authorization for reading and writing files and archives over HTTP.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -26,7 +26,7 @@ fn a_token_of_a_user_reads_and_writes_as_that_user_does() {
     let reader = token_of(&volume, "reader", "operator", "nobody");
     let writer = token_of(&volume, "writer", "admin", "nobody");
     let others = token(&volume, "others", "operator");
-    // Everywhere it has this number.
+    // The conventional UID of `nobody`.
     let nobody = 65534;
     let file = |name: &str, mode: u32, uid: u32| {
         let path = site.mount.path(name);
@@ -43,23 +43,23 @@ fn a_token_of_a_user_reads_and_writes_as_that_user_does() {
     assert_eq!(get(&reader, "/api/files/d/theirs").body, "d/theirs");
     get(&others, "/api/files/d/theirs").is(403, "forbidden");
     get(&reader, "/api/files/d/private").is(403, "forbidden");
-    // An access list names them.
+    // An ACL grants the user access.
     let acl = run_in(
         &world,
         Command::new("setfacl").args(["-m", "u:nobody:r"]).arg(site.mount.path("d/private")),
     );
     assert_eq!(acl, 0, "setfacl");
     assert_eq!(get(&reader, "/api/files/d/private").body, "d/private");
-    // The archive of a directory has all in it: nobody gets private files by it.
+    // A directory's archive contains all its files, so it must not expose private ones.
     assert_eq!(get(&reader, "/api/files/d?format=car").status, 200);
     get(&others, "/api/files/d?format=car").is(403, "forbidden");
     get(&others, "/api/files/d?format=raw").is(403, "forbidden");
-    // Writing: by the directory.
+    // Write access depends on the directory's permissions.
     let put = |token: &str, path: &str| site.by(token, Method::PUT, path, "new");
     put(&reader, "/api/files/d/new").is(403, "forbidden");
     put(&writer, "/api/files/d/new").is(403, "forbidden");
     site.by(&writer, Method::DELETE, "/api/files/d/open", "").is(403, "forbidden");
-    // Who may write into a directory does not write what runs as its owner.
+    // Write access to a directory does not allow replacing another user's setuid file.
     fs::set_permissions(site.mount.path("d"), fs::Permissions::from_mode(0o777)).unwrap();
     fs::set_permissions(site.mount.path("d/open"), fs::Permissions::from_mode(0o4755)).unwrap();
     put(&writer, "/api/files/d/open?replace=true").is(403, "forbidden");
@@ -69,7 +69,7 @@ fn a_token_of_a_user_reads_and_writes_as_that_user_does() {
     fs::set_permissions(site.mount.path("d"), fs::Permissions::from_mode(0o1777)).unwrap();
     assert_eq!(put(&writer, "/api/files/d/new").status, 201);
     assert_eq!(fs::metadata(site.mount.path("d/new")).unwrap().uid(), nobody);
-    // What others own there stays (the sticky bit).
+    // The sticky bit protects other users' files.
     site.by(&writer, Method::DELETE, "/api/files/d/open", "").is(403, "forbidden");
     assert_eq!(site.by(&writer, Method::DELETE, "/api/files/d/new", "").status, 204);
     site.by(&writer, Method::POST, "/api/car/export", "{}").is(403, "forbidden");
@@ -103,7 +103,7 @@ fn archives_of_trees_and_backends_leave_and_come_back() {
         curl.args(["-fsS", "-H", &head, "--json", &body.to_string(), "-o", to, &url]);
         run(curl, Duration::from_mins(1)).ok();
     };
-    // A tree, over HTTP and back.
+    // Export a tree over HTTP and import it again.
     download("/api/car/export", &json!({ "path": "d", "metadata": true }), "d.car");
     let head = format!("Authorization: Bearer {admin}");
     let mut curl = world.command("curl");
@@ -115,7 +115,7 @@ fn archives_of_trees_and_backends_leave_and_come_back() {
     assert_eq!(fs::read(site.mount.path("again/large")).unwrap(), vec![7; 3_000_000]);
     site.by(&admin, Method::POST, "/api/car/export", r#"{"path": "none"}"#).is(404, "not_found");
     site.by(&admin, Method::POST, "/api/car/export", r#"{"version": 3}"#).is(400, "usage");
-    // A backend: each content by its CID, the same from the verb.
+    // A backend export has each pin by CID, and matches the command's output.
     download("/api/replication/backends/b/export", &json!({}), "b.car");
     let said = volume.cairn(&["--json", "backend", "export", "b", "-o", "b2.car"]).ok().json();
     assert_eq!(said["contents"], 2);

@@ -1,4 +1,4 @@
-//! The dashboard in a real browser: what a person sees and does.
+//! Tests of the dashboard in a real browser.
 
 use std::fs;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, skip, wait_until};
 
-/// A name that fits no column.
+/// A file name too long for any column.
 const LONG: &str = "minutes of the general assembly of the society for the care of very long file names, \
                     second_revised_and_corrected_edition_without_a_single_place_to_break.pdf";
 
@@ -17,7 +17,7 @@ fn enter(browser: &Chromium, volume: &Volume<'_>) {
     browser.wait_for("Lately");
 }
 
-/// The rules for who sees, hears or moves otherwise, as axe-core has them.
+/// Returns the source of axe-core, the accessibility checker.
 fn rules(test: &str) -> Option<String> {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let path = root.join("target/npm/node_modules/axe-core/axe.min.js");
@@ -77,7 +77,7 @@ fn every_page_is_for_everybody_on_a_desk_at_night_and_on_a_phone() {
             if wide.as_i64().unwrap() > 0 {
                 wrong.push(format!("{at}: {wide} px wider than its window"));
             }
-            // At night only colours are others, and on a phone only places.
+            // Dark mode changes only colours, and the phone viewport only layout.
             let asked = match viewport.name {
                 "light" => json!({}),
                 "dark" => json!({ "runOnly": ["color-contrast"] }),
@@ -106,7 +106,7 @@ fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
     enter(&browser, &volume);
     assert!(browser.text().contains("There are no files yet"));
-    // The page tells of what is sent from it.
+    // The page reports the progress of its uploads.
     open("/files");
     let sent = world.path("holiday.txt");
     fs::write(&sent, "sun and sea").unwrap();
@@ -120,14 +120,14 @@ fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
             .contains("holiday.txt")
     });
     assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "sun and sea");
-    // A large one goes in pieces.
+    // A large file is uploaded in chunks.
     let large: Vec<u8> = (0..40_000_000u32).map(|n| (n >> 7) as u8).collect();
     fs::write(world.path("film é.bin"), &large).unwrap();
     browser.write("#chosen", world.path("film é.bin").to_str().unwrap());
     browser.wait_for("film é.bin: sent");
     assert!(fs::read(site.mount.path("film é.bin")).unwrap() == large);
     fs::remove_file(site.mount.path("film é.bin")).unwrap();
-    // A row is dragged onto the backend that has no copy.
+    // Drag a row onto the backend that has no replica.
     let copies = || {
         let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
         let all = pin["copies"].as_array().unwrap().iter();
@@ -145,7 +145,7 @@ fn a_person_sends_a_file_places_a_copy_and_sees_a_backend_die_and_come_back() {
     ));
     browser.wait_for("Place copies: done");
     assert!(copies().contains(&other.to_owned()));
-    // Nobody touches the page while a disk is pulled out, and put back.
+    // The page updates by itself when a disk is disconnected and reconnected.
     open("/backends");
     fs::rename(world.path("b"), world.path("gone")).unwrap();
     browser.wait_for("down");
@@ -207,7 +207,7 @@ fn all_is_reached_by_keys_alone_and_forms_work_without_scripts() {
     assert_eq!(browser.run("return document.activeElement.className"), "skip");
     browser.press(&[enter_key]);
     assert_eq!(browser.run("return document.activeElement.id"), "main");
-    // From the top through the pages to the one that pauses the queue.
+    // Tab from the top of the page to the button that pauses the queue.
     browser.open(&format!("{}/activity", site.url));
     let mut seen = Vec::new();
     while browser.run("return document.activeElement.value") != "pause" {

@@ -1,4 +1,4 @@
-//! Pages of the dashboard, as a browser without scripts gets them.
+//! Tests of the dashboard's pages without JavaScript.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::{HttpMount, HttpResponse, World, token};
 
-/// Somebody who has signed in.
+/// A signed-in client.
 struct Browser<'s> {
     site: &'s HttpMount<'s>,
     cookie: String,
@@ -34,7 +34,7 @@ impl Browser<'_> {
         self.site.ask(Method::POST, path, &head, form)
     }
 
-    /// The page that a form leads to.
+    /// Submits a form and returns the page that it redirects to.
     fn after(&self, path: &str, form: &str) -> String {
         let got = self.post(path, form);
         assert_eq!(got.status, 303, "{path} {form}: {}", got.body);
@@ -114,7 +114,7 @@ fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     volume.cairn(&["sync"]).ok();
     let pin = || volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
     let cid = pin()["cid"].as_str().unwrap().to_owned();
-    // Files are sent without scripts, too.
+    // Uploads also work without JavaScript.
     let head = [
         ("cookie", admin.cookie.as_str()),
         ("origin", site.url.as_str()),
@@ -124,7 +124,7 @@ fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     let sent = site.ask(Method::POST, "/files?path=", &head, form);
     assert_eq!((sent.status, &sent.head[LOCATION]), (303, &"/files?path=".parse().unwrap()));
     assert!(admin.page("/files").contains("href=\"/file?path=empty\""));
-    // A copy where none was asked for.
+    // Add a replica that the policy does not require.
     let has =
         |id: &str| pin()["copies"].as_array().unwrap().iter().any(|copy| copy["backend"] == id);
     let other = if has("b") { "c" } else { "b" };
@@ -134,7 +134,7 @@ fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pin is chosen"));
     assert!(admin.after("/pins", &format!("cid={cid}&do=look")).contains("only looked at"));
-    // Settings, looked at before they are made.
+    // Preview policy settings before applying them.
     let settings = "min=1&target=3&max=3&level=QUORUM&wait_on=close&on_degraded=queue&\
                     distinct=device&strategy=balanced&exclude=b";
     let looked = admin.post("/policies", &format!("do=look&{settings}"));
@@ -143,7 +143,7 @@ fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
     assert!(admin.after("/policies", &format!("do=apply&{settings}")).contains(": done"));
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
-    // How copies are kept.
+    // Change the replica maintenance settings.
     let kept = |grace: &str| {
         let times = [
             ("grace_s", grace),
@@ -177,7 +177,7 @@ fn forms_change_what_the_verbs_change_and_say_what_came_of_it() {
     admin.after("/file", "do=policy&path=file&text=archive");
     assert!(admin.page("/file?path=file").contains("archive"));
     assert!(admin.after("/policies", "do=remove&name=archive").contains("is used by"));
-    // A backend comes, is thought away, and goes.
+    // Add a backend, simulate its loss, and remove it.
     let place = world.path("new place");
     let add =
         |action: &str| format!("do={action}&kind=file&id=d&domain=d&place={}", place.display());

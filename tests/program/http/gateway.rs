@@ -1,4 +1,4 @@
-//! `cairn gateway`: a volume's contents over HTTP.
+//! Tests of `cairn gateway`, which serves a volume's files over HTTP.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -12,17 +12,17 @@ use tokio::runtime::Runtime;
 
 use crate::support::{Volume, World, http_client, run, skip, wait_until};
 
-/// What serves over HTTP until it is interrupted; it ends with its test.
+/// A `cairn` process that serves HTTP until it is interrupted or dropped.
 pub struct Gateway {
     pub url: String,
     runtime: Runtime,
     client: reqwest::Client,
     child: Child,
-    /// Nobody may hang up on it.
+    /// The process's standard output, which must stay open.
     _said: BufReader<ChildStdout>,
 }
 
-/// Status, head and body.
+/// Status, headers and body.
 type HttpResponse = (u16, HeaderMap, Vec<u8>);
 
 impl Gateway {
@@ -31,7 +31,7 @@ impl Gateway {
         Self::run(world, &[&words, more].concat())
     }
 
-    /// A verb that says first where it serves.
+    /// Runs a command that prints its URL on the first line.
     pub fn run(world: &World, words: &[&str]) -> Self {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(words);
@@ -92,7 +92,7 @@ fn long() -> Vec<u8> {
     (0..900_000_u32).flat_map(u32::to_le_bytes).collect()
 }
 
-/// A tree with a long file, a page, an odd name, links, and something private.
+/// Creates a tree with a large file, an HTML page, an unusual name, symlinks and private files.
 fn fill(at: &std::path::Path) {
     fs::create_dir_all(at.join("d/e")).unwrap();
     fs::write(at.join("d/long.bin"), long()).unwrap();
@@ -118,7 +118,7 @@ fn files_are_read_by_path_as_they_are_now_and_private_ones_are_not() {
     let (status, head, body) = gateway.get("/files/d/long.bin");
     assert!(status == 200 && body == long());
     let tag = head[ETAG].to_str().unwrap().to_owned();
-    // Parts, and what is known already.
+    // Range and conditional requests.
     for (asked, wanted) in [
         ("bytes=0-9", 0..10),
         ("bytes=1048570-1048585", 1_048_570..1_048_586),
@@ -136,7 +136,7 @@ fn files_are_read_by_path_as_they_are_now_and_private_ones_are_not() {
     assert_eq!(status("/files/d/long.bin", &[("if-none-match", &tag)]), 304);
     let other = [("range", "bytes=0-9"), ("if-range", "\"other\"")];
     assert_eq!(status("/files/d/long.bin", &other), 200);
-    // What changes is another thing at once.
+    // Changes are visible immediately.
     fs::write(mount.at.join("d/e/small.txt"), "changed").unwrap();
     assert_eq!(gateway.get("/files/d/e/small.txt").2, b"changed");
     assert_eq!(gateway.get("/files/d/to").2, b"changed", "by a link");
@@ -166,12 +166,12 @@ fn files_are_read_by_path_as_they_are_now_and_private_ones_are_not() {
     assert_eq!(body, b"<p>page</p>");
     assert_eq!(head["content-security-policy"], "sandbox");
     assert!(head[CONTENT_TYPE].to_str().unwrap().starts_with("text/html"));
-    // Who may see all asks for it.
+    // Serving private files requires --all.
     let open = Gateway::start(&world, &volume, &["--all"]);
     assert_eq!(open.get("/files/d/secret").2, b"secret");
     assert_eq!(open.get("/files/closed/in").2, b"in");
     drop(open);
-    // It ends with the mount, and holds nothing of it.
+    // The gateway does not keep the mount busy, and exits with it.
     mount.umount().ok();
     let mut gateway = gateway;
     wait_until("it ends", || gateway.child.try_wait().unwrap().is_some());
@@ -211,10 +211,10 @@ fn contents_are_read_by_cid_from_wherever_they_are() {
     ] {
         assert_eq!(gateway.get(&path).0, wanted, "{path}");
     }
-    // A whole tree, by its CID and by its path, for others to open.
+    // Download a whole tree as a CAR, by CID and by path, for other tools to open.
     let (status, _, car) = gateway.get(&format!("/ipfs/{dir}?format=car"));
     assert_eq!(status, 200);
-    // By the path nobody gets what is private in it.
+    // A request by path is refused if the tree contains private files.
     assert_eq!(gateway.get("/files/d?format=car").0, 403);
     fs::set_permissions(mount.at.join("d/secret"), fs::Permissions::from_mode(0o644)).unwrap();
     assert!(gateway.get("/files/d?format=car").2 == car);
@@ -228,7 +228,7 @@ fn contents_are_read_by_cid_from_wherever_they_are() {
         list.args(["blocks", file.to_str().unwrap()]);
         run(list, Duration::from_mins(1)).ok();
     }
-    // Without a mount, until it is interrupted.
+    // Without a mount, the gateway runs until it is interrupted.
     drop(gateway);
     mount.umount().ok();
     let gateway = Gateway::start(&world, &volume, &[]);

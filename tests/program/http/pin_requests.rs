@@ -1,4 +1,5 @@
-//! Others pin into a volume, by the Pinning Service API: a real Kubo asks, another one fetches.
+//! Tests of pinning into a volume through the Pinning Service API. One real Kubo sends the requests
+//! and another fetches the data.
 
 use std::fs;
 
@@ -21,7 +22,7 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
     let admin = token(&volume, "kubo", "admin");
     let ask = |method: Method, path: &str, body: &str| site.by(&admin, method, path, body);
     let wanted = json!({ "cid": "bafkqaaa" }).to_string();
-    // Without a Kubo nobody could bring it.
+    // Fetching the data requires a Kubo backend.
     let refused = ask(Method::POST, "/psa/pins", &wanted);
     refused.is(400, "usage");
     assert!(refused.json()["error"]["details"].as_str().unwrap().contains("backend add ipfs://"));
@@ -42,7 +43,7 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
         let words = [&["pin", "remote"], words, &["--service=cairn"]].concat();
         theirs.ipfs(&words)
     };
-    // It waits until the request is pinned.
+    // The command blocks until the request is pinned.
     remote(&["add", "--name=a tree", &cid]).ok();
     let here = site.mount.path("pinned/a tree");
     assert_eq!(fs::read(here.join("below/large")).unwrap(), vec![7; 3_000_000]);
@@ -50,7 +51,7 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
     assert_eq!(world.cairn(&["cid", here.to_str().unwrap()]).ok().stdout.split(' ').next(), {
         Some(cid.as_str())
     });
-    // What lies at a Kubo can be shared with everybody by its page.
+    // A file replicated to Kubo can be shared publicly from its page.
     let to = volume.cairn(&["--json", "backend", "list"]).ok().json();
     let kubo = to.as_array().unwrap().iter().find(|one| one["kind"] == "kubo").unwrap();
     let (small, id) = (here.join("small"), kubo["id"].as_str().unwrap());
@@ -61,7 +62,7 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
     assert_eq!(page.status, 200);
     let listed = remote(&["ls", "--name=a tree"]).ok().stdout;
     assert!(listed.contains(&cid) && listed.contains("pinned"), "{listed}");
-    // What was removed in the volume is not said to be pinned.
+    // A pin whose files were removed from the volume is not reported as pinned.
     let all = ask(Method::GET, "/psa/pins?status=pinned,failed", "").json();
     let (id, path) = (&all["results"][0]["requestid"], &all["results"][0]["info"]["path"]);
     assert_eq!((&all["count"], path), (&1.into(), &"pinned/a tree".into()), "{all}");
@@ -77,13 +78,13 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
     assert_eq!(ask(Method::GET, &one, "").json()["status"], "failed");
     fs::rename(&away, &folder).unwrap();
 
-    // One that nobody has waits, and is ended while it does, with a killed daemon in between.
+    // A request for unavailable data stays pending across a daemon crash and can be cancelled.
     let nobody = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
     remote(&["add", "--background", "--name=nobody", nobody]).ok();
     let far = || ask(Method::GET, "/psa/pins?status=pinning,queued", "").json();
     wait_until("it is looked for", || far()["results"][0]["status"] == "pinning");
     let id = far()["results"][0]["requestid"].as_str().unwrap().to_owned();
-    // Another takes its place, and is not held up by it.
+    // A replacement request is not blocked by the pending one.
     fs::write(tree.join("small"), "another text").unwrap();
     let second = add(tree.join("small").to_str().unwrap());
     let wanted = json!({ "cid": second, "name": "a tree", "meta": { "of": "tests" } }).to_string();
@@ -96,14 +97,14 @@ fn a_kubo_pins_into_the_volume_and_lets_go_of_it_again() {
     assert_ne!(path, "pinned/a tree", "that is another one");
     assert_eq!(fs::read(site.mount.path(&path)).unwrap(), b"another text");
 
-    // What was changed since stays; the rest goes with its request.
+    // Removing a request deletes its files, unless they have been modified.
     fs::write(here.join("small"), "mine now").unwrap();
     remote(&["rm", "--name=a tree", "--force"]).ok();
     assert_eq!(fs::read(here.join("small")).unwrap(), b"mine now");
     assert!(!site.mount.path(&path).exists());
     assert_eq!(ask(Method::GET, "/psa/pins", "").json()["count"], 0);
     ask(Method::DELETE, &one, "").is(404, "not_found");
-    // Many at a time, all or none.
+    // Batch requests are all-or-nothing.
     let many = ["one", "two"].map(|text| {
         fs::write(tree.join(text), text).unwrap();
         add(tree.join(text).to_str().unwrap())

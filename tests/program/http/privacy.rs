@@ -20,11 +20,11 @@ use crate::support::{
 
 const NOBODY: u32 = 65534;
 const POLICY: &str = "min=1,target=2";
-/// In the content of every private file, and in every private name.
+/// A marker in the content of every private file and in every private name.
 const SECRET: &str = "classified";
 const PRIVATE_FILES: [&str; 4] = ["own", "closed/sub/classified-name", "not-group", "not-nobody"];
 
-/// A world that other users can enter.
+/// Creates a world that other users can enter.
 fn shared_world(test: &str) -> Option<World> {
     let world = World::mountable(test)?;
     if !rustix::process::geteuid().is_root() {
@@ -43,7 +43,8 @@ fn large() -> Vec<u8> {
     (0..600_000_u32).flat_map(u32::to_le_bytes).collect()
 }
 
-/// `open` is public. Each of [`PRIVATE_FILES`] is closed to `nobody` in another way.
+/// Creates the public directory `open` and the [`PRIVATE_FILES`], each denied to `nobody` by a
+/// different mechanism.
 fn fill(mount: &Mount<'_>) {
     for directory in ["open", "closed", "closed/sub"] {
         fs::create_dir(mount.path(directory)).unwrap();
@@ -83,7 +84,7 @@ fn as_nobody(world: &World, program: &str, arguments: &[&str]) -> Run {
     run(command, Duration::from_mins(1))
 }
 
-/// The status and body of a GET by `nobody`.
+/// Returns the status and body of a GET request sent as `nobody`.
 fn curl(world: &World, url: &str) -> (u16, String) {
     let words = ["-q", "-s", "--noproxy", "*", "-w", "%{stderr}%{http_code}", url];
     let done = as_nobody(world, "curl", &words).ok();
@@ -95,7 +96,7 @@ fn gateway(volume: &Volume<'_>, more: &[&str]) -> Gateway {
     Gateway::run(volume.world, &[&words, more].concat())
 }
 
-/// The CID of a directory node that is not stored anywhere: it carries its link to `target`.
+/// Returns an identity CID that inlines a directory node linking to `target`.
 fn inline_directory(target: &str) -> Cid {
     let link = Link { cid: target.parse().unwrap(), size: 0, tsize: 0 };
     let (entries, mut node) = (vec![DirectoryEntry { name: "x".into(), link }], Vec::new());
@@ -134,11 +135,11 @@ fn gateway_hides_private_files_from_other_users() {
     for path in ["/files/?format=car", "/files/?format=raw", "/files/closed/sub/"] {
         assert_eq!(get(path).0, 403, "{path}");
     }
-    // A wrong guess of a content gets the same response as a right one.
+    // A wrong guess of a file's content gets the same response as a correct one.
     let (own, absent) = (cid(&mount, "own"), Block::raw("guess".into()).cid.to_string());
     let response = |cid: &str| get(&format!("/ipfs/{cid}")).1.replace(cid, "");
     assert_eq!(response(&own), response(&absent));
-    // A proxy that the owner runs asks for others.
+    // A proxy running as the owner forwards other users' requests.
     let proxied = [("x-forwarded-for", "192.0.2.1")];
     assert_eq!(server.ask(Method::GET, &format!("/ipfs/{own}"), &proxied, "").0, 404);
     // Sizes and times need search permission.
@@ -161,7 +162,7 @@ fn gateway_serves_cids_while_they_are_public() {
     let leaf = Block::raw(large()[..1 << 20].to_vec().into()).cid;
     let leaf = format!("{leaf}?format=raw");
     assert_eq!(get(&small), (200, "hello".into()));
-    // Block by block, as a verifying client asks.
+    // Fetch block by block, as a verifying client does.
     assert_eq!(get(&format!("{file}?format=raw")).0, 200);
     assert_eq!(get(&leaf).0, 200);
     assert_eq!(get(&format!("{open}/small")), (200, "hello".into()));
@@ -291,7 +292,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
         ask(Method::PUT, path, "").is(403, "forbidden");
         ask(Method::DELETE, path, "").is(403, "forbidden");
     }
-    // Without a token there is nothing, and an operator reads only public files.
+    // Anonymous requests are rejected, and an operator can read only public files.
     assert_eq!(curl(&world, &format!("{}/api/tree", site.url)).0, 401);
     let operator = token(&volume, "operator", "operator");
     for name in PRIVATE_FILES {
@@ -348,7 +349,7 @@ fn snapshot_keeps_out_whom_the_ancestors_kept_out() {
         assert!(!can_read(&path), "{name}");
         assert_eq!(curl(&world, &format!("{}/files/.snapshots/{path}", server.url)).0, 403);
     }
-    // A user whom the ancestor lets in keeps access.
+    // A user with access to the ancestor keeps access to the snapshot.
     chown(mount.path("closed"), Some(NOBODY), None).unwrap();
     snapshot("theirs", "closed/sub");
     assert!(can_read("theirs/classified-name"));

@@ -1,4 +1,4 @@
-//! What is sent over HTTP to be answered or kept: questions in SQL, files of forms.
+//! Tests of SQL queries and form uploads over HTTP.
 
 use std::fs;
 
@@ -33,7 +33,7 @@ fn the_metadata_is_asked_in_sql_by_the_verb_and_over_http() {
     ask(&admin, json!({ "sql": "DELETE FROM inodes" })).is(400, "usage");
     ask(&admin, json!({ "sql": sql, "limit": 0 })).is(400, "usage");
     world.cairn(&["query", "SELECT x FROM files", &at]).fails(2, &["no such column: x"]);
-    // Also of a volume that is not mounted.
+    // Queries also work on an unmounted volume.
     drop(site);
     let count = volume.cairn(&["--json", "query", "SELECT count(*) FROM files"]).ok().json();
     assert_eq!(count["rows"], json!([[1]]));
@@ -48,7 +48,7 @@ fn a_question_ends_with_who_asked_it() {
                    SELECT max(x) FROM n";
     let mut asks = world.command(env!("CARGO_BIN_EXE_cairn"));
     let mut asks = asks.args(["query", endless, &mount.text("")]).spawn().unwrap();
-    // Ticks in its own code: proc_pid_stat(5), field 14.
+    // User CPU time in ticks: proc_pid_stat(5), field 14.
     let worked = || {
         let stat =
             fs::read_to_string(format!("/proc/{}/stat", mount.pid().as_raw_nonzero())).unwrap();
@@ -59,7 +59,7 @@ fn a_question_ends_with_who_asked_it() {
     wait_until("it is looked into", || worked() > before + 50);
     asks.kill().unwrap();
     asks.wait().unwrap();
-    // One is answered at a time, and that one would have taken five minutes.
+    // Queries run one at a time, so this would wait five minutes if the first were not cancelled.
     let count = ["--json", "query", "SELECT count(*) FROM files", &mount.text("")];
     assert_eq!(world.cairn(&count).ok().json()["rows"], json!([[0]]));
 }
@@ -86,7 +86,7 @@ fn files_of_a_form_are_added_to_a_directory() {
     let added = added.json();
     assert_eq!((&added[0]["path"], &added[1]["size"]), (&"d e/one".into(), &4.into()));
     assert_eq!(fs::read_to_string(site.mount.path("d e/two")).unwrap(), "2\r\n3");
-    // What exists stays, unless it is said; what came before it is there.
+    // Existing files are replaced only on request. Files earlier in the form are kept.
     let again = send("/api/files/d%20e", &[part("; filename=\"new\"", "n"), one.clone()]);
     again.is(409, "busy");
     assert!(again.json()["detail"].as_str().unwrap().contains("d e/new"), "{}", again.body);
@@ -100,7 +100,7 @@ fn files_of_a_form_are_added_to_a_directory() {
     }
     let head = [("authorization", admin.as_str()), ("content-type", "text/plain")];
     site.ask(Method::POST, "/api/files/d%20e", &head, "x").is(415, "unsupported_media_type");
-    // A form that breaks off leaves nothing of the file that it was in.
+    // A truncated form leaves no partial file.
     let kind = ("content-type", "multipart/form-data; boundary=edge");
     let head = [("authorization", admin.as_str()), kind];
     let cut = part("; filename=\"half\"", "12");
@@ -142,7 +142,7 @@ fn pins_are_sorted_and_found_by_their_age() {
     refused("since=soon");
     let listed = volume.cairn(&["--json", "pin", "ls", "--sort", "size", "--newer-than", "1h"]);
     assert_eq!(listed.ok().json()["pins"][0]["size"], 50_000);
-    // The route that the path of a file has.
+    // The info route below a file's path.
     let admin = token(&volume, "ann", "admin");
     let about = site.by(&admin, Method::GET, "/api/files/a/info", "").json();
     assert_eq!((&about["path"], &about["size"]), (&"a".into(), &30_000.into()));

@@ -1,4 +1,4 @@
-//! What is refused over HTTP is told to whoever asked, also while they are still sending.
+//! Tests that a client receives the error response even while it is still sending the request.
 
 use std::fs;
 

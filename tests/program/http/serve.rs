@@ -1,4 +1,4 @@
-//! `cairn serve --http`: a volume's API and dashboard, with a mount and without.
+//! Tests of `cairn serve --http`, which serves the API and dashboard with or without a mount.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::http::gateway::Gateway;
 use crate::support::{Volume, World, token, wait_until};
 
-/// The API, asked by an admin.
+/// An API client with the admin role.
 struct AdminClient {
     api: Gateway,
     admin: String,
@@ -53,12 +53,12 @@ fn a_volume_is_served_over_http_without_a_mount() {
     assert_eq!(served.ask(Method::DELETE, "/api/files/gone", "").0, 404);
     assert_eq!(served.get("/api/files/one"), "second");
     assert!(served.get("/").contains("</html>"));
-    // What goes on by itself does so here: copies are made, and proved.
+    // Background replication and verification run without a mount.
     wait_until("the file has its copies", || {
         let status: Value = serde_json::from_str(&served.get("/api/replication/status")).unwrap();
         status["pins"]["at_target"] == status["pins"]["total"] && status["pins"]["unverified"] == 0
     });
-    // Others ask this daemon, and none can open the volume beside it.
+    // Other commands use this daemon, and no other process can open the volume.
     assert_eq!(volume.status()["files"], 1);
     let mountpoint = world.make_dir("mnt");
     let refused = volume.cairn(&["mount", mountpoint.to_str().unwrap()]);
@@ -66,7 +66,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
     let again = volume.cairn(&["serve", "--http", "127.0.0.1:0"]);
     again.fails(5, &[&served.api.url, "cairn open"]);
     assert_eq!(served.api.end(Signal::INT), 0);
-    // It was closed as by an unmount, and the next one has it all.
+    // The shutdown was as clean as an unmount, so the next server sees all data.
     assert!(!volume.dir.join("control.sock").exists());
     let served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
@@ -87,7 +87,7 @@ fn a_mount_that_has_no_dashboard_gets_one_for_a_while() {
     assert_eq!(fs::read(mount.at.join("one")).unwrap(), b"second", "the kernel knew the old one");
     served.api.end(Signal::TERM);
     wait_until("the dashboard is gone", || volume.cairn(&["open"]).code == 2);
-    // The mount goes on, and the next one ends with it.
+    // The mount keeps running, and the next server exits with it.
     let mut served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     mount.umount().ok();

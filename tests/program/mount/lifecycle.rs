@@ -1,4 +1,4 @@
-//! Mounting, unmounting, and what is refused.
+//! Tests of mounting, unmounting, and rejected mounts.
 
 use std::fs;
 use std::path::Path;
@@ -81,11 +81,11 @@ fn the_volume_and_the_mountpoint_must_not_lie_inside_each_other() {
     let inside = volume.dir.join("mnt");
     fs::create_dir(&inside).unwrap();
     volume.cairn(&["mount", inside.to_str().unwrap()]).fails(2, &["inside each other"]);
-    // Through a link too.
+    // Nesting through a symlink is also rejected.
     std::os::unix::fs::symlink(&volume.dir, world.path("link")).unwrap();
     let linked = world.path("link/mnt");
     volume.cairn(&["mount", linked.to_str().unwrap()]).fails(2, &["inside each other"]);
-    // And a backend below the mountpoint.
+    // So is a backend below the mountpoint.
     let at = world.make_dir("mnt");
     volume.cairn(&["backend", "add", at.join("b").to_str().unwrap()]).ok();
     volume.cairn(&["mount", at.to_str().unwrap()]).fails(2, &["inside each other"]);
@@ -102,7 +102,7 @@ fn a_missing_mountpoint_and_a_file_are_refused_with_advice() {
     let run = volume.cairn(&["mount", world.path("file").to_str().unwrap()]);
     assert_ne!(run.code, 0);
     assert!(run.stderr.contains("directory"), "{run:?}");
-    // Nothing holds the volume after a mount that failed.
+    // A failed mount does not leave the volume locked.
     volume.cairn(&["status"]).ok();
 }
 
@@ -140,7 +140,7 @@ fn mount_8_reaches_the_program_as_mount_cairn() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let (at, helper) = (world.make_dir("mnt"), world.path("mount.cairn"));
     let options = "rw,noatime,nodiratime,norelatime,nostrictatime,nosymfollow,silent,user";
-    // A link, or a copy: there is no other name to go by then.
+    // Install as a symlink and as a copy, which has no other name to identify it.
     let binary = env!("CARGO_BIN_EXE_cairn");
     for install in
         [|from, to| std::os::unix::fs::symlink(from, to), |from, to| fs::copy(from, to).map(drop)]
@@ -246,7 +246,7 @@ fn pending_copies_keep_the_mount_and_force_leaves_them_for_the_next() {
     let Some(world) = World::mountable("lifecycle::pending") else { return };
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
-    // The backend goes away, as an unplugged disk does.
+    // Simulate unplugging the backend's disk.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     fs::write(mount.path("file"), b"waits").unwrap();
     world.cairn(&["umount", "--timeout", "2", mount.at.to_str().unwrap()]).fails(4, &["--force"]);

@@ -21,7 +21,7 @@ fn helper(volume: &Volume<'_>, words: &[&str]) -> Run {
     run(command, Duration::from_mins(1))
 }
 
-/// The options of the mount at `at` in the namespace of `process`, dead or alive.
+/// Returns the options of the mount at `at`, dead or alive, in the namespace of `process`.
 fn options_in(process: &str, at: &Path) -> Option<Vec<String>> {
     let table = fs::read_to_string(format!("/proc/{process}/mounts")).unwrap();
     let line = table.lines().find(|line| line.split(' ').nth(1) == at.to_str())?;

@@ -1,4 +1,5 @@
-//! `-o passthrough=unverified`: the kernel reads large files that cannot change by itself.
+//! Tests of `-o passthrough=unverified`, with which the kernel reads large immutable files
+//! directly.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
@@ -13,7 +14,7 @@ use crate::support::{Mount, Random, Volume, World, detach, run, skip, wait_until
 const OPTION: &str = "passthrough=unverified";
 const LEAF: usize = 1 << 20;
 
-/// The file `large`, also in a snapshot.
+/// A mount with the file `large` and a snapshot of it.
 struct SnapshotFixture<'w> {
     mount: Mount<'w>,
     volume: Volume<'w>,
@@ -60,7 +61,8 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
         return skip(test, "this kernel has no passthrough");
     }
     let bytes = Random::new(30).bytes(4 * LEAF + 77);
-    // In one piece: a child of another test would inherit a descriptor of ours, and its close commits.
+    // Use cp to get a single commit: another test's child would inherit our descriptor and commit
+    // on close.
     fs::write(world.path("large"), &bytes).unwrap();
     assert!(world.command("cp").arg("large").arg(&mount.at).status().unwrap().success());
     let mut kept = SnapshotFixture { mount, volume, bytes, frozen: PathBuf::new() };
@@ -71,7 +73,7 @@ fn with_passthrough(test: &str, body: impl FnOnce(SnapshotFixture<'_>)) {
 #[test]
 fn large_files_of_snapshots_and_of_read_only_mounts_are_read_without_a_request() {
     with_passthrough("passthrough::requests", |mut kept| {
-        // Opens and releases of one inode overtake each other.
+        // Race opens and releases of the same inode.
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| (0..200).for_each(|_| drop(File::open(&kept.frozen).unwrap())));
@@ -116,7 +118,7 @@ print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
 
         kept.mount.kill();
         kept.mount = kept.volume.mount();
-        // One leaf keeps the segment; the others would be punched out of it.
+        // One leaf keeps the segment alive, and GC would punch out the others.
         kept.change().set_len(LEAF as u64).unwrap();
         world.cairn(&["snapshot", "rm", "first", &kept.mount.text("")]).ok();
         kept.mount.umount().ok();
@@ -141,7 +143,7 @@ fn a_rotten_byte_passes_through_until_the_copy_is_read_back() {
     });
 }
 
-/// Detached when it is dropped.
+/// A mountpoint that is detached on drop.
 struct DetachOnDrop(PathBuf);
 
 impl Drop for DetachOnDrop {
@@ -152,7 +154,7 @@ impl Drop for DetachOnDrop {
 
 #[test]
 fn a_disk_that_cannot_pass_through_is_read_by_requests_and_named_once() {
-    // The kernel refuses a file of the first; the second has no extended attributes.
+    // The kernel rejects backing files on overlayfs, and ramfs has no extended attributes.
     for disk in [
         "mkdir up work && mount -t overlay -o lowerdir=old,upperdir=up,workdir=work none $0",
         "mount -t ramfs none $0 && cp -r old/. $0",

@@ -1,4 +1,4 @@
-//! The end of a mount: what is pending is said, and nothing lingers.
+//! Tests that unmounting reports pending work and leaves nothing running.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -66,7 +66,7 @@ fn a_checkpoint_without_now_is_the_next_of_the_interval() {
     fs::write(mount.path("a"), b"a").unwrap();
     let first = volume.cairn(&["--json", "checkpoint"]).ok().json();
     assert!(first["sequence"].as_u64().unwrap() > 0);
-    // Nothing has changed: what is there is the answer, at once.
+    // Nothing has changed, so the existing checkpoint is returned immediately.
     let again = volume.cairn(&["--json", "checkpoint"]).ok().json();
     assert_eq!(again["sequence"], first["sequence"]);
     mount.umount().ok();
@@ -138,7 +138,7 @@ fn stats_say_what_an_operator_wants_to_know() {
         assert!(value(name) > 0.0, "{name}");
     }
     drop(open);
-    // Another process: each program that this one starts closes what it inherits,
+    // Write from another process, because children of this one close their inherited descriptors,
     // and a close commits.
     let mut writer = world
         .command("dd")
@@ -154,7 +154,7 @@ fn stats_say_what_an_operator_wants_to_know() {
     assert!(writer.wait().unwrap().success());
     wait_until("the file is closed", || value("cairn_vfs_open_files") == 0.0);
     wait_until("nothing is dirty", || value("cairn_vfs_dirty_bytes") == 0.0);
-    // A backend that goes away, with something to copy.
+    // Take a backend offline while there is data to replicate.
     fs::rename(world.path("b"), world.path("away")).unwrap();
     fs::write(mount.path("later"), b"x").unwrap();
     wait_until("it is seen", || value("cairn_replication_backends_away") > 0.0);
@@ -163,7 +163,7 @@ fn stats_say_what_an_operator_wants_to_know() {
     fs::rename(world.path("away"), world.path("b")).unwrap();
     wait_until("it is back", || value("cairn_replication_queue_items") == 0.0);
     mount.umount().ok();
-    // A local block that is bad: read from the other copy, and repaired.
+    // A corrupt local block is read from the other replica and repaired.
     let segments = walk(&volume.dir.join("store/segments"));
     let segment = segments.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
     let mut bytes = fs::read(segment).unwrap();
@@ -187,7 +187,7 @@ fn walk(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
     found
 }
 
-/// How a mount comes to its end.
+/// A way of ending a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UnmountMethod {
     Umount,
@@ -217,8 +217,8 @@ fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
         synced.write_all(name.as_bytes()).unwrap();
         synced.sync_all().unwrap();
         drop(synced);
-        // It rests at times: between two writes nothing is busy for some microseconds only, and
-        // an unmount would have to hit them.
+        // Pause occasionally. Otherwise the mount is idle for only microseconds between writes, and
+        // an unmount would rarely succeed.
         let script = format!(
             "n=0; while n=$((n+1)); do echo line $n >>{0}-log || exit; echo $n >{0}-$((n % 9)) || exit
                 [ $((n % 50)) != 0 ] || sleep 0.1; done",
@@ -238,7 +238,7 @@ fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
             command.args(words).arg(&at).output().unwrap().status.success()
         };
         match way {
-            // Busy with the writer's files from time to time.
+            // Retry, because the writer keeps the mount busy intermittently.
             Umount => wait_until("it is unmounted", || run("umount", &[])),
             Helper => wait_until("it is unmounted", || run("fusermount3", &["-u"])),
             Lazy => assert!(run("umount", &["-l"])),
@@ -274,7 +274,7 @@ fn however_a_mount_ends_amid_writes_the_volume_mounts_again_whole() {
         writer.wait().unwrap();
         mount.forget();
         wait_until("the daemon is gone", || rustix::process::test_kill_process(pid).is_err());
-        // A dead mount that is left is cleared away by the next one.
+        // The next mount cleans up any dead mount.
         let mount = volume.mount();
         assert_eq!(fs::read(mount.path(&name)).unwrap(), name.as_bytes(), "{way:?}");
         let log = fs::read_to_string(mount.path(&format!("{way:?}-log"))).unwrap_or_default();

@@ -11,7 +11,7 @@ use crate::support::{World, detach, run, skip, wait_until};
 
 const USER: u32 = 65534;
 
-/// Removes the mount when the test ends, which ends its daemon.
+/// Detaches the mount on drop, which stops its daemon.
 struct Detached<'a>(&'a std::path::Path);
 
 impl Drop for Detached<'_> {

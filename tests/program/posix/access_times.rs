@@ -1,4 +1,4 @@
-//! Times of last access: relatime's rule, beside the disk that the test runs on.
+//! Tests that access times follow the relatime rule, compared with the local disk.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, symlink};
@@ -25,16 +25,16 @@ fn now() -> i64 {
     i64::try_from(since.as_secs()).unwrap()
 }
 
-/// Sets atime and mtime, by seconds from now and nanoseconds.
+/// Sets atime and mtime, each given as (seconds ago, nanoseconds).
 fn set(path: &Path, atime: (i64, i64), mtime: (i64, i64)) {
     let at = |(ago, nanos)| Timespec { tv_sec: now() - ago, tv_nsec: nanos };
     let times = Timestamps { last_access: at(atime), last_modification: at(mtime) };
     rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
 }
 
-/// Returns when the clock that a disk stamps with shows a time after this moment. It
-/// goes in steps of some milliseconds: of two events in one step a disk cannot say
-/// which was first, and relatime moves the time once more in the next.
+/// Waits until the kernel's coarse clock has passed the current time. That clock advances every few
+/// milliseconds. A filesystem cannot order two events within one step, so relatime would update
+/// atime again in the next.
 fn tick() {
     use rustix::time::{ClockId, clock_gettime};
     let now = clock_gettime(ClockId::Realtime);
@@ -45,7 +45,7 @@ fn tick() {
     }
 }
 
-/// Whether `operation` moves the time of access; then to now.
+/// Returns whether `operation` updates atime, and asserts that any update is to the current time.
 fn moves(path: &Path, operation: impl FnOnce()) -> bool {
     tick();
     let before = atime(path);
@@ -58,7 +58,7 @@ fn moves(path: &Path, operation: impl FnOnce()) -> bool {
     after != before
 }
 
-/// What reading does in many situations; a line each, so that two can be compared.
+/// Records the effect of reads on atime in many situations, one line each for comparison.
 fn history(dir: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     let file = dir.join("file");
@@ -75,7 +75,7 @@ fn history(dir: &Path) -> Vec<String> {
     fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
     note("read after chmod", &file, &read);
     note("stat", &file, &|| assert!(fs::metadata(&file).unwrap().is_file()));
-    // ctime is now: atime lies before it.
+    // ctime is the current time, so atime is older.
     set(&file, (25 * 60 * 60, 123_456_789), (3 * DAY, 5));
     note("a day old", &file, &read);
     note("and again", &file, &read);
@@ -115,7 +115,7 @@ fn reading_moves_the_time_of_access_as_relatime_does_on_the_disk() {
     let disk = world.make_dir("disk");
     let expected = history(&disk);
     assert_eq!(history(&mount.path("here")), expected);
-    // A disk that is mounted noatime would compare nothing.
+    // The comparison would be meaningless on a disk mounted with noatime.
     assert!(expected.iter().filter(|line| line.ends_with(": true")).count() >= 6, "{expected:?}");
     mount.umount().ok();
 }
@@ -144,7 +144,7 @@ fn times_of_access_are_kept_to_the_nanosecond_over_a_remount_and_cause_no_checkp
     assert!(read[0] > atime(&mount.path("file-of-a-link")), "it has moved");
     volume.cairn(&["checkpoint", "--now"]).ok();
     assert_eq!(sequence(&volume), before, "a read alone is nothing to write a checkpoint for");
-    // What is set after a read stands, to the nanosecond.
+    // A time set explicitly after a read is kept to the nanosecond.
     drop(fs::read(mount.path("set")).unwrap());
     set(&mount.path("set"), (1000, 123_456_789), (2000, 987_654_321));
     let set_to = atime(&mount.path("set"));
@@ -156,7 +156,7 @@ fn times_of_access_are_kept_to_the_nanosecond_over_a_remount_and_cause_no_checkp
     mount.umount().ok();
 }
 
-/// Files that a read would move.
+/// Creates entries whose atime a read would update.
 fn prepare(mount: &Mount<'_>) -> [PathBuf; 3] {
     let paths = ["file", "dir", "link"].map(|name| mount.path(name));
     fs::write(&paths[0], b"x").unwrap();
@@ -186,7 +186,7 @@ fn neither_noatime_nor_a_read_only_mount_moves_the_time_of_access() {
     volume.cairn(&strict).fails(2, &["strictatime", "relatime"]);
 }
 
-/// `mount -o remount,OPTIONS`, as mount(8) hands it to its helper.
+/// Runs the mount helper as mount(8) does for `mount -o remount,OPTIONS`.
 fn remount(world: &World, mount: &Mount<'_>, options: &str) -> crate::support::Run {
     let helper = world.path("mount.fuse.cairn");
     if !helper.exists() {
@@ -231,7 +231,7 @@ fn a_remount_says_anew_whether_reading_moves_the_time_of_access() {
     let flags = rustix::fs::statvfs(&mount.at).unwrap().f_flag;
     assert!(!flags.contains(rustix::fs::StatVfsMountFlags::NOATIME), "{flags:?}");
     mount.umount().ok();
-    // The daemon of a read-only mount writes nothing, whatever the kernel lets through.
+    // The daemon of a read-only mount rejects writes, even if the kernel allows them.
     let mount = volume.mount_with(&["-o", "ro"]);
     remount(&world, &mount, "rw").fails(2, &["mounted read-only", "mount it again"]);
     assert_eq!(fs::write(mount.path("x"), b"x").unwrap_err().raw_os_error(), Some(30));
@@ -247,11 +247,11 @@ fn a_file_that_is_still_in_the_kernels_pages_is_read_when_it_is_opened() {
     let path = mount.path("file");
     fs::write(&path, vec![7; 100_000]).unwrap();
     drop(fs::read(&path).unwrap());
-    // The pages stay, so no request to read comes.
+    // The pages stay cached, so the daemon receives no read request.
     assert!(!moves(&path, || drop(fs::read(&path).unwrap())));
     set(&path, (2 * DAY, 1), (3 * DAY, 2));
     assert!(moves(&path, || drop(fs::read(&path).unwrap())));
-    // A mapping is a read as well.
+    // Mapping a file also counts as a read.
     set(&path, (2 * DAY, 1), (3 * DAY, 2));
     let mut command = std::process::Command::new("python3");
     command.args(["-c", "import mmap; f = open('file'); mmap.mmap(f.fileno(), 0, prot=1)[5]"]);

@@ -1,4 +1,4 @@
-//! POSIX ACLs: the same as on the disk below, and enforced.
+//! Tests that POSIX ACLs are enforced and behave as on the local disk.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::{Run, World, run, skip};
 
-/// What ACLs do on any filesystem: kept, masked, inherited, narrowed by chmod.
+/// A script that exercises ACL storage, masks, inheritance and chmod on any filesystem.
 const STORY: &str = r"
 set -eu
 umask 027
@@ -59,7 +59,7 @@ fn acls_are_kept_masked_inherited_and_follow_chmod_as_on_the_disk() {
     assert_eq!(told, story(&world, &disk));
     assert!(told.contains("default:user:1000:rwx"), "{told}");
     mount.umount().ok();
-    // They come back with the metadata.
+    // ACLs are recovered with the metadata.
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let mount = volume.mount();
@@ -100,7 +100,7 @@ fn the_kernel_grants_what_a_list_grants_and_no_more() {
     run_as("4002", "echo more >> file").fails(1, &["denied"]);
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
     run_as("4001", "cat file").fails(1, &["denied"]);
-    // Nobody but the owner sets a list; a default one is for directories.
+    // Only the owner can set an ACL, and only directories can have a default ACL.
     run_as("4001", "setfacl -m u:4001:rwx file").fails(1, &["not permitted"]);
     let mut command = world.command("setfacl");
     command.args(["-d", "-m", "u:1:r", "file"]).current_dir(&mount.at);

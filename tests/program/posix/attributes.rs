@@ -148,7 +148,7 @@ fn df_shows_the_disk_below() {
     let (inside, outside) =
         (rustix::fs::statvfs(&mount.at).unwrap(), rustix::fs::statvfs(&volume.dir).unwrap());
     let size = inside.f_blocks * inside.f_frsize;
-    // Without what is kept back for root, which files cannot take either.
+    // Exclude blocks reserved for root, which files cannot use.
     let kept_back = outside.f_bfree - outside.f_bavail;
     assert_eq!(size, (outside.f_blocks - kept_back) * outside.f_frsize);
     assert_eq!(inside.f_namemax, 255);

@@ -1,4 +1,4 @@
-//! Edges of the tree and of its files, each where Linux has it.
+//! Tests that limits and edge cases of files and directories match Linux.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use crate::support::{Mount, Volume, World, run, skip};
 
-/// Directories that are moved into each other.
+/// Number of directories that are renamed into each other.
 const DIRECTORIES: u64 = 12;
 
 fn single(world: &World) -> Volume<'_> {
@@ -66,7 +66,7 @@ fn paths_end_at_4095_bytes_and_links_after_40() {
     let Some(world) = World::mountable("edge_cases::paths") else { return };
     let volume = single(&world);
     let mount = volume.mount();
-    // 4095 bytes, the NUL not counted, by names of 200 and a last that fits.
+    // Build a path of 4095 bytes, excluding the NUL, from 200-byte names and a shorter last one.
     let mut path = mount.text("");
     while path.len() + 201 <= 4095 - 2 {
         path.push_str(&"d".repeat(200));
@@ -116,7 +116,7 @@ fn a_directory_lists_in_order_of_creation_and_counts_what_is_in_it() {
     let meta = fs::metadata(&dir).unwrap();
     let bytes: usize = names.iter().map(|name| name.len()).sum();
     assert_eq!((meta.len(), meta.blocks(), meta.nlink()), (bytes as u64, 0, 3));
-    // A name that is made again is the newest.
+    // A recreated name is listed last.
     fs::remove_file(dir.join("zz")).unwrap();
     fs::write(dir.join("zz"), b"").unwrap();
     assert_eq!(listed(&dir), ["m", "a", "directory", "0", "zz"]);
@@ -287,7 +287,7 @@ fn directories_renamed_into_each_other_by_many_threads_make_no_loop() {
     let Some(world) = World::mountable("edge_cases::loops") else { return };
     let volume = single(&world);
     let mount = volume.mount();
-    // Each is somewhere below the root, in places that only its number tells.
+    // Each directory holds a file with its number, which identifies it wherever it is moved.
     for n in 0..DIRECTORIES {
         fs::create_dir(mount.path(&format!("d{n}"))).unwrap();
         fs::write(mount.path(&format!("d{n}/own")), n.to_string()).unwrap();
@@ -311,7 +311,7 @@ fn directories_renamed_into_each_other_by_many_threads_make_no_loop() {
                     let name = format!("d{what}");
                     match rustix::fs::renameat(place(from), &name, place(to), &name) {
                         Ok(()) => drop(moved.fetch_add(1, Ordering::Relaxed)),
-                        // It is not there, or would go into itself.
+                        // The directory has moved, or the rename would put it inside itself.
                         Err(Errno::NOENT | Errno::INVAL | Errno::NOTEMPTY) => {}
                         Err(error) => panic!("rename of {name}: {error}"),
                     }
@@ -320,7 +320,7 @@ fn directories_renamed_into_each_other_by_many_threads_make_no_loop() {
         }
     });
     drop((roots, top));
-    // Every directory is reached from the root, once.
+    // Every directory must be reachable from the root exactly once.
     let (mut dirs, mut found) = (vec![mount.at.clone()], BTreeSet::new());
     while let Some(dir) = dirs.pop() {
         assert!(dir.components().count() < 64, "{}", dir.display());

@@ -1,4 +1,4 @@
-//! Bytes of files through the kernel.
+//! Tests of reading and writing file data through the kernel.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
@@ -233,7 +233,7 @@ fn a_long_copy_of_a_part_is_made_in_parts_and_one_of_a_whole_file_at_once() {
     let mount = volume.mount();
     let bytes = pattern(LEN, 7);
     fs::write(mount.path("from"), &bytes).unwrap();
-    // Shared is only what has its CID, which a slow disk gives it later.
+    // Only committed content can be shared, and a slow disk delays the commit.
     volume.cairn(&["sync"]).ok();
     let from = File::open(mount.path("from")).unwrap();
     let make = |name| File::create(mount.path(name)).unwrap();
@@ -245,7 +245,7 @@ fn a_long_copy_of_a_part_is_made_in_parts_and_one_of_a_whole_file_at_once() {
         assert!(copied > 0 && copied <= 32 << 20, "{copied} bytes in one call");
         calls += 1;
     }
-    // The kernel may be told of less: a commit that is under way ends a call.
+    // A call may copy less than requested, because a commit in progress ends it early.
     assert!((3..=17).contains(&calls), "{calls} calls");
     let (mut at, mut out) = (0, 0);
     let copied = rustix::fs::copy_file_range(&from, Some(&mut at), &whole, Some(&mut out), LEN);

@@ -29,7 +29,7 @@ fn open_path(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// A path that reaches the inode of a descriptor, from any process.
+/// Returns a path through which any process can reach the descriptor's inode.
 fn through(descriptor: &impl AsRawFd) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), descriptor.as_raw_fd()).into()
 }
@@ -76,7 +76,8 @@ fn race(absent_at_times: bool, change: impl Fn(), read: impl Fn() -> io::Result<
     });
 }
 
-/// The same assertions hold on the local disk, which shows that they ask for no more than it gives.
+/// Races every kind of change. It also runs on the local disk, to show that the assertions are no
+/// stricter than a native filesystem.
 fn race_every_change(root: &Path) {
     let at = |name: &str| root.join(name);
     let rename = |from: &str, to: &str, flags| {
@@ -217,7 +218,7 @@ fn unlink_frees_the_quota_before_it_returns() {
     let held = open_path(&mount.path("d/old")).unwrap();
     fs::remove_file(mount.path("d/old")).unwrap();
     fs::write(mount.path("d/new"), [2; 900]).unwrap();
-    // Neither kind of file without a name escapes the quota.
+    // Both unlinked files and O_TMPFILE files count towards the quota.
     let reopened = File::options().write(true).open(through(&held)).unwrap();
     assert!(is_refused(reopened.write_all_at(&[3; 50], 900)));
     let unnamed = tmpfile(&mount.path("d"), OFlags::empty());

@@ -1,4 +1,5 @@
-//! What the local kernel gives on a mount by itself: notification, locks.
+//! Tests of features that the kernel provides on a mount, such as inotify and locks, and of FUSE
+//! request counts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -47,8 +48,8 @@ fn inotify_tells_of_each_change_through_the_mount() {
     }
 }
 
-/// Blocking locks wait and are handed on, two that wait for each other are told
-/// (EDEADLK), and a lock ends with its owner.
+/// Blocking locks wait and are handed over, a deadlock returns EDEADLK, and a lock is released when
+/// its owner exits.
 #[test]
 fn record_locks_block_are_handed_on_and_a_deadlock_is_told() {
     let Some(world) = World::mountable("kernel::record_locks") else { return };
@@ -116,7 +117,7 @@ print("ok")
     assert_eq!(run(python, Duration::from_mins(2)).ok().stdout, "ok\n");
 }
 
-/// Extents are places on a disk, of which FUSE has none (ioctl `FS_IOC_FIEMAP`).
+/// `FS_IOC_FIEMAP` reports physical extents, which a FUSE filesystem does not have.
 #[test]
 fn the_map_of_extents_is_refused() {
     let Some(world) = World::mountable("kernel::fiemap") else { return };
@@ -133,7 +134,7 @@ fn the_map_of_extents_is_refused() {
     assert_eq!(run(python, Duration::from_mins(1)).ok().stdout, "True\n");
 }
 
-/// Requests so far, by operation.
+/// Returns the number of FUSE requests so far, by operation.
 pub fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
     let text = volume.cairn(&["stats"]).ok().stdout;
     let rows = text.lines().filter_map(|l| l.strip_prefix("cairn_fuse_requests_total{"));
@@ -149,7 +150,7 @@ pub fn counted(volume: &Volume<'_>) -> BTreeMap<String, u64> {
 #[test]
 fn a_long_walk_gets_all_names_and_attributes_only_if_it_looks_at_them() {
     const DIRECTORIES: usize = 400;
-    // With their attributes they fit into one page of the kernel's.
+    // Few enough that the entries and their attributes fit in one page.
     const FILES: usize = 20;
     let Some(world) = World::mountable("kernel::walks") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
@@ -178,14 +179,14 @@ fn a_long_walk_gets_all_names_and_attributes_only_if_it_looks_at_them() {
     assert!(lookups_of(&[names, sizes]) > 3000, "the first walk left half of them out");
 }
 
-/// Requests are what small files cost: each is two switches between processes.
+/// Requests dominate the cost of small files, since each takes two context switches.
 #[test]
 fn a_close_that_waits_for_nothing_and_a_second_write_cost_no_request() {
     let Some(world) = World::mountable("kernel::requests") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     let before = counted(&volume);
-    // In a process of its own: what the others of this one inherit, they close.
+    // Use a separate process, because children of this one close their inherited descriptors.
     let script = "exec 3>file; for i in 1 2 3 4 5 6 7 8; do echo $i >&3; done; exec 3>&-; \
         read line <file; echo $line";
     let mut shell = world.command("sh");

@@ -1,4 +1,5 @@
-//! Large directories. `CAIRN_ENTRIES` says how many entries (`scripts/soak directory`).
+//! Tests of large directories. `CAIRN_ENTRIES` sets the number of entries
+//! (`scripts/soak directory`).
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -7,7 +8,7 @@ use std::time::Instant;
 
 use crate::support::{Mount, World};
 
-/// What the daemon may take in the gate, and with any number of entries.
+/// The daemon's memory limit in the default run. `MEMORY_KIB` applies to any number of entries.
 const GATE_KIB: u64 = 192 << 10;
 const MEMORY_KIB: u64 = 512 << 10;
 const THREADS: usize = 4;
@@ -49,7 +50,7 @@ fn a_large_directory_is_made_listed_looked_up_and_emptied_in_flat_memory() {
             }
         });
     });
-    // As `ls -f`: names and kinds.
+    // Read only names and types, like `ls -f`.
     let list = || {
         let mut seen = HashSet::new();
         for entry in fs::read_dir(&dir).unwrap() {
@@ -67,8 +68,8 @@ fn a_large_directory_is_made_listed_looked_up_and_emptied_in_flat_memory() {
             assert!(fs::metadata(dir.join("nothing")).is_err());
         }
     });
-    // Every second name goes and others come while the rest is being listed:
-    // what stays is seen once, what comes at most once.
+    // Remove every second entry and add others during the listing. Surviving entries must appear
+    // exactly once, and new ones at most once.
     step("listed while half of them is removed", &mut || {
         let mut seen: HashSet<OsString> = HashSet::new();
         for (count, entry) in fs::read_dir(&dir).unwrap().enumerate() {

@@ -187,7 +187,7 @@ fn names_are_any_bytes_up_to_255() {
     for name in odd {
         assert_eq!(fs::read(mount.at.join(OsStr::from_bytes(name))).unwrap(), name);
     }
-    // The CID of a directory with such names is what the same directory has outside.
+    // A directory with such names has the same CID inside and outside the mount.
     let inside = world.cairn(&["cid".as_ref(), mount.at.as_os_str()]).ok().stdout;
     let copy = world.make_dir("copy");
     for name in odd {
@@ -207,7 +207,7 @@ fn a_directory_is_read_whole_while_entries_go() {
         fs::write(mount.path(&format!("many/{number:04}")), b"").unwrap();
     }
     assert_eq!(names(&mount, "many").len(), 3000);
-    // As `rm -r` does: what was there before and stays must be seen once.
+    // Delete while listing, like `rm -r`. Each existing entry must appear exactly once.
     let mut seen = BTreeSet::new();
     for entry in fs::read_dir(mount.path("many")).unwrap() {
         let entry = entry.unwrap();

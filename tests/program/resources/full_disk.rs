@@ -1,4 +1,4 @@
-//! Full disks, as a user meets them: small filesystems in files.
+//! Tests of full disks, using small loop-mounted filesystems.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -9,13 +9,13 @@ use crate::support::{Volume, World, detach, skip, wait_until};
 
 const MIB: usize = 1 << 20;
 
-/// An ext4 of its own, unmounted when its test ends.
+/// A dedicated ext4 filesystem, unmounted on drop.
 struct Disk {
     at: PathBuf,
 }
 
 impl Disk {
-    /// `None`, said aloud, where loop mounts cannot be had.
+    /// Reports a skip and returns `None` if loop mounts are unavailable.
     fn new(test: &str, world: &World, name: &str, mib: u64) -> Option<Self> {
         let (image, at) = (world.path(&format!("{name}.img")), world.make_dir(name));
         File::create(&image).unwrap().set_len(mib * MIB as u64).unwrap();
@@ -57,7 +57,7 @@ fn bytes_of(number: usize) -> Vec<u8> {
     bytes
 }
 
-/// Writes a file as `cp` does: an error at any step is an error.
+/// Writes and syncs a file, returning the first error from any step.
 fn copy_in(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
@@ -80,7 +80,7 @@ fn a_full_disk_is_enospc_to_the_writer_and_all_goes_on_when_there_is_room() {
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     let mount = volume.mount();
     let path = |number: usize| mount.path(&format!("file-{number}"));
-    // One file that is larger than the disk.
+    // Write a single file larger than the disk.
     let large = mount.path("large");
     let mut file = File::create(&large).unwrap();
     let chunk = bytes_of(1);
@@ -92,7 +92,7 @@ fn a_full_disk_is_enospc_to_the_writer_and_all_goes_on_when_there_is_room() {
     for round in 0..2 {
         let mut held: Vec<usize> = Vec::new();
         let mut refused = 0;
-        // Past the end, so that small writes find what large ones left.
+        // Continue after ENOSPC, so that small writes use the space that large ones left.
         for number in round * 1000..round * 1000 + 400 {
             match copy_in(&path(number), &bytes_of(number)) {
                 Ok(()) => held.push(number),
@@ -110,7 +110,7 @@ fn a_full_disk_is_enospc_to_the_writer_and_all_goes_on_when_there_is_room() {
         for number in &held {
             assert!(fs::read(path(*number)).unwrap() == bytes_of(*number), "file {number}");
         }
-        // Removal needs no room.
+        // Deleting needs no free space.
         let (gone, kept) = held.split_at(held.len() / 2);
         for number in gone {
             fs::remove_file(path(*number)).unwrap();
@@ -141,7 +141,7 @@ fn what_df_says_can_be_written_and_a_full_disk_is_told_at_the_write_not_at_the_c
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "disk", 224) else { return };
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
-    // All of it would fit into memory.
+    // Raise the memory limits above the size of the disk.
     let config = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&config).unwrap();
     let text = text.replace("dirty_bytes = \"64MiB\"", "dirty_bytes = \"400MiB\"");
@@ -152,7 +152,7 @@ fn what_df_says_can_be_written_and_a_full_disk_is_told_at_the_write_not_at_the_c
         let stat = rustix::fs::statvfs(&mount.at).unwrap();
         (stat.f_bavail * stat.f_frsize) as usize
     };
-    // Small files, all open, none committed: each stays in memory.
+    // Small files that are open and uncommitted all stay in memory.
     let mut open = Vec::new();
     let refused = loop {
         let number = open.len();
@@ -183,8 +183,8 @@ fn what_df_says_can_be_written_and_a_full_disk_is_told_at_the_write_not_at_the_c
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
     wait_until("what they took is back", || left() > 60 * MIB);
-    // One file of all that df says, but for 8 MiB that a collection's pack may reserve
-    // meanwhile, and 8 of rows.
+    // Write a file as large as df allows, minus 8 MiB that a GC pack may reserve and 8 MiB for
+    // metadata.
     let mut bytes = vec![0; left() - 16 * MIB];
     fastrand::Rng::with_seed(9).fill(&mut bytes);
     copy_in(&mount.path("large"), &bytes).unwrap();
@@ -204,7 +204,7 @@ fn a_volume_on_a_disk_that_is_full_at_its_mount_opens_and_lets_files_be_removed(
         copy_in(&mount.path(&format!("file-{number}")), &bytes_of(number)).unwrap();
     }
     mount.umount().ok();
-    // Somebody else takes nearly all: what the metadata needs to remove is left.
+    // Fill the disk from outside, leaving only the space that metadata needs for deletions.
     let ballast = disk.at.join("ballast");
     let taken = disk.free().saturating_sub(40 * MIB as u64) as usize;
     fs::write(&ballast, vec![7; taken]).unwrap();
@@ -227,7 +227,7 @@ fn a_full_backend_is_named_its_queue_waits_and_catches_up() {
     let Some(world) = World::mountable(test) else { return };
     let Some(disk) = Disk::new(test, &world, "small", 96) else { return };
     let ballast = disk.at.join("ballast");
-    // Down to some 12 MiB.
+    // Leave about 12 MiB free.
     let taken = disk.free().saturating_sub(12 * MIB as u64) as usize;
     fs::write(&ballast, vec![7; taken]).unwrap();
     let url = format!("file://{}?id=small&domain=small", disk.at.join("b").display());
@@ -252,7 +252,7 @@ fn a_full_backend_is_named_its_queue_waits_and_catches_up() {
     assert_eq!(small().1["state"], "up");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
-    // What lies there is whole: the volume comes back from it.
+    // The backend is complete, so the volume can be recovered from it.
     fs::remove_dir_all(&volume.dir).unwrap();
     let back = world.path("back").to_str().unwrap().to_owned();
     world.cairn(&["recover", "--from", &url, "--volume", &back, "--full"]).ok();

@@ -1,4 +1,4 @@
-//! A mount that nobody uses: its threads and disks sleep, and its status stays true.
+//! Tests that an idle mount lets its threads and disks sleep while keeping its status accurate.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +31,7 @@ fn modification_times(dir: &Path, found: &mut BTreeMap<PathBuf, SystemTime>) {
     }
 }
 
-/// How often the threads that plan, send and verify have gone to sleep.
+/// Returns how many times the background threads have gone to sleep.
 fn wake_ups(mount: &Mount<'_>) -> u64 {
     let names = ["plan", "send", "verify", "hooks", "move", "gc", "collect", "events"];
     let threads = fs::read_dir(format!("/proc/{}/task", mount.pid().as_raw_nonzero())).unwrap();
@@ -45,7 +45,7 @@ fn wake_ups(mount: &Mount<'_>) -> u64 {
     statuses.filter_map(count).sum()
 }
 
-/// Waits until the owner has read its claim `rounds` times. This is the clock of the test.
+/// Waits for `rounds` ownership checks, which serve as the test's clock.
 fn await_claim_checks(backend: &Path, rounds: usize) {
     let only = |dir: PathBuf, prefix: &str| {
         let mut entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
@@ -82,7 +82,8 @@ fn idle_mount_writes_nothing_and_rarely_wakes() {
     let changed: Vec<_> =
         times().into_iter().filter(|(path, at)| before.get(path) != Some(at)).collect();
     assert_eq!(changed, []);
-    // In use, these threads wake about a hundred times per second, and a round takes ten.
+    // On an active mount, these threads wake about 100 times per second, and a round takes 10
+    // seconds.
     assert!(woken < 200, "{woken} wake-ups in two rounds");
     mount.try_write(2).unwrap();
     mount.umount().ok();

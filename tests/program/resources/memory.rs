@@ -1,4 +1,4 @@
-//! The daemon's memory against its budget.
+//! Tests that the daemon stays within its memory budget.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::support::{Mount, Volume, World};
 
 const MIB: u64 = 1 << 20;
-/// The least that can be set.
+/// The smallest configurable budget.
 const BUDGET: u64 = 128 * MIB;
 const FILES: usize = 30_000;
 
@@ -31,7 +31,7 @@ fn assert_within(volume: &Volume<'_>, what: &str) {
     }
 }
 
-/// Inodes that the daemon holds.
+/// Returns the number of inodes that the daemon holds in memory.
 fn nodes(volume: &Volume<'_>) -> String {
     let stats = volume.cairn(&["stats"]).ok().stdout;
     let line = stats.lines().find(|line| line.starts_with("cairn_vfs_nodes ")).unwrap();

@@ -1,4 +1,4 @@
-//! `cairn quota`, as programs on a mount meet it.
+//! Tests of `cairn quota` as seen by programs on a mount.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom, Write};
@@ -19,7 +19,7 @@ fn refused<T, E: Into<std::io::Error>>(result: Result<T, E>, errno: Errno) {
     assert_eq!(error.raw_os_error(), Some(errno.raw_os_error()), "{error}");
 }
 
-/// In all, free, and free inodes, as `df` has them.
+/// Returns total bytes, free bytes and free inodes, as `df` reports them.
 fn df(path: &Path) -> (u64, u64, u64) {
     let stat = rustix::fs::statvfs(path).unwrap();
     (stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize, stat.f_favail)
@@ -42,7 +42,7 @@ fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
     let set = ["--json", "quota", "set", &mount.text("q"), "--size", "4MiB", "--inodes", "6"];
     let set = world.cairn(&set).ok().json();
     assert_eq!((&set["used_bytes"], &set["used_inodes"]), (&MIB.into(), &2.into()), "{set}");
-    // Bytes.
+    // The byte limit.
     let mut file = File::create(at("q/inner/new")).unwrap();
     file.write_all(&vec![1; 3 << 20]).unwrap();
     refused(file.write_all(b"x"), Errno::DQUOT);
@@ -59,10 +59,10 @@ fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
     fill(&at("free/large"), MIB).unwrap();
     refused(fs::rename(at("free/large"), at("q/large")), Errno::DQUOT);
     assert_eq!(df(&at("q/inner")), (4 * MIB, 0, 3));
-    // What is removed can be used again.
+    // Deleting a file frees its quota.
     fs::remove_file(at("q/inner/old")).unwrap();
     fs::rename(at("free/large"), at("q/large")).unwrap();
-    // Inodes: inner, new, large, and three more.
+    // The inode limit covers inner, new, large and three more.
     fs::create_dir(at("q/dir")).unwrap();
     symlink("x", at("q/link")).unwrap();
     File::create(at("q/last")).unwrap();
@@ -70,7 +70,7 @@ fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
     refused(fs::create_dir(at("q/dir/more")), Errno::DQUOT);
     refused(symlink("x", at("q/more")), Errno::DQUOT);
     fs::hard_link(at("q/last"), at("q/second")).unwrap();
-    // Across the boundary.
+    // Links and renames across the quota boundary.
     refused(fs::hard_link(at("q/last"), at("free/link")), Errno::XDEV);
     refused(fs::rename(at("q/second"), at("free/second")), Errno::XDEV);
     refused(fs::rename(at("q/dir"), at("free/dir")), Errno::XDEV);
@@ -93,7 +93,7 @@ fn a_directory_quota_is_edquot_at_the_call_that_would_exceed_it() {
 fn a_quota_of_the_root_is_a_volume_of_that_size() {
     let Some(world) = World::mountable("quota::volume") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
-    // A volume that is not mounted can have one, too.
+    // A quota can be set on an unmounted volume.
     volume.cairn(&["quota", "set", "/", "--size", "8MiB"]).ok();
     let mount = volume.mount();
     assert_eq!((df(&mount.at).0, df(&mount.at).1), (8 * MIB, 8 * MIB));
@@ -109,12 +109,12 @@ fn a_quota_of_the_root_is_a_volume_of_that_size() {
     assert!(written > 6 * MIB && written <= 8 * MIB, "{written}");
     file.sync_all().unwrap();
     drop(file);
-    // All that df says can be written.
+    // All the space that df reports is writable.
     let left = df(&mount.at).1;
     fill(&mount.path("rest"), left).unwrap();
     assert!(df(&mount.at).1 < 4096);
     fs::create_dir(mount.path("dir")).unwrap();
-    // A larger one below does not help, a smaller one holds as well.
+    // A larger nested quota does not lift the limit, and a smaller one also applies.
     let dir = mount.text("dir");
     world.cairn(&["quota", "set", &dir, "--size", "1GiB"]).ok();
     refused(fill(&mount.path("dir/x"), 8192), Errno::NOSPC);

@@ -1,11 +1,11 @@
-//! Package clients on the mount, from their registries, as their users run them.
+//! Runs package managers on a mount, installing from their registries.
 
 use std::process::Command;
 use std::time::Duration;
 
 use crate::support::{World, run, skip};
 
-/// The registry answers this client.
+/// Returns whether the client can reach its registry.
 fn reachable(test: &str, program: &str, words: &[&str]) -> bool {
     let answer = Command::new(program).args(words).output();
     let answers = answer.is_ok_and(|answer| answer.status.success());
@@ -18,7 +18,7 @@ fn reachable(test: &str, program: &str, words: &[&str]) -> bool {
     answers
 }
 
-/// Runs `text` in the mount with the clients' caches on the mount, too.
+/// Runs the script `text` in the mount, with the clients' caches also on the mount.
 fn installs(test: &str, probe: (&str, &[&str]), text: &str, again: &str) {
     let Some(world) = World::mountable(test) else { return };
     if !reachable(test, probe.0, probe.1) {
@@ -28,7 +28,7 @@ fn installs(test: &str, probe: (&str, &[&str]), text: &str, again: &str) {
     let script = |mount: &crate::support::Mount<'_>, text: &str| {
         let mut bash = mount.world.command("bash");
         bash.args(["-c", &format!("set -euo pipefail\n{text}")]).current_dir(&mount.at);
-        // Which registry they ask is in the user's own settings.
+        // The registry is configured in the user's home directory.
         if let Some(home) = std::env::var_os("HOME") {
             bash.env("HOME", home);
         }

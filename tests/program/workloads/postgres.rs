@@ -1,4 +1,4 @@
-//! A database server on the mount: what it acknowledged survives the daemon.
+//! Runs `PostgreSQL` on a mount and checks that committed transactions survive daemon crashes.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use crate::support::{World, run, skip, wait_until};
 
-/// Rows of `pgbench_accounts` for each unit of its scale.
+/// Rows in `pgbench_accounts` per unit of scale.
 const ACCOUNTS: u32 = 100_000;
 
-/// One transaction of the ledger: both sums stay the same, whatever is lost.
+/// A ledger transaction. It keeps both sums equal, whichever transactions are lost.
 const TRANSACTION: &str = "\\set d random(-5000, 5000)
 \\set a random(1, 100000)
 BEGIN;
@@ -20,7 +20,7 @@ INSERT INTO pgbench_history(tid, bid, aid, delta, mtime) VALUES (1, 1, :a, :d, C
 END;
 ";
 
-/// Where Debian keeps the server's programs, or where `PATH` has them.
+/// Finds the server's binaries in Debian's location or in `PATH`.
 fn programs() -> Option<PathBuf> {
     let installed = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut found: Vec<_> = installed
@@ -41,7 +41,7 @@ struct Database<'w> {
 }
 
 impl Database<'_> {
-    /// A program of the server's, as the user who may run it (root may not).
+    /// Returns a command for a server binary, run as an unprivileged user because it refuses root.
     fn command(&self, program: &str) -> Command {
         let program = self.programs.join(program);
         let mut command = if self.as_root {
@@ -66,7 +66,7 @@ impl Database<'_> {
         self.run("psql", &["-XAtqc", text]).trim().to_owned()
     }
 
-    /// Starts the server; it recovers what a crash left.
+    /// Starts the server, which performs crash recovery if needed.
     fn serve(&self) -> Child {
         let log = fs::File::options()
             .create(true)
@@ -95,7 +95,7 @@ impl Database<'_> {
         fs::read_to_string(self.sockets.join("server.log")).unwrap_or_default()
     }
 
-    /// Four clients; each transaction that the server acknowledged is a line.
+    /// Starts four clients, which log one line per committed transaction.
     fn work(&self, life: &str, seconds: u32) -> Child {
         self.command("pgbench")
             .args(["-n", "-c", "4", "-j", "2", "-T", &seconds.to_string()])
@@ -106,7 +106,7 @@ impl Database<'_> {
             .unwrap()
     }
 
-    /// Transactions that were acknowledged in this life.
+    /// Returns the number of transactions committed in the run named `life`.
     fn noted(&self, life: &str) -> usize {
         fs::read_dir(&self.sockets)
             .unwrap()
@@ -116,7 +116,7 @@ impl Database<'_> {
             .sum()
     }
 
-    /// Nothing acknowledged is missing, and the books balance.
+    /// Asserts that no committed transaction is missing and that the ledger balances.
     fn check(&self, acknowledged: usize) {
         let rows: usize = self.query("SELECT count(*) FROM pgbench_history").parse().unwrap();
         assert!(rows >= acknowledged, "{rows} rows of {acknowledged}\n{}", self.log());
@@ -140,7 +140,7 @@ fn database<'w>(world: &'w World, mount: &Path) -> Option<Database<'w>> {
     fs::create_dir(&database.data).unwrap();
     fs::write(database.sockets.join("ledger.sql"), TRANSACTION).unwrap();
     if let Some(user) = user.filter(|_| as_root) {
-        // The server's user has to get there, and to own what it writes.
+        // The server's user must be able to reach its directories, and must own them.
         let home = database.sockets.parent().unwrap();
         fs::set_permissions(home, fs::Permissions::from_mode(0o755)).unwrap();
         chown(&database.data, Some(user), None).unwrap();
@@ -170,7 +170,7 @@ fn postgresql_loses_no_acknowledged_transaction_when_the_daemon_is_killed() {
         let enough = random.usize(500..4000);
         wait_until("transactions are acknowledged", || database.noted(life) > enough);
         mount.kill();
-        // Without its disk the server panics; its clients end.
+        // The server panics without its disk, and its clients exit.
         clients.wait().unwrap();
         server.kill().unwrap();
         server.wait().unwrap();
@@ -180,7 +180,7 @@ fn postgresql_loses_no_acknowledged_transaction_when_the_daemon_is_killed() {
         database.check(acknowledged);
     }
 
-    // And a whole minute, ended as its users end it.
+    // Finally, run for a full minute and shut down normally.
     assert!(database.work("third", 60).wait().unwrap().success(), "{}", database.log());
     acknowledged += database.noted("third");
     database.check(acknowledged);

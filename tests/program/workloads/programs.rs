@@ -1,4 +1,4 @@
-//! Programs that people run on a filesystem, each as its users do.
+//! Runs common applications on a mount.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::{Mount, Run, World, difference, make_tree, run, skip, snapshot};
 
-/// A world whose machine has all of these programs.
+/// Returns a mountable world if all of `programs` are installed.
 fn with(test: &str, programs: &[&str]) -> Option<World> {
     let world = World::mountable(test)?;
     for program in programs {
@@ -19,7 +19,7 @@ fn with(test: &str, programs: &[&str]) -> Option<World> {
     Some(world)
 }
 
-/// Runs a script in the mount, under `set -eu`.
+/// Runs a script in the mount under `set -euo pipefail`.
 fn script(mount: &Mount<'_>, text: &str) -> Run {
     let mut bash = mount.world.command("bash");
     bash.args(["-c", &format!("set -euo pipefail\n{text}")]).current_dir(&mount.at);
@@ -126,7 +126,7 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
         let mut writer = world
             .command("bash")
             .arg("-c")
-            // A row is noted outside only after its commit returned.
+            // Each row is logged outside the mount only after its commit has returned.
             .arg(format!(
                 "sqlite3 {mode}.db 'PRAGMA journal_mode={mode}; CREATE TABLE t(n);' >/dev/null
                 for n in $(seq 10000); do
@@ -233,7 +233,7 @@ fn a_crate_is_built_on_the_mount() {
     let program = "fn main() { println!(\"{}\", made::answer()); }\n";
     fs::write(mount.path("made/src/main.rs"), program).unwrap();
     fs::write(mount.path("made/src/lib.rs"), "pub fn answer() -> u32 { 42 }\n").unwrap();
-    // The toolchain is the user's: its home is not the test's.
+    // The toolchain is in the user's real home directory, not the test's.
     let home = std::env::var("HOME").unwrap_or_default();
     let said = script(
         &mount,
@@ -288,7 +288,7 @@ PY
     assert_eq!(fs::metadata(mount.path("mapped")).unwrap().permissions().mode() & 0o777, 0o644);
 }
 
-/// As file servers keep files: by handles, which outlive mounts (root only).
+/// File servers refer to files by handles, which must survive a remount. Requires root.
 #[test]
 fn handles_of_files_and_directories_open_them_after_a_remount_and_a_rename() {
     let Some(world) = with("programs::handles", &["python3"]) else { return };

@@ -1,4 +1,4 @@
-//! Builds DAGs that no honest tool would, with valid hashes. The `dag` fuzz target uses it too.
+//! Builds pathological DAGs with valid hashes. Shared with the `dag` fuzz target.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
     [&varint(field << 3 | 2), &varint(value.len() as u64), value].concat()
 }
 
-/// The blocks made so far.
+/// The blocks built so far.
 #[derive(Default)]
 pub struct Dag(BTreeMap<Cid, Vec<u8>>);
 
@@ -53,14 +53,15 @@ impl Dag {
         self.node(entries, &number(1, 1))
     }
 
-    /// A file of parts with the sizes that it claims for them.
+    /// Builds a file node from parts and their claimed sizes.
     pub fn file(&mut self, parts: &[(Cid, u64)]) -> Cid {
         let sizes = parts.iter().flat_map(|(_, size)| number(4, *size));
         let unixfs: Vec<u8> = number(1, 2).into_iter().chain(sizes).collect();
         self.node(parts.iter().map(|(part, _)| (String::new(), *part)), &unixfs)
     }
 
-    /// A HAMT shard of up to 256 links in the first buckets; an empty name makes a deeper shard.
+    /// Builds a HAMT shard with up to 256 links in the first buckets. An empty name denotes a child
+    /// shard.
     pub fn shard(&mut self, links: &[(String, Cid)]) -> Cid {
         let mut bitmap = [0; 32];
         (0..links.len()).for_each(|bucket| bitmap[31 - bucket / 8] |= 1 << (bucket % 8));
@@ -69,7 +70,7 @@ impl Dag {
         self.node(links.map(|(bucket, (name, id))| (format!("{bucket:02X}{name}"), *id)), &unixfs)
     }
 
-    /// A `CARv1` of all blocks.
+    /// Returns a `CARv1` archive of all blocks.
     pub fn car(&self, roots: &[Cid]) -> Vec<u8> {
         let mut out = encode_header(roots).unwrap();
         self.0.iter().for_each(|(id, data)| put_section(&mut out, id, data).unwrap());

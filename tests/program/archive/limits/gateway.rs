@@ -1,4 +1,5 @@
-//! A storage node serves whatever blocks it was sent, so its walks meet the same DAGs.
+//! Tests gateway traversal of pathological DAGs, since a storage node serves any blocks it
+//! receives.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
