@@ -1,4 +1,4 @@
-//! POSIX behaviour of a mount, through the kernel.
+//! Tests of a mount's POSIX behaviour, through the kernel.
 
 mod access_times;
 mod acl;

@@ -1,4 +1,4 @@
-//! Lines of `src/docs/semantics.md` that no other test holds.
+//! Tests the statements in `src/docs/semantics.md` that no other test covers.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
@@ -14,7 +14,7 @@ fn single(world: &World) -> Volume<'_> {
     world.volume(&[], "min=1,target=1,max=1")
 }
 
-/// A shell command as an ordinary user: what it prints, and its errors.
+/// Runs a shell command as an unprivileged user and returns its output and errors.
 fn as_user(mount: &Mount<'_>, script: &str) -> String {
     let mut command = Command::new("setpriv");
     command.args(["--reuid=12345", "--regid=12345", "--clear-groups", "sh", "-c", script]);
@@ -23,7 +23,7 @@ fn as_user(mount: &Mount<'_>, script: &str) -> String {
     format!("{}{}", run.stdout, run.stderr)
 }
 
-/// A mount that other users can reach; none when the test is not run by root.
+/// Returns a mount that other users can reach, or `None` if the test is not running as root.
 fn open_to_users<'w>(test: &str, world: &'w World) -> Option<Mount<'w>> {
     if !rustix::process::geteuid().is_root() {
         skip(test, "needs root to become another user");
@@ -141,13 +141,13 @@ fn setuid_and_setgid_go_when_an_ordinary_user_changes_a_file() {
         assert_eq!(as_user(&mount, script), "", "{script}");
         assert_eq!(mode(&path), 0o777, "{script}");
     }
-    // Root's writes leave them, its chown does not (chown(2)).
+    // A write by root keeps the bits, but a chown by root clears them (chown(2)).
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6777)).unwrap();
     fs::write(&path, b"content").unwrap();
     assert_eq!(mode(&path), 0o6777);
     std::os::unix::fs::chown(&path, None, Some(12345)).unwrap();
     assert_eq!(mode(&path), 0o777);
-    // Without the group's x the kernel takes setgid for the mark of mandatory locks.
+    // Without group execute, the kernel treats setgid as the mandatory locking marker.
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6767)).unwrap();
     std::os::unix::fs::chown(&path, Some(54321), Some(54321)).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6767)).unwrap();
@@ -155,7 +155,7 @@ fn setuid_and_setgid_go_when_an_ordinary_user_changes_a_file() {
     assert_eq!(mode(&path), 0o2767);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6777)).unwrap();
     std::os::unix::fs::chown(&path, Some(12345), Some(54321)).unwrap();
-    // Not in the group: setgid is not given.
+    // An owner outside the file's group cannot set setgid.
     as_user(&mount, "chmod 2755 file");
     assert_eq!(mode(&path), 0o755);
     fs::create_dir(mount.path("group")).unwrap();
@@ -167,7 +167,7 @@ fn setuid_and_setgid_go_when_an_ordinary_user_changes_a_file() {
     assert_eq!(mode(&mount.path("group/dir")) & 0o2000, 0o2000);
 }
 
-/// Which of atime, mtime, ctime an operation moves.
+/// Returns which of atime, mtime and ctime `operation` updates.
 fn moved(path: &Path, operation: impl FnOnce()) -> String {
     let times = || {
         let meta = fs::symlink_metadata(path).unwrap();
@@ -244,7 +244,7 @@ fn locks_hold_between_processes_and_end_with_them() {
     assert!(python(try_flock).stderr.contains("BlockingIOError"));
     drop(held);
     python(try_flock).ok();
-    // Record locks: taken by a process, seen by another, gone with the first.
+    // A record lock is visible to other processes and is released when its owner exits.
     let script = "import fcntl, os, subprocess, sys
 f = open('file', 'r+')
 fcntl.lockf(f, fcntl.LOCK_EX, 10, 5)

@@ -1,4 +1,4 @@
-//! Sparse files: holes outlive the commit, and their size costs nothing.
+//! Tests of sparse files: holes survive a commit and cost nothing, whatever their size.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -13,12 +13,12 @@ use crate::support::{Mount, World, run};
 
 const MIB: u64 = 1 << 20;
 const TIB: u64 = 1 << 40;
-/// What the daemon may take for files of any size, beside what it takes empty.
+/// Limit on the daemon's memory growth, for files of any size.
 const MEMORY: u64 = 256 << 20;
-/// CPU time that the daemon may use on files of any size. Other load does not add to it.
+/// Limit on the daemon's CPU time, for files of any size. Other load does not affect it.
 const CPU_SECONDS: u64 = 60;
 
-/// Runs of data, as `SEEK_DATA` and `SEEK_HOLE` give them.
+/// Returns the data ranges that `SEEK_DATA` and `SEEK_HOLE` report.
 fn data_runs(path: &Path) -> Vec<(u64, u64)> {
     let file = File::open(path).unwrap();
     let (mut runs, mut at) = (Vec::new(), 0);
@@ -41,19 +41,19 @@ fn blocks(path: &Path) -> u64 {
     fs::metadata(path).unwrap().blocks() * 512
 }
 
-/// What the files below a directory take on the disk.
+/// Returns the disk space allocated to the files under `at`, in bytes.
 fn allocated(at: &Path) -> u64 {
     let entries = fs::read_dir(at).unwrap().map(|entry| entry.unwrap());
     entries
         .map(|entry| {
-            // A staging file may become a segment meanwhile.
+            // A staging file may be renamed to a segment concurrently.
             let Ok(meta) = entry.metadata() else { return 0 };
             if meta.is_dir() { allocated(&entry.path()) } else { meta.blocks() * 512 }
         })
         .sum()
 }
 
-/// A figure of the daemon's memory, in bytes.
+/// Returns a memory field of the daemon's `/proc` status, in bytes.
 fn memory(mount: &Mount<'_>, figure: &str) -> u64 {
     let pid = mount.pid().as_raw_nonzero();
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -61,13 +61,13 @@ fn memory(mount: &Mount<'_>, figure: &str) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
-/// Bytes that the daemon wrote to files and, in replies, to the kernel.
+/// Returns the bytes that the daemon has written to files and in replies to the kernel.
 fn bytes_written(mount: &Mount<'_>) -> u64 {
     let io = fs::read_to_string(format!("/proc/{}/io", mount.pid().as_raw_nonzero())).unwrap();
     io.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse().unwrap()
 }
 
-/// The daemon's user and system time. `/proc` counts in hundredths of a second.
+/// Returns the daemon's user and system time. `/proc` counts in hundredths of a second.
 fn cpu_seconds(mount: &Mount<'_>) -> u64 {
     let stat = fs::read_to_string(format!("/proc/{}/stat", mount.pid().as_raw_nonzero())).unwrap();
     let fields = stat.rsplit_once(") ").unwrap().1.split(' ');
@@ -85,8 +85,8 @@ fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
     let Some(world) = World::mountable("sparse::holes") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
-    // In another process: each program that this one starts would close a copy of the descriptor,
-    // and so commit the file between two writes.
+    // Use another process: children of this one would close an inherited descriptor, which commits
+    // the file between two writes.
     let script = "import os\n\
         f = os.open('sparse', os.O_WRONLY | os.O_CREAT | os.O_EXCL)\n\
         os.ftruncate(f, (6 << 20) + 100)\n\
@@ -96,7 +96,7 @@ fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
         os.close(f)\n";
     let while_open: u64 = program(&mount, "python3", &["-c", script]).trim().parse().unwrap();
     assert!(while_open < MIB, "{while_open} bytes are allocated for 66 KiB");
-    // Zeros that were written are a hole, too; a short file of them is all hole.
+    // Written zeros also become a hole, and a short file of zeros is entirely a hole.
     fs::write(mount.path("zeros"), vec![0; 3 * MIB as usize]).unwrap();
     fs::write(mount.path("short"), [0; 10]).unwrap();
     fs::write(mount.path("data"), vec![1; 2 * MIB as usize + 1]).unwrap();
@@ -126,11 +126,11 @@ fn holes_are_found_after_the_commit_a_remount_and_a_recovery() {
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let mount = volume.mount();
     check(&mount, "after a recovery");
-    // A file that is being changed shows the holes of what lies below, and a
-    // hole can be filled, punched and cut.
+    // A modified file shows the holes of its base content, and a hole can be filled, punched and
+    // truncated.
     let file = File::options().write(true).open(mount.path("sparse")).unwrap();
     file.write_all_at(b"y", 0).unwrap();
-    // Until it is committed, which may be at any time.
+    // The range is one page until the file is committed, which can happen at any time.
     let first = data_runs(&mount.path("sparse"))[0];
     assert!([(0, 4096), (0, MIB)].contains(&first), "{first:?}");
     file.sync_all().unwrap();
@@ -186,7 +186,7 @@ fn a_file_of_terabytes_is_made_changed_cut_and_removed_in_bounded_time_and_memor
     let before = memory(&mount, "VmRSS");
     let open = || File::options().read(true).write(true).open(mount.path("large")).unwrap();
     let file = File::create_new(mount.path("large")).unwrap();
-    // The disk below may have no files of 8 TiB: then the call says so.
+    // The underlying filesystem may reject an 8 TiB file with EFBIG.
     let size = match file.set_len(8 * TIB) {
         Err(error) if error.raw_os_error() == Some(Errno::FBIG.raw_os_error()) => {
             file.set_len(TIB).unwrap();
@@ -247,7 +247,7 @@ fn beyond_what_the_disk_below_allows_a_file_does_not_grow() {
     let below = File::create(world.path("below")).unwrap();
     let file = File::create(mount.path("file")).unwrap();
     for size in [TIB, 16 * TIB - 4096, 16 * TIB, 16 * TIB + 1] {
-        // Beyond 16 TiB never, whatever the disk below.
+        // The limit is 16 TiB, even if the underlying filesystem allows more.
         let allowed = size <= 16 * TIB && below.set_len(size).is_ok();
         let got = file.set_len(size);
         assert_eq!(got.is_ok(), allowed, "{size}: {got:?}");
@@ -269,7 +269,7 @@ fn reserved_space_is_given_back_when_a_file_is_committed() {
     let Some(world) = World::mountable("sparse::reserved") else { return };
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
-    // Not by a program: a fork closes the file, too, and so commits it.
+    // Do not measure with an external program, because a fork would close and commit the file.
     let taken = || allocated(&world.path("volume/store"));
     let before = taken();
     let file = File::create_new(mount.path("reserved")).unwrap();
@@ -281,8 +281,8 @@ fn reserved_space_is_given_back_when_a_file_is_committed() {
         file.sync_all().unwrap();
         fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 40 * MIB).unwrap();
     }
-    // Whole leaves of zeros that were written. What stays: a leaf for each sync, and a
-    // pack (of 8 MiB at first) with the leaf of zeros.
+    // Write whole leaves of zeros. Only one leaf per sync remains allocated, plus a pack (initially
+    // 8 MiB) that holds the zero leaf.
     file.write_all_at(&vec![0; 8 * MIB as usize], 20 * MIB).unwrap();
     drop(file);
     let after = taken();

@@ -1,6 +1,6 @@
-//! The verbs, flags, defaults, exit codes, keys, routes and metrics of the release.
+//! Checks that the released commands, flags, defaults, exit codes, keys, routes and metrics remain.
 //!
-//! `interface.tsv` has one row for each, recorded from that release's binary. New ones are fine.
+//! `interface.tsv` has one row for each, recorded from the released binary. Additions are allowed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{FIXTURES, unpack};
 use crate::support::{HttpMount, Run, World, run, wait_until};
 
-/// The rows of one kind: their third column, grouped by their second.
+/// Returns the third column of the rows of one kind, grouped by the second column.
 fn released(kind: &str) -> BTreeMap<String, Vec<String>> {
     let mut rows = BTreeMap::<_, Vec<_>>::new();
     for line in fs::read_to_string(format!("{FIXTURES}/interface.tsv")).unwrap().lines() {
@@ -32,8 +32,8 @@ fn cairn(world: &World, line: &str) -> Run {
     run(command, Duration::from_mins(1))
 }
 
-/// Whether `value` has a path of keys, where `*` is some element of a list. An empty list passes,
-/// because lists such as the history depend on the fixture's age.
+/// Returns whether `value` has a path of keys, where `*` matches any element of a list. An empty
+/// list passes, because lists such as the history depend on the fixture's age.
 fn has_path(value: &Value, path: &[&str]) -> bool {
     match (path, value) {
         ([], _) => true,
@@ -50,7 +50,7 @@ fn verbs_flags_and_defaults_remain() {
     for verb in released("verb").keys() {
         cairn(&world, &format!("{verb} --help")).ok();
     }
-    // `--help` keeps the verb from running. A hidden alias is accepted too.
+    // `--help` prevents the command from running. Hidden aliases are also accepted.
     let is_accepted = |verb: &str, flag: &str| {
         !cairn(&world, &format!("{verb} {flag} --help")).stderr.contains("unexpected argument")
     };

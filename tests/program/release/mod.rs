@@ -1,4 +1,5 @@
-//! Guards release 37b5821: its stored data opens whole, and its interfaces keep working.
+//! Backward compatibility with release 37b5821: its stored data opens intact, and its interfaces
+//! keep working.
 //!
 //! That release produced the fixtures in `tests/fixtures/golden/release-37b5821`. They are never
 //! regenerated. `scripts/soak semver` compares the signatures of the Rust items.

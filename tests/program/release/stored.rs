@@ -1,4 +1,4 @@
-//! Volumes, backends and an export that the release wrote.
+//! Tests of reading volumes, backends and an export written by the release.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +10,7 @@ use crate::support::World;
 /// The CID that the release printed for the tree.
 const ROOT: &str = "bafybeihfufh7ah4gfjfrozbrozagvz4ou7a22n7zaqgw4vmpvaitxlizo4";
 
-/// Pages of 4 KiB, each filled with one byte value.
+/// Returns `pages` pages of 4 KiB, each filled with one byte value.
 fn pattern(pages: usize, seed: usize) -> Vec<u8> {
     (0..pages).flat_map(|page| [((page * 7 + seed) % 251) as u8; 4096]).collect()
 }
@@ -24,7 +24,7 @@ fn assert_contents(root: &Path) {
     assert_eq!(fs::read_link(root.join("symlink")).unwrap(), Path::new("folder/small"));
 }
 
-/// Contents and attributes, in the tree and in its snapshot.
+/// Asserts the expected contents and attributes, in both the tree and its snapshot.
 fn assert_whole(mountpoint: &Path) {
     for root in [mountpoint, &mountpoint.join(".snapshots/first")] {
         assert_contents(root);
@@ -41,7 +41,8 @@ fn assert_whole(mountpoint: &Path) {
     assert_eq!(space.f_blocks, 1_000_000 / space.f_frsize, "the quota");
 }
 
-/// The fixtures belong to root, and some of their modes shut out other users.
+/// Returns a world only when running as root, because root owns the fixtures and some of their
+/// modes exclude other users.
 fn world_of_root(test: &str) -> Option<World> {
     if !rustix::process::geteuid().is_root() {
         crate::support::skip(test, "needs root");

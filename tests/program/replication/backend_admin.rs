@@ -1,5 +1,5 @@
-//! What an administrator does with backends: read-only, recover, heal, simulate a loss,
-//! migrate, replace, rebalance.
+//! Tests of backend administration: read-only, recover, heal, simulate-loss, migrate, replace and
+//! rebalance.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -39,7 +39,7 @@ fn settled(volume: &Volume<'_>) -> bool {
     status["queue"]["pending"] == 0 && status["pins"]["unverified"] == 0
 }
 
-/// A setting of the volume, before it is mounted.
+/// Edits the configuration file of an unmounted volume.
 fn set(volume: &Volume<'_>, from: &str, to: &str) {
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();
@@ -47,7 +47,7 @@ fn set(volume: &Volume<'_>, from: &str, to: &str) {
     fs::write(&path, text.replace(from, to)).unwrap();
 }
 
-/// Every file below a directory.
+/// Returns every file under `dir`.
 fn tree(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -81,7 +81,7 @@ fn at_a_backend_that_is_set_read_only_nothing_changes_over_remounts_and_its_copi
     let list = world.cairn(&["backend", "list", &mount.text("")]).ok().stdout;
     assert!(list.contains("read_only"), "{list}");
     write(&mount, 2 * FILES);
-    // Its copies are not what is trimmed.
+    // Replicas on a read-only backend are not trimmed.
     volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
     wait_until("none has too many that can go", || settled(&volume));
     volume.cairn(&["checkpoint", "--now"]).ok();
@@ -102,21 +102,21 @@ fn a_backend_that_is_recovered_by_hand_is_back_at_once_and_its_copies_are_proven
     let Some(world) = World::mountable("backend_admin::recover") else { return };
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     set(&volume, "grace_s = 900", "grace_s = 1");
-    // Only the verb asks.
+    // Disable automatic retries, so that only the command probes the backend.
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
     let mount = volume.mount();
     write(&mount, 0);
     wait_until("all are proven", || settled(&volume));
     let (place, away) = (world.path("b"), world.path("b.away"));
     fs::rename(&place, &away).unwrap();
-    // A write finds out that it is away.
+    // A write detects the outage.
     fs::write(mount.path("one-more"), "x").unwrap();
     wait_until("its copies do not count", || backend(&volume, "b")["copies_count"] == false);
     volume.cairn(&["backend", "recover", "b"]).fails(4, &["does not answer", "cairn heal"]);
     fs::rename(&away, &place).unwrap();
     let lost = tree(&place.join("blocks")).pop_first().unwrap();
     fs::remove_file(lost).unwrap();
-    // Where it is mounted says which volume as well as its folder.
+    // --volume accepts the mountpoint as well as the volume directory.
     let verb = ["--json", "backend", "recover", "b", "--wait", "--volume", &mount.text("")];
     let back = world.cairn(&verb).ok().json();
     assert_eq!((&back["state"], &back["waiting"]), (&"up".into(), &0.into()), "{back}");
@@ -149,7 +149,7 @@ fn heal_makes_what_is_missing_now_and_says_what_cannot_be_made() {
     let healed = volume.cairn(&["--json", "heal", "--wait"]).ok().json();
     assert_eq!((&healed["left"], &healed["below_min"]), (&0.into(), &0.into()), "{healed}");
     assert_eq!(copies_at(&volume, "b"), FILES as u64 + 1);
-    // A higher target that no place is left for is said, and is no failure.
+    // A target above the number of locations is reported, but is not an error.
     world.cairn(&["policy", "set", "min=2,target=4,max=4", &sub]).ok();
     let told = world.cairn(&["heal", "--path", &sub]).ok();
     assert!(told.stderr.contains("add a backend"), "{}", told.stderr);
@@ -193,7 +193,7 @@ fn a_simulated_loss_names_what_would_be_gone_and_changes_nothing() {
     mount.umount().ok();
 }
 
-/// Files of 100 kB each.
+/// Writes `count` files of 100 kB each.
 fn write_large(mount: &Mount<'_>, folder: &str, count: usize) {
     fs::create_dir_all(mount.path(folder)).unwrap();
     for n in 0..count {
@@ -223,7 +223,7 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
     let done = volume.cairn(&["--json", "migrate", "b", "d", "--wait"]).ok().json();
     assert_eq!(&done["left"], 0, "{done}");
     assert_eq!((copies_at(&volume, "b"), copies_at(&volume, "d")), (0, FILES as u64));
-    // Where nothing else can be, it stays, and that is said.
+    // A replica that has no other destination stays, and the command reports it.
     volume.cairn(&["policy", "set", "min=1,target=4,max=4"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();
     let told = volume.cairn(&["migrate", "d", "c", "--wait"]).ok().stderr;
@@ -279,7 +279,7 @@ fn a_replacement_goes_on_after_the_daemon_was_killed_and_ends_with_the_old_one_g
     assert_eq!(volume.status()["pins"]["at_target"], FILES + 10);
     all_read(&mount, FILES);
     mount.umount().ok();
-    // It is all there: names, too.
+    // The new backend has both the data and the metadata.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &new, "--volume", &volume.text()]).ok();
     let mount = volume.mount();
@@ -330,7 +330,7 @@ fn copies_are_spread_evenly_when_that_is_asked_for() {
     assert_eq!(done["done"], true, "{done}");
     let (b, c) = (copies_at(&volume, "b"), copies_at(&volume, "c"));
     assert!(b + c == 40 && (17..=23).contains(&c), "{b} and {c}");
-    // It is even now: nothing goes to and fro.
+    // The backends are balanced, so a second run moves nothing.
     let again = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(again["moved"], 0, "{again}");
     assert_eq!(volume.status()["pins"]["at_target"], 40);
@@ -339,7 +339,8 @@ fn copies_are_spread_evenly_when_that_is_asked_for() {
     volume.cairn(&["fsck"]).ok();
 }
 
-/// Files below a directory with their inodes: a put makes a new one.
+/// Returns the files under `dir` with their inode numbers, which change if a block is uploaded
+/// again.
 fn inodes(dir: &Path) -> BTreeSet<(String, u64)> {
     use std::os::unix::fs::MetadataExt;
     tree(dir).into_iter().map(|path| (path.clone(), fs::metadata(&path).unwrap().ino())).collect()
@@ -350,11 +351,11 @@ fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
     let Some(world) = World::mountable("backend_admin::import") else { return };
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
-    // Else a busy machine finds `b` slow for a moment, and not all that lies there is counted.
+    // Otherwise a loaded machine could briefly find `b` slow and place some replicas elsewhere.
     volume.cairn(&["backend", "read-only", "c"]).ok();
     write(&mount, 0);
     write_large(&mount, "large", 3);
-    // With inner nodes.
+    // Files large enough to have internal nodes.
     fs::write(mount.path("long"), vec![7u8; 3 << 20]).unwrap();
     fs::write(
         mount.path("long-2"),
@@ -365,7 +366,7 @@ fn what_lies_at_a_backend_already_is_adopted_without_being_sent() {
     let (all, files) = (FILES as u64 + 5, copies_at(&volume, "b"));
     assert_eq!(files, all);
     volume.cairn(&["backend", "read-only", "c", "--off"]).ok();
-    // Somebody forgot it, and one block rotted away.
+    // Remove the backend from the volume and delete one of its blocks.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
     wait_until("others have all", || settled(&volume) && copies_at(&volume, "c") == all);
     let lost = tree(&world.path("b/blocks")).into_iter().next().unwrap();
@@ -433,7 +434,7 @@ fn a_backend_at_its_stop_takes_no_more_and_says_so_and_soft_alarms_stop_nothing(
     let b = format!("{}&stop=250kB&alarm=150kB", world.backend_url("b"));
     volume.cairn(&["backend", "add", &b]).ok();
     set(&volume, "alarm_bytes = \"50GB\"", "alarm_bytes = \"500kB\"");
-    // What is there is seen at once, not with the probes.
+    // Usage must be updated immediately, without waiting for a probe.
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
     let mount = volume.mount();
     for folder in ["1", "2", "3", "4"] {
@@ -492,7 +493,7 @@ fn reads_and_requests_of_the_month_are_costs_and_outlive_the_mount() {
     let file = mount.text("large/0");
     let told = world.cairn(&["--json", "policy", "explain", &file]).ok().json();
     assert_eq!((&told["cost"]["ceiling"], &told["cost"]["above"]), (&"0.01".into(), &true.into()));
-    // The copy is made all the same.
+    // The replica is created despite the cost ceiling.
     assert_eq!(told["copies"], serde_json::json!([2, 2]), "{told}");
     mount.umount().ok();
     let mount = volume.mount();
@@ -532,7 +533,7 @@ fn above_the_ceiling_of_costs_cheaper_backends_come_first_and_an_alarm_says_so()
     write(&mount, 0);
     wait_until("all have their copies", || settled(&volume));
     assert_eq!(copies_at(&volume, "b"), dear, "the dearer one was taken");
-    // The policy's copies are made all the same.
+    // Replicas that the policy requires are created despite the ceiling.
     volume.cairn(&["policy", "set", "min=3,target=3,max=3"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();
     assert!(copies_at(&volume, "b") > dear);

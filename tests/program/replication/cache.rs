@@ -1,5 +1,5 @@
-//! The local store as a cache: it keeps what backends have within a budget, and lets
-//! go of nothing that they are not proven to have.
+//! Tests of the local store in cache mode. It stays within its budget and evicts only data that is
+//! verified on backends.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +11,7 @@ use crate::durability::corruption::{files, flip};
 use crate::support::{Mount, Volume, World, run, wait_until};
 
 const MIB: u64 = 1 << 20;
-/// What a store may take beyond its budget while it only reads: a pack's reserve, and
-/// what is on its way.
+/// Allowed excess over the budget during reads, for a pack's reservation and in-flight downloads.
 const SLACK: u64 = 16 * MIB;
 
 fn bytes(seed: u64, len: usize) -> Vec<u8> {
@@ -22,13 +21,13 @@ fn bytes(seed: u64, len: usize) -> Vec<u8> {
     data
 }
 
-/// What a folder takes on its disk.
+/// Returns the disk space allocated to `dir`, in bytes.
 fn taken(dir: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let mut sum = 0;
     for entry in entries.filter_map(Result::ok) {
-        // It may go meanwhile.
+        // The file may be deleted concurrently.
         let Ok(meta) = entry.metadata() else { continue };
         sum += if meta.is_dir() { taken(&entry.path()) } else { meta.blocks() * 512 };
     }
@@ -40,7 +39,7 @@ fn blocks_taken(volume: &Volume<'_>) -> u64 {
     taken(&store.join("packs")) + taken(&store.join("segments"))
 }
 
-/// A volume whose local store is a cache, by the words of `cairn init`.
+/// Creates a volume in cache mode with `cairn init`.
 fn cache<'w>(world: &'w World, backends: &[&str], policy: &str, size: &str) -> Volume<'w> {
     let volume = Volume { world, dir: world.path("volume") };
     let mut words = vec!["init", "--policy", policy, "--local-role", "cache", "--cache-size", size];
@@ -56,7 +55,7 @@ fn local(volume: &Volume<'_>) -> Value {
     volume.status()["backends"][0].clone()
 }
 
-/// Files in `source` and in the mount, 4 MiB each.
+/// Writes the same 4 MiB files to `source` and to the mount.
 fn write(source: &Path, mount: &Mount<'_>, count: u64) {
     fs::create_dir_all(source).unwrap();
     for n in 0..count {
@@ -66,7 +65,7 @@ fn write(source: &Path, mount: &Mount<'_>, count: u64) {
     }
 }
 
-/// `rsync` finds no difference of contents.
+/// Asserts that `rsync` finds no difference in content.
 fn same(world: &World, source: &Path, mount: &Mount<'_>) {
     let mut command = world.command("rsync");
     command.args(["-rnc", "--itemize-changes", "--delete"]);
@@ -97,10 +96,10 @@ fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
     let status = volume.status();
     assert_eq!(status["places"], 2);
     assert!(status["checkpoint"]["copies"].as_u64() <= Some(2), "{status}");
-    // The kernel's cache has what was just written.
+    // Remount to drop the written data from the page cache.
     mount.umount().ok();
     let mount = volume.mount();
-    // Four times the budget is read, in order, and stays within it.
+    // Sequentially reading four times the budget keeps the cache within it.
     let over = std::sync::atomic::AtomicU64::new(0);
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -130,7 +129,7 @@ fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
     assert!(!copies.contains("\"local\""), "{copies}");
     let loss = volume.cairn(&["--json", "simulate-loss", "local"]).ok().json();
     assert_eq!(loss["lost"]["contents"], 0, "{loss}");
-    // A part of a file that is not here is changed, and what nobody has goes.
+    // Modify part of an evicted file, and check that unreferenced data is collected.
     let mut changed = bytes(3, 4 << 20);
     changed[2 << 20..(2 << 20) + 5].copy_from_slice(b"there");
     for at in [source.join("f3"), mount.path("f3")] {
@@ -148,7 +147,7 @@ fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
     let mount = volume.mount();
     same(&world, &source, &mount);
     mount.umount().ok();
-    // The disk with the cache is lost: nothing is.
+    // Losing the cache disk loses no data.
     fs::remove_dir_all(&volume.dir).unwrap();
     let from = world.backend_url("c");
     let words = ["recover", "--from", &from, "--local-role", "cache", "--cache-size", "32MiB"];
@@ -193,9 +192,9 @@ fn while_the_backend_is_away_writes_go_on_and_nothing_unproven_goes() {
     assert!(alarm().unwrap().to_string().contains("wait for copies"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
     same(&world, &source, &mount);
-    // Nor does a crash lose any of it.
+    // A crash loses nothing either.
     mount.kill();
-    // As a replica it has all of it again, without any backend.
+    // In the replica role, the local data counts again without any backend.
     let mount = volume.mount_with(&["--local-role", "replica"]);
     wait_until("what is only here counts", || {
         let status = volume.status();
@@ -225,13 +224,13 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     write(&source, &mount, 12);
     until_settled(&volume);
     mount.umount().ok();
-    // Read-only the rows stay as they are, which say that all is here: nothing goes.
+    // A read-only mount cannot update the records of local replicas, so it evicts nothing.
     let mount =
         volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB", "--read-only"]);
     same(&world, &source, &mount);
     assert!(local(&volume)["cache"].is_null() && blocks_taken(&volume) >= 48 * MIB);
     mount.umount().ok();
-    // The local copy was one of two: another one is made before anything goes.
+    // The local replica was one of two, so a replacement is created before any eviction.
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB"]);
     wait_until("the copies are elsewhere", || {
         let status = volume.status();
@@ -264,7 +263,7 @@ fn a_crash_amid_an_eviction_loses_nothing() {
     let Some(world) = World::mountable("cache::crash") else { return };
     let volume = cache(&world, &["b"], "min=1,target=1,max=1", "16MiB");
     let source = world.path("source");
-    // Of large files a part goes, of small ones all.
+    // Large files are evicted partially, small ones entirely.
     for (round, (point, count, size)) in [
         ("replication.evict.begun", 40, 2 << 20),
         ("replication.evict.decided:2", 40, 2 << 20),
@@ -298,11 +297,12 @@ fn a_crash_amid_an_eviction_loses_nothing() {
             }
             acknowledged.push((name, data));
         }
-        // One look may have let go of all that was too much: what comes then asks for more.
+        // One pass may already have evicted the excess, so write more to trigger another.
         let mut more = 10_000 * (round as u64 + 1)..;
         wait_until("it is dead", || {
             let seed = more.next().unwrap();
-            // With rests: while a newer file waits for its proof, older ones go whole.
+            // Pause between writes: while a new file awaits verification, older ones are evicted
+            // entirely.
             if seed.is_multiple_of(10 * (size as u64 >> 20)) {
                 fs::write(mount.path(&format!("more-{seed}")), bytes(seed, size)).unwrap_or(());
             }
@@ -356,7 +356,7 @@ fn a_backend_with_the_last_copies_that_can_be_read_is_removed_by_force_alone() {
 fn a_copy_that_a_reader_finds_bad_is_read_back_recorded_and_mended() {
     let Some(world) = World::mountable("cache::reader") else { return };
     let volume = Volume { world: &world, dir: world.path("volume") };
-    // Reading from c costs, so that b is asked first.
+    // Give c an egress price, so that reads try b first.
     let (b, c) = (world.backend_url("b"), format!("{}&price_gb_out=1", world.backend_url("c")));
     let policy = "min=1,target=2,max=2,strategy=cost";
     let cache = ["--local-role", "cache", "--cache-size", "16MiB"];
@@ -378,7 +378,7 @@ fn a_copy_that_a_reader_finds_bad_is_read_back_recorded_and_mended() {
             _ => {}
         }
     }
-    // Nothing of them is in the kernel's pages any more.
+    // Remount to drop the files from the page cache.
     mount.umount().ok();
     let mount = volume.mount();
     same(&world, &source, &mount);
@@ -388,7 +388,8 @@ fn a_copy_that_a_reader_finds_bad_is_read_back_recorded_and_mended() {
     };
     wait_until("it is recorded", || told("copy_repaired"));
     assert!(told("copy_corrupt") || told("copy_lost"));
-    // What nobody read is found by reading it all; in the end every block is right.
+    // A full verification finds the corruption that no read encountered, and every block is
+    // repaired.
     let verify =
         ["--json", "pin", "verify", mount.at.to_str().unwrap(), "--backend", "b", "--wait"];
     world.cairn(&verify);
@@ -413,7 +414,7 @@ fn a_cache_without_backends_or_size_is_refused_with_what_to_do() {
     init(&["--backend", &url, "--cache-size", "1GiB"]).fails(2, &["say --local-role cache"]);
     init(&["--backend", &url, "--local-role", "cache", "--cache-size", "1MiB"])
         .fails(2, &["at least 16.0 MiB"]);
-    // It can be made with fewer backends than the policy's min, and says what that means.
+    // A cache with fewer backends than the policy's minimum is allowed, with a warning.
     let made = init(&["--backend", &url, "--local-role", "cache", "--policy", "min=2,target=2"]);
     let made = made.ok();
     let said = format!("{}{}", made.stdout, made.stderr);

@@ -1,4 +1,4 @@
-//! Files that lie on a backend only, read through a mount.
+//! Tests of reading files that are stored only on a backend.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -7,7 +7,7 @@ use crate::support::{Volume, World};
 
 const MIB: usize = 1 << 20;
 
-/// The sum of a counter's values.
+/// Returns the sum of a counter over all its labels.
 fn counter(volume: &Volume<'_>, name: &str) -> u64 {
     let text = volume.cairn(&["stats"]).ok().stdout;
     let values = text.lines().filter(|line| line.starts_with(name)).map(|line| {
@@ -26,7 +26,7 @@ fn a_small_read_of_a_file_that_is_only_on_a_backend_moves_one_leaf() {
     let data: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(64 * MIB).collect();
     fs::write(mount.path("file"), &data).unwrap();
     mount.umount().ok();
-    // Where the leaves lie here; the node that lists them lies in a pack.
+    // Delete the local leaves, which are in segments. Their parent node is in a pack.
     let segments = volume.dir.join("store/segments");
     fs::remove_dir_all(&segments).unwrap();
     fs::create_dir(&segments).unwrap();
@@ -40,7 +40,7 @@ fn a_small_read_of_a_file_that_is_only_on_a_backend_moves_one_leaf() {
     assert_eq!((counter(&volume, blocks), counter(&volume, bytes)), (1, MIB as u64));
     assert_eq!(counter(&volume, "cairn_replication_ahead_blocks_total"), 0);
     drop(file);
-    // In order, each comes once; most of them before they were asked for.
+    // A sequential read downloads each leaf once, mostly by prefetch.
     assert!(fs::read(mount.path("file")).unwrap() == data);
     assert_eq!(counter(&volume, blocks), 64);
     let ahead = counter(&volume, "cairn_replication_ahead_blocks_total");

@@ -1,4 +1,4 @@
-//! With too few places in reach, all who are asked say the same, by the design's names.
+//! Tests that all interfaces report the same documented states when too few backends are reachable.
 
 use std::fs::{self, File};
 
@@ -6,13 +6,14 @@ use rustix::io::Errno;
 
 use crate::support::{Mount, Volume, World, wait_until};
 
-/// What `cairn sync` says of a path: its exit code, and the result.
+/// Runs `cairn sync` on a path and returns its exit code and result.
 fn synced(mount: &Mount<'_>, name: &str) -> (i32, String) {
     let said = mount.world.cairn(&["--json", "sync", &mount.text(name)]);
     (said.code, said.json()["result"].as_str().unwrap().to_owned())
 }
 
-/// Pin state and status, once `cairn info`, `cairn pin status` and the attribute agree.
+/// Waits until `cairn info`, `cairn pin status` and the xattr all report the wanted pin state and
+/// status.
 fn state_of(mount: &Mount<'_>, name: &str, wanted: &[&str]) {
     let path = mount.text(name);
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
@@ -58,7 +59,7 @@ fn what_is_degraded_has_one_answer_wherever_it_is_asked() {
     world.cairn(&["policy", "set", "on_degraded=fail", &strict]).ok();
     assert_eq!(synced(&mount, "strict"), (0, "TARGET_ACHIEVED".into()));
 
-    // Nobody but this disk.
+    // Leave only the local disk.
     moves("b", true);
     moves("c", true);
     fs::write(mount.path("file"), b"acknowledged").unwrap();
@@ -66,7 +67,7 @@ fn what_is_degraded_has_one_answer_wherever_it_is_asked() {
     assert_eq!(synced(&mount, "file"), (4, "NO_REPLICATION".into()));
     state_of(&mount, "file", &["below_min", "FAILED"]);
     until_state(&volume, "at_risk");
-    // Names alone are as badly off.
+    // Metadata-only changes are equally at risk.
     fs::create_dir(mount.path("names")).unwrap();
     File::open(mount.path("names")).unwrap().sync_all().unwrap();
     assert_eq!(synced(&mount, "names"), (4, "NO_REPLICATION".into()));
@@ -74,7 +75,7 @@ fn what_is_degraded_has_one_answer_wherever_it_is_asked() {
     let refused = File::open(&strict).unwrap().sync_all().unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::IO.raw_os_error()));
 
-    // One more is the quorum, and not the target.
+    // One backend is enough for the quorum, but not for the target.
     moves("b", false);
     wait_until("the quorum has it", || synced(&mount, "file") == (0, "QUORUM_ACHIEVED".into()));
     state_of(&mount, "file", &["below_target", "PARTIAL"]);

@@ -1,5 +1,5 @@
-//! What nothing needs any more leaves the backends, late, and can come back until
-//! then.
+//! Tests of garbage collection on backends. Unreferenced data is deleted after a grace period and
+//! can be restored until then.
 
 use std::fs;
 use std::io::Write;
@@ -15,7 +15,7 @@ fn bytes(seed: u64, len: usize) -> Vec<u8> {
     std::iter::repeat_with(|| random.u8(..)).take(len).collect()
 }
 
-/// Bytes of blocks in a backend's folder.
+/// Returns the total size of the blocks in a directory backend.
 fn lies_at(place: &Path) -> u64 {
     let mut sum = 0;
     for shard in fs::read_dir(place.join("blocks")).unwrap() {
@@ -58,7 +58,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
     for name in ["gone", "back"] {
         fs::remove_file(mount.path(name)).unwrap();
     }
-    // A look deletes nothing, nor does a first pass.
+    // Neither a dry run nor the first pass deletes anything.
     let plain = volume.cairn(&["gc"]).ok();
     assert!(plain.stdout.contains("b: ") && plain.stdout.contains("are dead"), "{plain:?}");
     for words in [&[][..], &["--run"]] {
@@ -71,7 +71,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
         }
     }
     assert!(lies_at(&world.path("b")) >= before);
-    // The local store has let go of it; the backends bring it back.
+    // The local store has dropped the data, so it is restored from the backends.
     let trash = volume.cairn(&["--json", "trash", "ls"]).ok().json();
     let list = trash["contents"].as_array().unwrap();
     let names: Vec<&str> = list.iter().map(|content| content["cid"].as_str().unwrap()).collect();
@@ -93,7 +93,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
     }
     for id in ["b", "c"] {
         let left = lies_at(&world.path(id));
-        // 5 MiB live; the metadata takes a little.
+        // Expect 5 MiB of live data plus a little metadata.
         assert!((5 << 20..11 << 19).contains(&left), "{id}: {before} to {left}");
     }
     world.cairn(&["trash", "restore", &other, &mount.text("gone")]).fails(3, &["is not known"]);
@@ -105,7 +105,7 @@ fn removed_files_leave_the_backends_after_the_grace_period_and_come_back_until_t
     volume.cairn(&["gc"]).ok();
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
-    // The disk is lost: what is left is whole.
+    // After losing the local disk, the remaining files are recovered intact.
     fs::remove_dir_all(&volume.dir).unwrap();
     let from = world.backend_url("c");
     let folder = volume.dir.to_str().unwrap();
@@ -123,7 +123,7 @@ fn a_stream_is_at_its_directories_before_its_close_and_what_a_crash_leaves_of_on
     let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
     let mount = volume.mount();
     let lying = |id: &str| lies_at(&world.path(id)) >> 20;
-    // Not by this process: each fork of another test would close the file.
+    // Write from another process, because every fork by another test would close the file.
     let begin = |name: &str, data: &[u8]| {
         let mut writer = world.command("dd");
         writer.args(["bs=1M", "status=none", &format!("of={}", mount.text(name))]);
@@ -170,7 +170,7 @@ fn a_mount_collects_by_itself_and_a_shared_folder_is_left_alone() {
     let place = world.path("b");
     wait_until("its blocks are gone", || lies_at(&place) < 3 << 20);
     assert!(fs::read(mount.path("kept")).unwrap() == bytes(2, 1 << 20));
-    // Another volume uses the folder, too: nothing goes any more.
+    // Nothing is collected once another volume shares the backend.
     let other = world.path("other");
     let url = world.backend_url("b");
     let folder = other.to_str().unwrap();

@@ -1,4 +1,4 @@
-//! Backends that leave, go missing and come back.
+//! Tests of backends that are drained, go offline and return.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use crate::support::{Mount, Volume, World, wait_until};
 
 const FILES: usize = 20;
 
-/// Backends with a good copy of a file.
+/// Returns the locations that have a good replica of a file.
 fn places(mount: &Mount<'_>, name: &str) -> Vec<String> {
     let info = mount.world.cairn(&["--json", "info", &mount.text(name)]).ok().json();
     let copies = info["copies"].as_array().cloned().unwrap_or_default();
@@ -57,13 +57,13 @@ fn a_backend_that_is_drained_is_emptied_after_others_have_all_and_the_last_ones_
     assert!(list.contains("draining"), "{list}");
     volume.cairn(&["backend", "remove", "b"]).ok();
     all_read(&mount);
-    // Nothing else can hold what `c` holds.
+    // No other backend can take over the replicas on `c`.
     let refused = volume.cairn(&["backend", "drain", "c", "--wait"]);
     refused.fails(4, &["20 copies are still at c", "another place is needed"]);
     for at in files(&mount) {
         assert_eq!(at, ["c", "d", "local"]);
     }
-    // It holds up no unmount, is known over a remount, and ends when it is told to.
+    // The drain does not block an unmount, survives a remount, and can be cancelled.
     mount.umount().ok();
     let mount = volume.mount();
     let list = volume.cairn(&["--json", "backend", "list"]).ok().json();
@@ -71,7 +71,7 @@ fn a_backend_that_is_drained_is_emptied_after_others_have_all_and_the_last_ones_
     volume.cairn(&["backend", "drain", "c", "--stop"]).ok();
     wait_until("nothing waits", || volume.status()["queue"]["pending"] == 0);
     volume.cairn(&["backend", "drain", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
-    // Who comes back is a new one: nothing is drained from it.
+    // A backend that is added again is new and is not draining.
     volume.cairn(&["backend", "add", &world.backend_url("b")]).ok();
     mount.umount().ok();
     let mount = volume.mount();

@@ -1,4 +1,4 @@
-//! `cairn pin` and `cairn queue`, on real mounts.
+//! Tests of `cairn pin` and `cairn queue` on real mounts.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -20,7 +20,7 @@ fn status(mount: &Mount<'_>, name: &str) -> Value {
     pin(mount, &["status", &mount.text(name)]).ok().json()["pins"][0].clone()
 }
 
-/// State of each copy by place.
+/// Returns the location and state of each replica.
 fn copies(pin: &Value) -> Vec<(String, String)> {
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let copies = pin["copies"].as_array().unwrap();
@@ -40,7 +40,7 @@ fn until_complete(volume: &Volume<'_>) {
     });
 }
 
-/// The whole list, in pages of `limit`.
+/// Lists all pins, in pages of `limit`.
 fn pages(mount: &Mount<'_>, limit: usize, words: &[&str]) -> Vec<Value> {
     let (limit, mut after, mut found) = (limit.to_string(), None::<String>, Vec::new());
     loop {
@@ -67,7 +67,7 @@ fn sorted(pins: &[Value], field: &str) -> Vec<String> {
     all
 }
 
-/// Changes every byte of a content at a backend.
+/// Corrupts every byte of the content `text` where it is stored under `top`.
 fn spoil(top: &Path, text: &str) {
     fn files(top: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(top).unwrap() {
@@ -113,7 +113,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
         assert_eq!(pages(&mount, limit, &["--state", "at_target"]).len(), 8);
         assert_eq!(pages(&mount, limit, &["--backend", "b", "--state", "verified"]).len(), 8);
     }
-    // Of what was found good just now, nothing is read again.
+    // Recently verified replicas are not read again.
     let verify = |words: &[&str]| {
         let mut all = vec!["verify", mount.at.to_str().unwrap(), "--wait"];
         all.extend_from_slice(words);
@@ -136,7 +136,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     }
     assert_eq!(pages(&mount, 2, &["--min-size", "40"]).len(), 3);
     assert_eq!(pages(&mount, 2, &["--max-size", "9"]).len(), 2);
-    // Below a path: each file, also two of one content; not those that are empty.
+    // A path prefix lists each non-empty file, even if two have the same content.
     let dir = mount.text("dir");
     for limit in [1, 2, 100] {
         let below = pages(&mount, limit, &["--prefix", &dir]);
@@ -148,14 +148,14 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     let file = mount.text("f3");
     let one = pages(&mount, 10, &["--prefix", &file]);
     assert_eq!(one.len(), 1);
-    // By a CID, or its beginning.
+    // Filter by a CID or a CID prefix.
     let cid = one[0]["cid"].as_str().unwrap();
     for length in [cid.len(), 20, 15] {
         let found = pages(&mount, 10, &["--prefix", &cid[..length]]);
         assert_eq!(sorted(&found, "cid"), [cid], "{length}");
     }
     assert_eq!(pages(&mount, 3, &["--prefix", "baf"]).len(), 8);
-    // What is wrong says what to do.
+    // Errors include a hint.
     let at = mount.at.to_str().unwrap();
     world.cairn(&["pin", "ls", at, "--state", "tired"]).fails(2, &["below_min", "blocked"]);
     world.cairn(&["pin", "ls", at, "--backend", "x"]).fails(3, &["no backend `x`", "b, c"]);
@@ -164,7 +164,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     let missing = mount.text("nothing");
     world.cairn(&["pin", "status", &missing]).fails(3, &["nothing"]);
     world.cairn(&["pin", "status", &dir]).fails(2, &["pin ls --prefix"]);
-    // Totals are the counters'.
+    // Totals match the counters.
     let totals = pin(&mount, &["status", "--volume", &volume.text()]).ok().json();
     assert_eq!(totals["pins"]["total"], 8);
     assert_eq!(totals["pins"]["at_target"], 8);
@@ -176,13 +176,13 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     assert_eq!(copies(&pin), ["local", "b", "c"].map(verified));
     assert!(pin["copies"][1]["at"].as_str().unwrap().starts_with("20"), "{pin}");
     mount.umount().ok();
-    // And when it is not mounted.
+    // The commands also work on an unmounted volume.
     let text = volume.text();
     let listed = world.cairn(&["--json", "pin", "ls", "--volume", &text, "--state", "at_target"]);
     assert_eq!(listed.ok().json()["pins"].as_array().unwrap().len(), 8);
     let found = world.cairn(&["--json", "pin", "status", "--volume", &text, cid, "./dir/twin"]);
     assert_eq!(found.ok().json()["pins"].as_array().unwrap().len(), 2);
-    // Nobody would go on with it: it waits.
+    // Without a daemon to continue the work, the command waits for it.
     let read = world.cairn(&["--json", "pin", "verify", "--volume", &text, "./dir"]).ok().json();
     assert_eq!((&read["contents"], &read["verified"]), (&2.into(), &6.into()), "{read}");
     let below = world.cairn(&["--json", "pin", "ls", "--volume", &text, "--prefix", "./dir"]);
@@ -203,7 +203,7 @@ fn copies_are_read_back_repaired_and_what_cannot_be_is_told() {
     let (top, file) = (mount.text(""), mount.text("f2"));
     let read = pin(&mount, &["verify", &top, "--wait"]).ok().json();
     assert_eq!((&read["contents"], &read["verified"]), (&5.into(), &15.into()), "{read}");
-    // An audit reads all of what is small: that is a proof. Of a large one it reads some.
+    // An audit reads a small file in full, which counts as verification, and samples a large one.
     let read = pin(&mount, &["verify", &file, "--audit", "--wait"]).ok().json();
     assert_eq!((&read["audited"], &read["verified"]), (&0.into(), &3.into()), "{read}");
     let mut data = vec![0; 24 << 20];
@@ -221,19 +221,19 @@ fn copies_are_read_back_repaired_and_what_cannot_be_is_told() {
     };
     assert_eq!(by("b"), ("verified".into(), "read_back".into()), "a full proof is not lessened");
     fs::remove_file(&large).unwrap();
-    // A bad copy is found, and repaired from a good one.
+    // A corrupt replica is detected and repaired from a good one.
     spoil(&world.path("b"), "precious bytes 2");
     let read = pin(&mount, &["verify", &file, "--backend", "b", "--wait"]).ok().json();
     assert_eq!((&read["verified"], &read["repaired"]), (&0.into(), &1.into()), "{read}");
     wait_until("it is proven again", || state_at(&mount, "f2", "b") == "verified");
-    // Without --wait it is asked for only.
+    // Without --wait, verification is only scheduled.
     spoil(&world.path("c"), "precious bytes 3");
     pin(&mount, &["verify", &mount.text("f3")]).ok();
     wait_until("it was found and made good", || {
         let events = world.cairn(&["--json", "events", &top, "--kind", "copy_corrupt"]).ok();
         events.stdout.lines().count() >= 2 && state_at(&mount, "f3", "c") == "verified"
     });
-    // A place that does not answer: nothing is known.
+    // The state of a replica on an unreachable backend is unknown.
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
     let run = world.cairn(&["pin", "verify", &file, "--wait"]);
@@ -244,7 +244,7 @@ fn copies_are_read_back_repaired_and_what_cannot_be_is_told() {
     world.cairn(&["pin", "verify", &file, "--backend", "x"]).fails(3, &["no backend `x`"]);
     world.cairn(&["pin", "verify", &mount.text("no")]).fails(3, &["no"]);
     until_complete(&volume);
-    // Bad everywhere: told, and a good copy is never made up.
+    // If every replica is corrupt, that is reported and none is treated as good.
     mount.umount().ok();
     for top in [world.path("b"), world.path("c"), volume.dir.join("store")] {
         spoil(&top, "precious bytes 4");
@@ -275,9 +275,9 @@ fn missing_copies_are_made_at_once_or_the_reason_is_told() {
     }
     let dir = mount.text("d");
     let run = world.cairn(&["pin", "replicate", &dir, "--wait"]);
-    // Those that were looked at first, whichever these are.
+    // The message names the first pins checked, in no particular order.
     run.fails(4, &["5 contents have fewer copies", "/d/f", "c: down", "and 1 more"]);
-    // A list is of a moment only as long as nothing moves in its order.
+    // A paged listing is consistent only while its order is stable, so wait for verification.
     wait_until("b's copies are read back", || {
         let totals = volume.cairn(&["--json", "pin", "status"]).ok().json();
         totals["copies"]["verified"] == 10
@@ -326,12 +326,12 @@ fn what_is_unpinned_keeps_one_copy_and_what_others_ask_for() {
     pin(&mount, &["unpin", &cache]).ok();
     wait_until("one is here only", || status(&mount, "cache/one")["have"] == 1);
     assert_eq!(copies(&status(&mount, "cache/one")), [("local".into(), "verified".into())]);
-    // Another file has the same bytes, and its own policy.
+    // Another file has the same content but its own policy.
     assert_eq!(status(&mount, "cache/two")["have"], 3);
     assert_eq!(fs::read_to_string(mount.path("cache/one")).unwrap(), "one");
     world.cairn(&["policy", "set", "", &cache]).ok();
     wait_until("it is wanted again", || status(&mount, "cache/one")["have"] == 3);
-    // A CID: whose files say what holds, or nobody's.
+    // Unpinning by CID is refused while files refer to it, since they determine its policy.
     let cid = status(&mount, "cache/one")["cid"].as_str().unwrap().to_owned();
     let unpin = |cid: &str| volume.cairn(&["pin", "unpin", cid]);
     unpin(&cid).fails(2, &["1 file has", "/cache/one", "Unpin these paths"]);
@@ -362,7 +362,7 @@ fn a_cid_is_unpinned_by_all_files_that_have_it_or_refused_with_their_paths() {
         all.extend_from_slice(words);
         world.cairn(&all)
     };
-    // All about it by its CID alone, in each of the forms that name it.
+    // Look up the pin by its CID alone, in each supported form.
     let by = |words: &[&str]| {
         let mut all = vec!["--json", "pin"];
         all.extend_from_slice(words);
@@ -389,10 +389,10 @@ fn a_cid_is_unpinned_by_all_files_that_have_it_or_refused_with_their_paths() {
     assert_eq!(status(&mount, "other")["have"], 3);
     let events = volume.cairn(&["--json", "events", "--kind", "pin_removed"]).ok();
     assert!(events.stdout.contains("/a dir/one"), "{}", events.stdout);
-    // What no file has is no pin, and one bad name does nothing at all.
+    // A CID that no file refers to is not a pin, and one invalid argument fails the whole command.
     let unknown = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
     unpin(&["--files", unknown]).fails(3, &["no file's content"]);
-    // It outlives the mount.
+    // The change survives a remount.
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(status(&mount, "two")["have"], 1);
@@ -423,10 +423,10 @@ fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
     assert_eq!(pin_of["have"], 2, "{pin_of}");
     assert!(pin_of["copies"][2]["reason"].as_str().unwrap().contains("c: paused"), "{pin_of}");
     queue(&["pause"]).ok();
-    // With QUORUM, a close waits for copies: not for those that are paused.
+    // With QUORUM, a close waits for replicas, but not for paused ones.
     fs::write(mount.path("two"), "two").unwrap();
     fs::File::open(mount.path("two")).unwrap().sync_all().unwrap();
-    // Nor does an unmount: it says what stays queued.
+    // An unmount does not wait either, and reports what remains queued.
     let at = mount.at.to_str().unwrap();
     world.cairn(&["umount", at]).fails(4, &["2 contents still wait", "b: paused", "--force"]);
     mount.kill();
@@ -439,7 +439,7 @@ fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
     assert_eq!(listed["paused"]["all"], true);
     let items = listed["items"].as_array().unwrap();
     assert_eq!(items.len(), 2);
-    // Below min first.
+    // Pins below their minimum are listed first.
     assert_eq!(items[0]["pin"], "below_min");
     assert_eq!(status(&mount, "two")["have"], 1);
     let next = queue(&["ls", "--limit", "1"]).ok().json()["next"].as_str().unwrap().to_owned();
@@ -449,7 +449,7 @@ fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
     let resumed = queue(&["resume"]).ok().json();
     assert_eq!(resumed["paused"], json!({ "all": false, "backends": ["c"] }));
     wait_until("b has it", || state_at(&mount, "two", "b") == "verified");
-    // What `two` lacks is not made.
+    // Cancel the missing replica of `two`.
     let two = mount.text("two");
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();
     assert_eq!(said["cancelled"], 1);
@@ -467,7 +467,7 @@ fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
     let mount = volume.mount();
     wait_until("c is up", || volume.status()["backends"][2]["state"] == "up");
     cancelled(&mount);
-    // All, or by its name.
+    // Retry everything, or a single file by name.
     queue(&["retry"]).ok();
     wait_until("c has it", || state_at(&mount, "two", "c") == "verified");
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();

@@ -1,4 +1,4 @@
-//! Policies by name: defined, set, inherited, overridden, changed, explained.
+//! Tests of defining, setting, inheriting, overriding, changing and explaining named policies.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::support::{Mount, Volume, World, wait_until};
 
-/// Backends that have a good copy of a file.
+/// Returns the locations that have a good replica of a file.
 fn places(mount: &Mount<'_>, name: &str) -> Vec<String> {
     let info = mount.world.cairn(&["--json", "info", &mount.text(name)]).ok().json();
     let copies = info["copies"].as_array().cloned().unwrap_or_default();
@@ -26,13 +26,13 @@ fn explain(mount: &Mount<'_>, name: &str) -> Value {
     mount.world.cairn(&["--json", "policy", "explain", &mount.text(name)]).ok().json()
 }
 
-/// What the content's numbers stand for.
+/// Returns the rules of each policy that applies to the file's pin.
 fn asked_by(explained: &Value) -> Vec<String> {
     let asked = explained["content"]["asked_by"].as_array().cloned().unwrap_or_default();
     asked.iter().map(|one| one["rules"].as_str().unwrap().to_owned()).collect()
 }
 
-/// Part to where it comes from.
+/// Maps each policy field to the origin of its value.
 fn origins(explained: &Value) -> BTreeMap<String, String> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let parts = explained["parts"].as_array().unwrap();
@@ -61,7 +61,7 @@ fn a_named_policy_is_set_inherited_overridden_and_changed_and_copies_follow() {
     world.cairn(&["policy", "set", "archive", &mount.text("a")]).ok();
     until_copies(&mount, "a/one", 2);
     until_copies(&mount, "a/sub/two", 2);
-    // By xattr, with parts over the name, in the background.
+    // Set a named policy with an override through the xattr. It is applied in the background.
     set_xattr(&mount, "a/sub", "archive,target=3").unwrap();
     until_copies(&mount, "a/sub/two", 3);
     wait_until("the attribute is an event with its path", || {
@@ -71,10 +71,10 @@ fn a_named_policy_is_set_inherited_overridden_and_changed_and_copies_follow() {
     });
     assert_eq!(places(&mount, "a/one").len(), 2);
     assert_eq!(places(&mount, "free"), ["local"]);
-    // What is written later, too.
+    // Files written later also inherit the policy.
     fs::write(mount.path("a/later"), "4444").unwrap();
     until_copies(&mount, "a/later", 2);
-    // An edited definition reaches all that uses it, and no more.
+    // Editing a definition affects exactly the files that use it.
     let text = volume.cairn(&["policy", "define", "archive", "target=4,max=6"]).ok().stdout;
     assert!(text.contains("min=1,target=4,max=6"), "{text}");
     until_copies(&mount, "a/one", 4);
@@ -89,7 +89,7 @@ fn a_named_policy_is_set_inherited_overridden_and_changed_and_copies_follow() {
     assert_eq!(listed["policies"][0]["name"], "archive");
     volume.cairn(&["policy", "rm", "archive"]).fails(5, &["used by /a, /a/sub"]);
     volume.cairn(&["policy", "rm", "other"]).fails(3, &["not defined"]);
-    // An empty text inherits again.
+    // An empty policy restores inheritance.
     world.cairn(&["policy", "set", "", &mount.text("a/sub")]).ok();
     until_copies(&mount, "a/sub/two", 4);
     world.cairn(&["policy", "set", &mount.text("a"), ""]).ok();
@@ -144,12 +144,12 @@ fn what_moves_between_policies_follows() {
     }
     assert_eq!(asked_by(&explain(&mount, "plain/linked")), ["", "strict"]);
     assert_eq!(places(&mount, "plain/stays"), ["local"]);
-    // And back: nobody asks for more than the volume's own.
+    // Moving the tree back restores the volume's policy.
     fs::rename(mount.path("strict/tree"), mount.path("plain/tree")).unwrap();
     wait_until("it is as the volume says", || {
         asked_by(&explain(&mount, "plain/tree/deep/file")) == [""]
     });
-    // Two files of one content: what either asks for.
+    // Content shared by two files satisfies both of their policies.
     fs::write(mount.path("strict/twin"), "plain/stays").unwrap();
     until_copies(&mount, "plain/stays", 3);
     let twin = explain(&mount, "plain/stays");
@@ -197,7 +197,7 @@ fn explain_says_which_rule_comes_from_where_and_what_is_missing() {
         assert_eq!(place["preferred"], id == "c");
         assert_eq!(place["why_not"].as_str().unwrap().is_empty(), with_copy.contains(&id));
     }
-    // A directory has rules and places, and no copies.
+    // A directory has rules and candidate locations, but no replicas.
     let directory = explain(&mount, "a");
     assert_eq!((&directory["status"], &directory["content"]), (&Value::Null, &Value::Null));
     assert_eq!(directory["wait"]["copies"], 2);
@@ -207,13 +207,13 @@ fn explain_says_which_rule_comes_from_where_and_what_is_missing() {
     {
         assert!(text.contains(words), "no `{words}` in {text}");
     }
-    // More than there are places.
+    // Set a target above the number of locations.
     world.cairn(&["policy", "set", "target=5,max=9", &mount.text("a")]).ok();
     wait_until("it says what is missing", || {
         explain(&mount, "a/sub/file")["missing"].as_str().unwrap().starts_with("4 of 5 copies")
     });
     assert_eq!(explain(&mount, "a/sub/file")["status"], "PARTIAL");
-    // A backend that is away.
+    // Take a backend offline.
     fs::write(mount.path("plain"), "plain").unwrap();
     fs::rename(world.path("d"), world.path("d-away")).unwrap();
     wait_until("d is seen to be down", || {
@@ -263,7 +263,7 @@ fn explain_names_the_places_of_the_tiers_before_the_copies_are_made() {
     have.sort_unstable();
     chosen.sort_unstable();
     assert_eq!(have, chosen);
-    // What the loss of one would do: there is no other of its tier.
+    // Simulate losing the only backend of a tier.
     let loss = volume.cairn(&["--json", "simulate-loss", "fast"]).ok().json();
     assert_eq!(loss["heal"]["backends"][0]["id"], "other", "{loss:#}");
 }
@@ -285,7 +285,7 @@ fn a_name_that_is_not_defined_any_more_inherits_and_says_so() {
     volume.cairn(&["policy", "set", "archive"]).fails(2, &["cairn policy set archive PATH"]);
     volume.cairn(&["policy", "define", "other", "archive,min=1"]).fails(2, &["not of names"]);
     mount.umount().ok();
-    // By hand, with no mount.
+    // Edit the configuration file while the volume is unmounted.
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();
     assert!(text.contains("archive = \"target=3\""), "{text}");
@@ -299,7 +299,7 @@ fn a_name_that_is_not_defined_any_more_inherits_and_says_so() {
     assert!(log.contains("archive") && log.contains("not defined"), "{log}");
     let status = volume.cairn(&["status"]).ok().stdout;
     assert!(status.contains("policy archive, which is not defined"), "{status}");
-    // Defined again, it holds again; a change by hand is found, too.
+    // The policy applies again once it is redefined. Manual edits are also detected.
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
     wait_until("nothing is said", || {
         volume.status()["undefined_policies"] == serde_json::json!([])

@@ -1,4 +1,4 @@
-//! The status says whether the volume could be recovered, and from where.
+//! Tests that the status reports whether the volume is recoverable, and from which backends.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -68,7 +68,7 @@ fn an_outage_is_never_ok_and_its_alarms_name_files() {
     fs::rename(world.path("b"), world.path("away")).unwrap();
     fs::rename(mount.path("f0"), mount.path("renamed")).unwrap();
     fs::File::open(&mount.at).unwrap().sync_all().unwrap();
-    // Every file has its copies, but no backend knows the new name.
+    // Every file is replicated, but no backend has the new name.
     assert_eq!(volume.conditions()[0], "checkpoint_not_replicated");
     volume.cairn(&["status", "--check"]).fails(4, &["No backend has the latest"]);
     wait_until("the alarm is raised", || volume.alarm("checkpoint_not_replicated").is_some());

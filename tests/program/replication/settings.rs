@@ -1,4 +1,4 @@
-//! How copies are kept: settings that hold at once, healing by hand, trimming.
+//! Tests of replication settings that apply at runtime, manual repair, and trimming.
 
 use std::fs;
 
@@ -29,7 +29,7 @@ fn settings_hold_at_once_and_are_kept() {
     wait_until("the alarm is there", || {
         volume.status()["alarms"].to_string().contains("capacity.alarm_bytes is 1000 B")
     });
-    // All or nothing, and the file says what holds.
+    // Updates are all-or-nothing, and the configuration file has the effective values.
     let bad = json!({ "replication": { "grace_s": 70, "retry_interval_s": 0 } });
     site.by(&admin, Method::POST, path, &bad.to_string()).is(400, "usage");
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
@@ -37,7 +37,7 @@ fn settings_hold_at_once_and_are_kept() {
         text.contains("\ngrace_s = 60\n") && text.contains("\n# Copies at a backend"),
         "{text}"
     );
-    // The verb says what waits for a mount.
+    // The command reports which settings need a remount.
     let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
     assert!(set.stdout.contains("capacity.alarm_bytes = 1TB  # now"), "{}", set.stdout);
     assert!(set.stdout.contains("mount.threads = 2  # from the next mount on"), "{}", set.stdout);
@@ -70,7 +70,7 @@ fn by_hand_nothing_is_healed_until_it_is_asked_for() {
     assert_eq!((&at("b")["copies"], &at("c")["copies"]), (&1.into(), &0.into()));
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     wait_until("it is seen", || at("b")["state"] == "down");
-    // Two looks later the copy there still counts.
+    // Two checks later, the offline replica still counts.
     let events = || volume.cairn(&["events", "--limit", "1000"]).ok().stdout;
     fs::write(mount.path("other"), "2").unwrap();
     volume.cairn(&["sync"]).ok();
@@ -79,7 +79,7 @@ fn by_hand_nothing_is_healed_until_it_is_asked_for() {
     assert!(shown.contains("heals by hand"), "{shown}");
     volume.cairn(&["heal", "--wait"]).ok();
     assert_eq!((&at("b")["copies_count"], &at("c")["copies"]), (&false.into(), &2.into()));
-    // And again by itself.
+    // Switch back to automatic repair.
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
     wait_until("it is back", || at("b")["copies_count"] == true);
     set("replication.automatic=true");
@@ -125,7 +125,8 @@ fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     set(&["price_gb_month=1000", "tier=disk", "stop=100KB"]).ok();
     assert_eq!((&at("b")["tier"], &at("b")["copies"]), (&"disk".into(), &1.into()));
     assert!(at("b")["cost_per_month"].as_str().unwrap().starts_with("0.3"), "{}", at("b"));
-    // It is full by its setting: the next one goes elsewhere, and after the change there.
+    // The backend is at its configured limit, so new replicas are placed elsewhere until it is
+    // lifted.
     fs::write(site.mount.path("next"), vec![8; 300_000]).unwrap();
     wait_until("the other place takes it", || at("c")["copies"] == 1);
     let change = json!({ "settings": { "stop": "", "tier": "" } });
@@ -135,7 +136,7 @@ fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     assert_eq!(at("b")["tier"], json!(null));
     fs::write(site.mount.path("third"), vec![9; 300_000]).unwrap();
     wait_until("it takes copies again", || at("b")["copies"].as_u64() >= Some(2));
-    // What is wrong changes nothing.
+    // An invalid setting changes nothing.
     let before = volume.cairn(&["config", "show"]).ok().stdout;
     set(&["tear=disk"]).fails(2, &["`tear` is not a setting"]);
     set(&["tear="]).fails(2, &["`tear` is not a setting"]);
@@ -144,7 +145,7 @@ fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     set(&["bandwidth=fast"]).fails(2, &["is not a size"]);
     set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
-    // One that is away has its price all the same, and is the same when it is back.
+    // An offline backend keeps its price, and is unchanged when it returns.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     set(&["priority=7"]).fails(1, &["Nothing was changed"]);
     volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();

@@ -1,4 +1,4 @@
-//! More files than descriptors.
+//! Tests with more open files than the daemon has file descriptors.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,13 +7,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::support::{World, skip};
 
-/// Files that are open for writing at once, where this process may open as many.
+/// Number of files open for writing at once, if this process's limit allows it.
 const FILES: usize = 20_000;
-/// Descriptors of this process for other things.
+/// Descriptors that this process reserves for other uses.
 const SPARE: usize = 2_000;
-/// What the daemon may have open.
+/// The daemon's descriptor limit.
 const LIMIT: u64 = 1024;
-/// Above `memory_file_bytes` below: each has a staging file.
+/// File size, larger than the configured `memory_file_bytes` so that each file has a staging file.
 const LEN: usize = 6_000;
 
 fn bytes_of(number: usize) -> Vec<u8> {
@@ -27,7 +27,7 @@ fn bytes_of(number: usize) -> Vec<u8> {
 fn thousands_of_files_are_written_at_once_by_a_daemon_with_1024_descriptors() {
     let test = "descriptors::twenty_thousand";
     let Some(world) = World::mountable(test) else { return };
-    // This process needs one each; the daemon does not.
+    // This process needs one descriptor per file, but the daemon must not.
     let own = getrlimit(Resource::Nofile);
     let most = own.maximum.map_or(usize::MAX, |most| most as usize);
     let files_open = FILES.min(most.saturating_sub(SPARE));
@@ -45,7 +45,8 @@ fn thousands_of_files_are_written_at_once_by_a_daemon_with_1024_descriptors() {
     let small = text.replace("memory_file_bytes = \"128KiB\"", "memory_file_bytes = \"4KiB\"");
     assert_ne!(small, text);
     fs::write(&config, small).unwrap();
-    // Inherited by the daemon that `cairn mount` starts; hard, so that it cannot raise it.
+    // The daemon inherits the limit from `cairn mount`. Set the hard limit so that it cannot be
+    // raised.
     let mount = {
         let mut command = world.command("prlimit");
         command.arg(format!("--nofile={LIMIT}:{LIMIT}")).arg(env!("CARGO_BIN_EXE_cairn"));
@@ -73,7 +74,7 @@ fn thousands_of_files_are_written_at_once_by_a_daemon_with_1024_descriptors() {
     for number in 0..files_open {
         let file = File::options().read(true).write(true).create_new(true).open(path(number));
         let file = file.unwrap_or_else(|e| panic!("file {number}: {e}"));
-        // From behind: a hole first, so that the file is larger than memory takes.
+        // Write the second half first, so that the file is too large to stay in memory.
         file.write_all_at(&bytes_of(number)[half..], half as u64).unwrap();
         files.push(file);
     }
@@ -82,7 +83,7 @@ fn thousands_of_files_are_written_at_once_by_a_daemon_with_1024_descriptors() {
     for (number, file) in files.iter().enumerate() {
         file.write_all_at(&bytes_of(number)[..half], 0).unwrap();
     }
-    // Without a name it is written all the same.
+    // An unlinked file remains writable.
     fs::remove_file(path(0)).unwrap();
     for (number, file) in files.iter().enumerate().step_by(97) {
         let mut bytes = vec![0; LEN];
