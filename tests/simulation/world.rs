@@ -318,7 +318,7 @@ impl World {
                 let ends = self.now + takes;
                 self.busy.insert((place, worker), number);
                 self.running.push(Reverse(Running { ends, number, place, worker }));
-                // Half of the batches take effect when they start, and half when they finish.
+                // Half of the batches take effect even if a crash interrupts them.
                 let early = self.random.bool();
                 self.tasks.insert(number, (tasks, early));
             }

@@ -142,7 +142,7 @@ fn pins_are_sorted_and_found_by_their_age() {
     refused("since=soon");
     let listed = volume.cairn(&["--json", "pin", "ls", "--sort", "size", "--newer-than", "1h"]);
     assert_eq!(listed.ok().json()["pins"][0]["size"], 50_000);
-    // The info route below a file's path.
+    // Appending /info to a file's path returns its details.
     let admin = token(&volume, "ann", "admin");
     let about = site.by(&admin, Method::GET, "/api/files/a/info", "").json();
     assert_eq!((&about["path"], &about["size"]), (&"a".into(), &30_000.into()));

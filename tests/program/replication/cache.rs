@@ -129,7 +129,7 @@ fn a_cache_holds_a_quarter_and_serves_all_within_its_budget() {
     assert!(!copies.contains("\"local\""), "{copies}");
     let loss = volume.cairn(&["--json", "simulate-loss", "local"]).ok().json();
     assert_eq!(loss["lost"]["contents"], 0, "{loss}");
-    // Modify part of an evicted file, and check that unreferenced data is collected.
+    // Modify part of an evicted file, then delete another and run GC.
     let mut changed = bytes(3, 4 << 20);
     changed[2 << 20..(2 << 20) + 5].copy_from_slice(b"there");
     for at in [source.join("f3"), mount.path("f3")] {

@@ -467,7 +467,7 @@ fn a_pause_and_what_was_cancelled_outlive_a_killed_daemon() {
     let mount = volume.mount();
     wait_until("c is up", || volume.status()["backends"][2]["state"] == "up");
     cancelled(&mount);
-    // Retry everything, or a single file by name.
+    // A retry without a path requeues everything that was cancelled.
     queue(&["retry"]).ok();
     wait_until("c has it", || state_at(&mount, "two", "c") == "verified");
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();

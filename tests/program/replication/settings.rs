@@ -145,7 +145,7 @@ fn what_a_backend_is_to_the_volume_is_changed_while_it_is_used() {
     set(&["bandwidth=fast"]).fails(2, &["is not a size"]);
     set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
-    // An offline backend keeps its price, and is unchanged when it returns.
+    // A backend known to be offline can be reconfigured, and keeps its settings when it returns.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     set(&["priority=7"]).fails(1, &["Nothing was changed"]);
     volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();

@@ -101,7 +101,7 @@ impl Chromium {
         self.call(Method::POST, path, body)
     }
 
-    /// Runs a Chrome `DevTools` Protocol command.
+    /// Runs a command of Chrome's debugging protocol (CDP).
     pub fn devtools(&self, command: &str, parameters: &Value) -> Value {
         self.post("/goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
     }
