@@ -1,7 +1,7 @@
-//! A power cut at every sync of a random history.
+//! Simulates a power cut at every sync of a random sequence of operations.
 //!
-//! After each: the index is any state from its last persist on, and every block
-//! that it names reads back; every staged record reads back; the store goes on.
+//! After each cut, the index may be in any state since its last persist. Every indexed block and
+//! every staged record must read back, and the store must accept new writes.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::types::{Block, Cid, Ino};
 const ROOT: &str = "/volume/store";
 const LEAF: u64 = 8192;
 
-/// What `StagedRecord` keeps: sizes and pages.
+/// The sizes and pages of a `StagedRecord`.
 type Record = ((u64, u64, u64), Vec<(u64, Vec<u8>)>);
 
 #[derive(Debug, Clone)]
@@ -29,7 +29,7 @@ enum Row {
     Staged(Ino, Option<Record>),
 }
 
-/// Metadata and index in one log that is persisted now and then.
+/// A metadata engine that keeps records and the index in one log, persisted on demand.
 #[derive(Default)]
 struct Engine {
     memory: MemoryIndex,
@@ -50,7 +50,7 @@ impl Engine {
         Ok(())
     }
 
-    /// What a crash leaves: the persisted rows, and any beginning of the rest.
+    /// Returns the state after a crash: the persisted rows plus a random prefix of the rest.
     fn after_crash(&self, rng: &mut fastrand::Rng) -> Self {
         let log = self.log.lock();
         let kept = rng.usize(*self.persisted.lock()..=log.len());
@@ -97,18 +97,18 @@ impl BlockIndex for Engine {
 enum Op {
     Append(u32, u32),
     Sync,
-    /// Stages a file of so many bytes; synced and recorded, or not.
+    /// Stages a file: inode, length, and whether to sync and record it.
     Stage(u64, u64, bool),
-    /// Seals what is staged and forgets the record.
+    /// Seals all staged files and deletes their records.
     Commit,
     Discard,
-    /// Cuts a staged file to nothing and writes other bytes: its record stays.
+    /// Truncates a staged file to zero and rewrites it, leaving its record in place.
     Anew(u64),
     Persist,
-    /// Collects blocks whose number leaves this rest by 4; with 3, everything.
+    /// Collects the blocks whose number modulo 4 is this value; 3 collects everything.
     Collect(u32),
     Repair(u32),
-    /// Keeps a block from elsewhere, as a cache does.
+    /// Caches a block as if it had been fetched from a backend.
     Keep(u32),
     Restart,
 }
@@ -134,7 +134,7 @@ fn block(n: u32) -> Block {
 }
 
 fn file_bytes(ino: u64, len: u64) -> Vec<u8> {
-    // Some leaves are equal between files, so that duplicates are met.
+    // Some files share leaves, to exercise deduplication.
     (0..len).map(|i| ((i / LEAF + ino / 2) * 37 + i % 251) as u8).collect()
 }
 
@@ -150,12 +150,12 @@ impl BaseReader for NoBase {
     }
 }
 
-/// Enough that none is closed for another.
+/// A pool size large enough that no file is ever evicted.
 const ALL_OPEN: usize = 1000;
 
 struct World {
     disk: SimDisk,
-    /// The same with so many open files at most.
+    /// `disk` behind a pool of at most `open_files` descriptors.
     pooled: Arc<dyn Disk>,
     open_files: usize,
     engine: Arc<Engine>,
@@ -266,7 +266,7 @@ impl World {
                 assert_eq!(self.store.get(&block(*n).cid)?, Some(block(*n).data));
             }
             Op::Restart => {
-                // Ends in order, without a crash; records of live stagings go with them.
+                // Clean shutdown: staged files are discarded together with their records.
                 for (ino, staging) in self.staged.drain() {
                     self.engine.push(Row::Staged(Ino(ino), None));
                     staging.discard()?;
@@ -279,7 +279,7 @@ impl World {
         Ok(())
     }
 
-    /// All that the index and the records name is there, and right.
+    /// Checks that all data referenced by the index and the records is present and intact.
     fn check(&self) {
         for (cid, _) in self.engine.page(None, 10_000).unwrap() {
             let data = self.store.get(&cid).unwrap_or_else(|e| panic!("{e}"));
@@ -303,7 +303,7 @@ impl World {
     }
 }
 
-/// Runs a history; the power goes at sync `cut`. How many syncs there were.
+/// Runs `ops`, cutting the power at sync number `cut`. Returns the number of syncs.
 fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     let mut rng = fastrand::Rng::with_seed(seed);
     let disk = SimDisk::default();
@@ -337,7 +337,7 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
             continue;
         };
         world.check();
-        // Goes on: what is written now is there after the next crash.
+        // The recovered store accepts writes, and they survive the next crash.
         let on =
             [Op::Append(0, 30), Op::Sync, Op::Stage(9, 20_000, false), Op::Commit, Op::Persist];
         let result = on.iter().try_for_each(|op| world.run(op));
@@ -377,7 +377,7 @@ fn a_failed_sync_poisons_the_store_until_it_is_opened_again() {
     assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
     world.run(&Op::Stage(1, 10_000, false)).unwrap();
     assert!(matches!(world.run(&Op::Commit), Err(StoreError::Poisoned)));
-    // What was durable before is served.
+    // Blocks that were already durable are still readable.
     assert_eq!(world.store.get(&block(1).cid).unwrap(), Some(block(1).data));
     disk.crash(&mut fastrand::Rng::with_seed(1));
     let world = World::open(disk, world.engine.clone(), ALL_OPEN).unwrap();
@@ -391,7 +391,7 @@ fn a_sync_that_fails_when_a_file_is_closed_for_another_is_told_to_all_who_rely_o
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), 1).unwrap();
     world.run(&Op::Append(0, 3)).unwrap();
     disk.fail_syncs(true);
-    // The pack is closed for the first file, that for the second.
+    // The pool closes the pack to open the first file, then that file to open the second.
     world.run(&Op::Stage(1, 10_000, false)).unwrap();
     world.run(&Op::Stage(2, 10_000, false)).unwrap();
     disk.fail_syncs(false);
@@ -403,11 +403,11 @@ fn a_sync_that_fails_when_a_file_is_closed_for_another_is_told_to_all_who_rely_o
         vec![SealedLeaf { cid: Block::raw(bytes).cid, offset: 0, len: LEAF as u32 }]
     };
     assert!(matches!(world.store.seal(&mut [(lost, leaf(1))]), Err(StoreError::Poisoned)));
-    // Another file is as good as ever.
+    // Other files are unaffected.
     let good = world.staged.get_mut(&2).unwrap();
     good.check_poison().unwrap();
     world.store.seal(&mut [(good, leaf(2))]).unwrap();
-    // The pack was lost: nothing of it is acknowledged, and the store says so.
+    // The pack's sync failed, so none of its blocks are acknowledged and the store is poisoned.
     assert!(matches!(world.run(&Op::Sync), Err(StoreError::Io { .. })));
     assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
     assert!(world.engine.get(&block(1).cid).unwrap().is_none());
@@ -430,7 +430,7 @@ fn a_staging_that_could_not_be_indexed_is_as_before_and_seals_later() {
     assert_eq!(disk.names(), before);
     world.store.seal(&mut [(&mut *staging, vec![good.clone()])]).unwrap();
     assert!(disk.exists(&world.store.segment_path(staging.id)));
-    // A change after the seal goes to a copy: the sealed leaf stays.
+    // A write after sealing modifies a copy and leaves the sealed leaf intact.
     let sealed = world.store.locate(&good.cid).unwrap().unwrap().segment;
     staging.write_at(0, &[9; 100], &NoBase).unwrap();
     assert_ne!(staging.id, sealed);

@@ -1,9 +1,11 @@
-//! The few things the store asks of the operating system. Crash tests put a
-//! disk below it that drops, reorders and tears what was not synced.
+//! The store's interface to the operating system. Crash tests substitute a simulated disk that
+//! drops, reorders and tears unsynced writes.
 //!
-//! Assumed of the medium: `sync_data` returns only when the file's bytes and
-//! length are on stable storage; `sync_dir` the same for names; a rename shows
-//! the old name, the new one or both, never neither; what was synced stays.
+//! The store assumes that:
+//! - `sync_data` returns only once the file's data and length are on stable storage, and `sync_dir`
+//!   does the same for directory entries;
+//! - a crash during a rename leaves the old name, the new name or both, never neither;
+//! - synced data is not lost.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
@@ -23,67 +25,67 @@ use crate::runtime::{Room, Writeback};
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
-    /// It must exist.
+    /// Opens an existing file read-only.
     Read,
-    /// It must exist.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// It must not exist.
+    /// Creates a file, failing if it exists.
     CreateNew,
 }
 
-/// What a file takes.
+/// Size and link count of a file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FileStat {
-    /// Bytes that a reader sees.
+    /// Logical length in bytes.
     pub len: u64,
-    /// Bytes on the disk; a page at least unless the file is all hole.
+    /// Allocated bytes: at least one page unless the file is entirely sparse.
     pub allocated: u64,
-    /// Names of the file.
+    /// Number of hard links.
     pub links: u64,
 }
 
-/// Names and directories.
+/// Path and directory operations.
 pub(crate) trait Disk: Send + Sync + Debug + 'static {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
-    /// Never replaces: `AlreadyExists` when `to` is there.
+    /// Renames without replacing. Fails with `AlreadyExists` if `to` exists.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// With its parents; fine when it exists.
+    /// Creates a directory and its parents. Succeeds if it already exists.
     fn make_dir(&self, path: &Path) -> io::Result<()>;
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Names in a directory that are UTF-8 (all of ours are).
+    /// Lists a directory, skipping names that are not UTF-8. The store creates no such names.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
     fn space(&self, path: &Path) -> io::Result<Room>;
 }
 
 /// One open file. All offsets are absolute; there is no cursor.
 pub(crate) trait DiskFile: Send + Sync + Debug {
-    /// Fills `buf` as far as the file goes; the bytes read.
+    /// Fills `buf`, stopping at the end of the file. Returns the number of bytes read.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
-    /// Writes all of `data`, or fails with any part written.
+    /// Writes all of `data`. On error, any part of it may have been written.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn stat(&self) -> io::Result<FileStat>;
-    /// Reserves space without changing bytes or length.
+    /// Preallocates space without changing the file's data or length.
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Zeroes a range and frees its space; the length stays.
+    /// Zeroes a range and frees its space without changing the file's length.
     fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// The next data (or hole) at or after `offset`; `None` when there is none.
+    /// Returns the offset of the next data (or hole) at or after `offset`, if any.
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>>;
     fn sync_data(&self) -> io::Result<()>;
-    /// Nobody is going to read this range soon: the memory that caches it is free for others.
+    /// Advises the kernel to drop a range from the page cache.
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// A sync of it failed, also one that nobody asked for: what was written since
-    /// the one before may be gone.
+    /// Returns whether any sync of this file failed, including an implicit one. Writes since the
+    /// last successful sync may then be lost.
     fn is_lost(&self) -> bool {
         false
     }
-    /// It was renamed: a file that is opened again must know.
+    /// Records the file's new path, for implementations that reopen it.
     fn renamed(&self, _to: &Path) {}
 }
 
-/// The machine's own, each file open for as long as it is held: see
-/// [`super::file_pool::system_disk`].
+/// The host filesystem, with one descriptor per file handle. See [`super::file_pool::system_disk`]
+/// for the pooled version.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RealDisk;
 
@@ -96,7 +98,7 @@ impl Disk for RealDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-            // A filesystem without the flag. Ids are unique, so a plain rename will do.
+            // The filesystem does not support NOREPLACE. Ids are unique, so a plain rename is safe.
             Err(Errno::INVAL | Errno::NOSYS) if !to.exists() => std::fs::rename(from, to),
             other => Ok(other?),
         }
@@ -156,9 +158,9 @@ impl DiskFile for RealFile {
 
     fn stat(&self) -> io::Result<FileStat> {
         let meta = self.0.metadata()?;
-        // st_blocks counts 512 bytes, whatever the filesystem's block is (stat(2)).
+        // st_blocks is in units of 512 bytes, regardless of the block size (stat(2)).
         let blocks = meta.blocks() * 512;
-        // A disk may keep few bytes in the inode itself: they are data.
+        // Some filesystems store tiny files inline in the inode and report no blocks.
         let some = blocks > 0 || (meta.len() > 0 && self.seek(0, false)?.is_some());
         let allocated = blocks.max(if some { PAGE } else { 0 });
         Ok(FileStat { len: meta.len(), allocated, links: meta.nlink() })
@@ -181,7 +183,7 @@ impl DiskFile for RealFile {
         match rustix::fs::seek(&self.0, from) {
             Ok(found) => Ok(Some(found)),
             Err(Errno::NXIO) => Ok(None),
-            // A filesystem without holes: all is data up to the end.
+            // The filesystem does not support holes, so the whole file is data.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => {
                 let len = self.0.metadata()?.len();
                 Ok(if offset >= len { None } else { Some(if hole { len } else { offset }) })
@@ -200,7 +202,7 @@ impl DiskFile for RealFile {
 }
 
 impl RealFile {
-    /// For filesystems that cannot punch: the bytes must read as zero all the same.
+    /// Fallback for filesystems without hole punching, where the range must still read as zeros.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         let zeros = vec![0; 64 * 1024];
         let end = (offset + len).min(self.0.metadata()?.len());

@@ -5,51 +5,51 @@ use std::path::{Path, PathBuf};
 
 use crate::types::{Cid, SegmentId};
 
-/// What the local store can answer instead of a result.
+/// An error from the local store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The block's bytes here are wrong: a copy elsewhere must repair it.
+    /// The local copy of a block does not match its hash and must be repaired from a replica.
     #[error("block {cid} is corrupt in segment {segment} at offset {offset}")]
     Corrupt {
-        /// The block.
+        /// The corrupt block.
         cid: Cid,
-        /// Where.
+        /// The segment that contains it.
         segment: SegmentId,
         /// Byte offset in the segment file.
         offset: u64,
     },
-    /// The index names a segment file that is not there, or is too short.
+    /// The index refers to a segment file that is missing or too short.
     #[error("segment {segment} does not hold block {cid}")]
     SegmentMissing {
-        /// The block.
+        /// The requested block.
         cid: Cid,
-        /// The file that should hold it.
+        /// The segment that should contain it.
         segment: SegmentId,
     },
     /// The disk is full (ENOSPC).
     #[error("no space left in the local store")]
     NoSpace,
-    /// The file would exceed what the disk allows (EFBIG).
+    /// The file would exceed the underlying filesystem's size limit (EFBIG).
     #[error("the file is larger than the disk below allows")]
     TooLarge,
-    /// An earlier fsync failed: nothing written since can be trusted here.
+    /// An earlier fsync failed, so data written since cannot be trusted to be on disk.
     #[error("an earlier sync of the store failed; remount the volume")]
     Poisoned,
-    /// The index failed.
+    /// An operation on the block index failed.
     #[error("block index: {0}")]
     Index(String),
     /// A file operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl StoreError {
-    /// Gives a failed file operation its meaning.
+    /// Classifies an I/O error on `path` as `NoSpace`, `TooLarge` or `Io`.
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace,
@@ -58,7 +58,7 @@ impl StoreError {
         }
     }
 
-    /// A caller or a file broke a rule of the store.
+    /// Returns an `InvalidData` error for an argument or file that violates a store invariant.
     pub(crate) fn invalid(path: &Path, reason: impl Into<String>) -> Self {
         let source = io::Error::new(io::ErrorKind::InvalidData, reason.into());
         Self::Io { path: path.to_owned(), source }

@@ -1,18 +1,16 @@
-//! Files that stay usable without a descriptor each.
+//! A pool that bounds the number of file descriptors held by writable files.
 //!
-//! A process has a limit of descriptors, and a volume may have any number of
-//! files that are being written. Of those at most a share of the limit is open;
-//! the one that was idle longest is closed for the next, and opened again at its
-//! next use.
+//! A volume may have any number of files being written, but a process has a descriptor limit. The
+//! pool uses at most a share of that limit. It closes an idle file (second-chance eviction) to make
+//! room and reopens it on its next use.
 //!
-//! Who closes a file whose pages are not on the disk yet loses the report of a
-//! write that failed (the kernel keeps it with the inode, and forgets both). So
-//! bytes that were written are synced before the descriptor goes; should that
-//! fail, the file is lost: every later sync of it fails, and it says so when asked.
-//! Nobody else may write such a file: while it is closed, its size is remembered.
+//! Closing a file with dirty pages can lose a writeback error, because the kernel stores the error
+//! in the inode and may evict both. A dirty file is therefore synced before it is closed. If that
+//! sync fails, the file is marked lost: `is_lost` returns true and every later sync fails. Nothing
+//! else may write to a pooled file, because its size is cached while it is closed.
 //!
-//! Lock order: a file's `syncing`, its `state`, then the pool's `order` or the
-//! file's `cached_stat`. No file's lock is waited for while another's is held.
+//! Lock order: a file's `syncing`, its `state`, then the pool's `order` or the file's
+//! `cached_stat`. A thread never waits for one file's lock while holding another's.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,15 +23,15 @@ use parking_lot::Mutex;
 use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk};
 use crate::runtime::{Room, descriptor_share};
 
-/// Descriptors that are held at most, where many are allowed.
+/// Upper bound on pooled descriptors, however high the process limit is.
 const MAX_OPEN_FILES: usize = 4096;
 
-/// The machine's own disk. The limit is the process's, so the pool is, too.
+/// The descriptor limit is per process, so all stores share one pool.
 static SYSTEM_DISK: LazyLock<Arc<dyn Disk>> = LazyLock::new(|| {
     Arc::new(PooledDisk::new(Arc::new(RealDisk), descriptor_share(4, MAX_OPEN_FILES)))
 });
 
-/// The machine's own disk, with a bounded number of open files.
+/// Returns the host filesystem, with a bounded number of open files.
 pub(super) fn system_disk() -> Arc<dyn Disk> {
     Arc::clone(&SYSTEM_DISK)
 }
@@ -42,18 +40,18 @@ pub(super) fn system_disk() -> Arc<dyn Disk> {
 struct Pool {
     limit: usize,
     open: AtomicUsize,
-    /// In the order of opening; who was used since goes to the end again.
+    /// Eviction queue, in order of opening. Recently used files are moved to the back.
     order: Mutex<VecDeque<Weak<Slot>>>,
 }
 
 #[derive(Debug)]
 struct Slot {
     state: Mutex<State>,
-    /// While it is closed, and while it is being: who asks opens nothing, and does
-    /// not wait for the sync.
+    /// Set while the file is closed or closing, so that `stat` neither reopens it nor waits for the
+    /// sync.
     cached_stat: Mutex<Option<FileStat>>,
-    /// Held over a sync: the kernel tells of lost bytes once, so who comes second
-    /// waits for what the first is told.
+    /// Held during a sync. The kernel reports a writeback error only once, so a second caller must
+    /// wait for the first one's result.
     syncing: Mutex<()>,
     used: AtomicBool,
 }
@@ -62,16 +60,16 @@ struct Slot {
 struct State {
     path: PathBuf,
     file: Option<Arc<dyn DiskFile>>,
-    /// A write has ended since the last sync began.
+    /// A write has completed since the last sync started.
     dirty: bool,
-    /// A sync failed: the bytes may be lost.
+    /// A sync failed, so written data may be lost.
     failed: bool,
 }
 
 impl Pool {
     /// Closes files until there is room for one more.
     fn evict_idle(&self) {
-        // Each is looked at twice at most: the first look takes its mark.
+        // Each file is visited at most twice; the first visit clears its `used` flag.
         let mut attempts = 2 * self.order.lock().len();
         while self.open.load(Ordering::Acquire) >= self.limit && attempts > 0 {
             attempts -= 1;
@@ -86,7 +84,7 @@ impl Pool {
     fn opened(&self, slot: &Arc<Slot>) {
         self.open.fetch_add(1, Ordering::AcqRel);
         let mut order = self.order.lock();
-        // Slots that are gone leave their places behind.
+        // Prune the entries left by dropped files.
         if order.len() > 4 * self.limit {
             order.retain(|slot| slot.strong_count() > 0);
         }
@@ -95,7 +93,7 @@ impl Pool {
 }
 
 impl Slot {
-    /// False when it is at work.
+    /// Syncs the file if it is dirty and closes it. Returns false if it is in use.
     fn close(&self, pool: &Pool) -> bool {
         let Some(mut state) = self.state.try_lock() else { return false };
         let Some(file) = state.file.take() else { return true };
@@ -106,7 +104,7 @@ impl Slot {
         *self.cached_stat.lock() = file.stat().ok();
         if state.dirty {
             if let Err(error) = file.sync_data() {
-                tracing::error!(%error, path = %state.path.display(), "a file cannot be synced");
+                tracing::error!(%error, path = %state.path.display(), "cannot sync a file before closing it");
                 state.failed = true;
             }
             state.dirty = false;
@@ -117,8 +115,8 @@ impl Slot {
     }
 }
 
-/// A disk whose files that may be written are open while they are used, and some
-/// more. What is only read is not its concern: segments have a bounded cache.
+/// A [`Disk`] that pools the descriptors of writable files. Read-only files bypass the pool,
+/// because segments have their own bounded cache.
 #[derive(Debug, Clone)]
 pub(super) struct PooledDisk {
     inner: Arc<dyn Disk>,
@@ -181,7 +179,7 @@ impl Disk for PooledDisk {
     }
 }
 
-/// A file for reading and writing.
+/// A writable file whose descriptor may be closed between operations.
 #[derive(Debug)]
 struct PooledFile {
     disk: PooledDisk,
@@ -189,14 +187,14 @@ struct PooledFile {
 }
 
 impl PooledFile {
-    /// The open file, for one operation: it stays open while that holds it.
+    /// Returns the file, reopening it if needed. It stays open while the handle is held.
     fn file(&self) -> io::Result<Arc<dyn DiskFile>> {
         self.slot.used.store(true, Ordering::Release);
         loop {
             if let Some(file) = &self.slot.state.lock().file {
                 return Ok(Arc::clone(file));
             }
-            // Another's lock is taken there: not under this one's.
+            // Eviction locks other files, so it must run without this file's lock.
             self.disk.pool.evict_idle();
             let mut state = self.slot.state.lock();
             if state.file.is_none() {
@@ -207,8 +205,8 @@ impl PooledFile {
         }
     }
 
-    /// A sync that runs beside a write may have missed its bytes. So the file is
-    /// dirty from the write's end on, which comes before it can be closed.
+    /// Runs a write and then marks the file dirty, because a concurrent sync may have missed its
+    /// data. The flag is set before the file can be closed.
     fn change<T>(&self, write: impl FnOnce(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
         let file = self.file()?;
         let done = write(file.as_ref());
@@ -255,7 +253,7 @@ impl DiskFile for PooledFile {
             if state.failed {
                 return Err(io::Error::other("an earlier sync of this file failed"));
             }
-            // Closed: it was synced then.
+            // A closed file was synced when it was closed.
             let Some(file) = state.file.clone() else { return Ok(()) };
             state.dirty = false;
             file
@@ -309,7 +307,7 @@ mod tests {
         file.slot.state.lock().file.is_some()
     }
 
-    /// Takes the only place of the pool from `file`.
+    /// Evicts `file` from a pool of size 1 by creating another file.
     fn evict(disk: &PooledDisk, file: &PooledFile) -> PooledFile {
         let other = create(disk, &PathBuf::from(format!("/other{}", fastrand::u64(..))));
         assert!(!is_open(file), "closed for the other");
@@ -362,7 +360,7 @@ mod tests {
                 });
             }
         });
-        // Each thread may hold one beyond the limit while all others are at work.
+        // Each thread may exceed the limit by one while all other files are in use.
         assert_eq!(open_files(&disk), 0);
     }
 
@@ -392,7 +390,7 @@ mod tests {
         let file = create(&disk, path);
         file.write_at(0, b"old").unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
-        // A writer has the file; another's sync begins and ends; it writes.
+        // A sync runs to completion after the writer takes the file and before it writes.
         file.change(|inner| {
             file.sync_data()?;
             inner.write_at(0, b"new")

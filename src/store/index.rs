@@ -9,66 +9,66 @@ use serde::{Deserialize, Serialize};
 use super::error::StoreError;
 use crate::types::{Cid, SegmentId};
 
-/// Where a block's bytes lie.
+/// The position of a block in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
-    /// The file.
+    /// The segment that contains the block.
     pub segment: SegmentId,
-    /// Of the first byte of block data.
+    /// Byte offset of the block data in the segment file.
     pub offset: u64,
-    /// Bytes of block data.
+    /// Length of the block data in bytes.
     pub len: u32,
 }
 
-/// One change of the index.
+/// A single update to the index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IndexChange {
-    /// The block lies here now (replaces an older place).
+    /// Sets the block's location, replacing any earlier one.
     Put(Cid, Location),
-    /// The block is gone.
+    /// Removes the block's entry.
     Remove(Cid),
-    /// A pack's bytes up to here are indexed; 0 forgets the pack.
+    /// Sets the indexed length of a pack. A length of 0 removes the mark.
     Mark(SegmentId, u64),
 }
 
 /// A pack's indexed length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexMark {
-    /// The pack.
+    /// The pack's segment id.
     pub segment: SegmentId,
-    /// Bytes from its start that are indexed.
+    /// Length of the indexed prefix in bytes.
     pub len: u64,
 }
 
-/// Finds blocks. Need not be durable by itself: the volume persists it together
-/// with the metadata that refers to the blocks.
+/// A map from CID to location. It need not be durable by itself, because the volume persists it
+/// together with the metadata that refers to the blocks.
 pub trait BlockIndex: Send + Sync + 'static {
-    /// The block's place.
+    /// Returns the location of `cid`, or `None` if the block is not indexed.
     ///
     /// # Errors
     /// [`StoreError::Index`].
     fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError>;
 
-    /// Applies all changes or none.
+    /// Applies `changes` atomically.
     ///
     /// # Errors
     /// [`StoreError::Index`].
     fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError>;
 
-    /// Up to `limit` blocks after `after`, in the order of the CID's bytes.
+    /// Returns up to `limit` entries after `after`, ordered by CID bytes.
     ///
     /// # Errors
     /// [`StoreError::Index`].
     fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError>;
 
-    /// The indexed lengths of all packs.
+    /// Returns the indexed length of every pack.
     ///
     /// # Errors
     /// [`StoreError::Index`].
     fn marks(&self) -> Result<Vec<IndexMark>, StoreError>;
 }
 
-/// An index in memory, for tests.
+/// An in-memory index, for tests.
 #[derive(Debug, Default)]
 pub struct MemoryIndex {
     state: RwLock<State>,
@@ -76,7 +76,7 @@ pub struct MemoryIndex {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By the CID's bytes, the order of [`BlockIndex::page`].
+    /// Keyed by CID bytes, to match the order of [`BlockIndex::page`].
     blocks: BTreeMap<Vec<u8>, (Cid, Location)>,
     marks: BTreeMap<u64, u64>,
 }

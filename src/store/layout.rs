@@ -1,4 +1,4 @@
-//! Where the store's files lie, and how they are named.
+//! Directory layout and file names of the store.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,8 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::types::{Ino, SegmentId};
 
-/// The two kinds of segment; the lowest bit of the id tells them apart, so that
-/// a location needs no kind of its own.
+/// The kind of a segment. It is encoded in the lowest bit of the id, so a location does not need to
+/// store it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentKind {
     /// A sealed staging file.
@@ -16,12 +16,12 @@ pub(crate) enum SegmentKind {
     Pack = 1,
 }
 
-/// The newest id given in this process, without its kind bit.
+/// The latest id issued in this process, without its kind bit.
 static LAST_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A new id: microseconds since 1970, raised where needed so that ids only
-/// grow, then the kind bit. Time makes an id new across restarts even when the
-/// file that had the highest one is gone.
+/// Returns a new id: microseconds since the Unix epoch, raised if needed to keep ids increasing,
+/// followed by the kind bit. The timestamp keeps ids unique across restarts even if the file with
+/// the highest id was deleted.
 pub(crate) fn new_id(kind: SegmentKind) -> SegmentId {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let micros = u64::try_from(now.as_micros()).unwrap_or(0);
@@ -30,7 +30,7 @@ pub(crate) fn new_id(kind: SegmentKind) -> SegmentId {
     SegmentId(raise(last.unwrap_or(0)) << 1 | kind as u64)
 }
 
-/// Makes later ids larger than one that exists (the clock may have gone back).
+/// Ensures that later ids exceed `seen`, in case the clock was set back.
 pub(crate) fn note_id(seen: SegmentId) {
     LAST_ID.fetch_max(seen.0 >> 1, Ordering::Relaxed);
 }
@@ -39,7 +39,7 @@ pub(crate) fn kind(id: SegmentId) -> SegmentKind {
     if id.0 & 1 == 1 { SegmentKind::Pack } else { SegmentKind::Flat }
 }
 
-/// The folders of one store.
+/// The directories of one store.
 #[derive(Debug, Clone)]
 pub(crate) struct Layout {
     root: PathBuf,
@@ -66,7 +66,7 @@ impl Layout {
         self.root.join("staging")
     }
 
-    /// Folder of a segment. A flat segment's shard changes every 17 seconds of
+    /// Returns the directory of a segment. The shard of a flat segment changes every 17 seconds of
     /// its id, so that files sealed together share one directory sync.
     pub fn folder(&self, id: SegmentId) -> PathBuf {
         match kind(id) {
@@ -84,7 +84,7 @@ impl Layout {
     }
 }
 
-/// A staging file carries the id that it will have as a segment.
+/// Returns the name of a staging file, which includes its future segment id.
 pub(crate) fn staging_name(ino: Ino, id: SegmentId) -> String {
     format!("{ino}-{id}")
 }
@@ -94,7 +94,7 @@ pub(crate) fn parse_staging_name(name: &str) -> Option<(Ino, SegmentId)> {
     Some((Ino(ino.parse().ok()?), parse_id(id)?))
 }
 
-/// The id in `<16 hex>.<extension>`.
+/// Parses the id from `<16 hex>.<extension>`.
 pub(crate) fn parse_segment_name(name: &str, extension: &str) -> Option<SegmentId> {
     parse_id(name.strip_suffix(extension)?.strip_suffix('.')?)
 }

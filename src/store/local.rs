@@ -24,35 +24,36 @@ use crate::runtime::{buffers, descriptor_share};
 use crate::telemetry;
 use crate::types::{Block, Cid, Ino, SegmentId, cid};
 
-/// A place in the pack's stream; [`LocalStore::sync`] makes it durable.
+/// A position in the stream of pack appends. Pass it to [`LocalStore::sync`] to make everything up
+/// to it durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct PackTicket(pub u64);
 
-/// Bytes on the disk.
+/// Disk usage of the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoreUsage {
-    /// Of all segments (allocated bytes).
+    /// Bytes allocated to all segments.
     pub used_bytes: u64,
-    /// Of the filesystem below.
+    /// Size of the underlying filesystem in bytes.
     pub capacity_bytes: u64,
-    /// Free for us in the filesystem below.
+    /// Bytes of the underlying filesystem that the store may still use.
     pub available_bytes: u64,
 }
 
-/// Something that a verification found.
+/// A block that failed verification.
 #[derive(Debug)]
 pub struct VerifyProblem {
-    /// The block.
+    /// The affected block.
     pub cid: Cid,
-    /// What is wrong with it.
+    /// The reason for the failure.
     pub error: StoreError,
 }
 
-/// The local store of one volume. All methods may be called by many threads.
+/// The local block store of one volume. All methods are thread-safe.
 ///
-/// Lock order: the gate, then the pack's state. Whoever looks a block up and
-/// uses its place holds the gate for reading; a collection takes it for writing
-/// before bytes go, so no reader is left with a place that was emptied.
+/// Lock order: the gate, then the pack state. A reader holds the gate shared from looking up a
+/// block until it has finished with the location. Garbage collection takes the gate exclusively
+/// before freeing data, so no reader is left with a freed location.
 pub struct LocalStore {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) layout: Layout,
@@ -62,35 +63,36 @@ pub struct LocalStore {
     pub(super) cache: ReadCache,
     pub(super) poisoned: Arc<AtomicBool>,
     pub(super) gate: RwLock<RecentBlocks>,
-    /// One collection at a time.
+    /// Serializes GC passes.
     pub(super) collecting: Mutex<()>,
     pub(super) holds: Arc<AtomicUsize>,
-    /// Commits that run, by the generation of [`RecentBlocks`] they began in.
+    /// Running commits, counted by the [`RecentBlocks`] generation in which they started.
     pub(super) commits: [AtomicUsize; 2],
-    /// Segments whose staging may still be sealed, with its file.
+    /// Segments whose staging file may still be sealed, each with a weak handle to that file.
     pub(super) sealing: Mutex<Vec<(SegmentId, Weak<dyn DiskFile>)>>,
     pub(super) retired: Arc<RetiredFiles>,
     pub(super) used: Mutex<Option<u64>>,
     pub(super) budget: Option<Budget>,
-    /// Bytes that may be written before the disk is asked for its space again.
+    /// Bytes that may be written before free space is queried again.
     space_credit: AtomicU64,
 }
 
-/// Free bytes of the disk that file data leaves alone. The metadata stops adding
-/// at 64 MiB and removing at 16 MiB: a disk that file data could fill to the last
-/// byte would let nobody remove a file. 8 MiB more are what a pack reserves ahead,
-/// and 8 what a commit adds beside the data.
+/// Free space that file data may not use.
+///
+/// The metadata store refuses additions below 64 MiB and removals below 16 MiB, so if file data
+/// could fill the disk, no file could be deleted. On top of the 64 MiB, 8 MiB cover pack
+/// preallocation and 8 MiB the overhead of a commit.
 pub(super) const RESERVE_BYTES: u64 = 80 << 20;
-/// Room that is taken at a time.
+/// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
 impl LocalStore {
-    /// Opens or makes the store in `dir` (`segments/`, `packs/`, `staging/`), cuts
-    /// unindexed pack tails, removes half-made files. Staging files are kept until
+    /// Opens or creates the store in `dir` (`segments/`, `packs/`, `staging/`), truncates unindexed
+    /// pack tails and removes incomplete files. Staging files are kept until
     /// [`LocalStore::discard_staging_except`].
     ///
-    /// `index` must be as a crash cannot undo: persist the engine that holds it
-    /// after its own recovery and before this call.
+    /// The state of `index` must be durable: persist the engine that holds it after the engine's
+    /// own recovery and before this call.
     ///
     /// # Errors
     /// `Io`, `Index`.
@@ -144,8 +146,8 @@ impl LocalStore {
         })
     }
 
-    /// Whether the block is here (index or pending), without reading it: its
-    /// segment exists and is long enough. A collection that runs will keep it.
+    /// Returns whether the block is pending, or is indexed in a segment that exists and is long
+    /// enough. The data is not read. A running GC pass keeps a block found by this call.
     ///
     /// # Errors
     /// `Index`, `Io`.
@@ -154,7 +156,7 @@ impl LocalStore {
         self.is_present(&recent, cid)
     }
 
-    /// The whole block, verified at first use; `None` when it is not here.
+    /// Returns the whole block, or `None` if it is not stored. Verifies it on first use.
     ///
     /// # Errors
     /// `Corrupt`, `SegmentMissing`, `Index`, `Io`.
@@ -169,11 +171,11 @@ impl LocalStore {
         }
     }
 
-    /// Part of a block into `buf` from `offset`; verified (whole block) at
-    /// first use. False when not here.
+    /// Fills `buf` from `offset` within a block, verifying the whole block on first use. Returns
+    /// false if the block is not stored.
     ///
     /// # Errors
-    /// As [`LocalStore::get`]; `Io` when the block has no such bytes.
+    /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
     pub fn read(&self, cid: &Cid, offset: u64, buf: &mut [u8]) -> Result<bool, StoreError> {
         if let Some(data) = identity(cid).or_else(|| self.cache.get(cid)) {
             self.copy_part(cid, &data, offset, buf)?;
@@ -184,7 +186,7 @@ impl LocalStore {
         let inside =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
         if inside && buf.len() == location.len as usize && !ReadCache::is_cacheable(buf.len()) {
-            // Hashed where it is wanted: a stream is copied once less.
+            // Hash in the caller's buffer, which saves a copy on sequential reads.
             self.retry_if_moved(cid, location, |location| self.fill(cid, location, buf))?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
@@ -198,7 +200,7 @@ impl LocalStore {
         Ok(true)
     }
 
-    /// Where it lies, if it is durable here.
+    /// Returns the block's location if it is durably stored.
     ///
     /// # Errors
     /// `Index`.
@@ -206,11 +208,11 @@ impl LocalStore {
         self.index.get(cid)
     }
 
-    /// Whether so many more bytes of file data may be written. `owed`: what was
-    /// admitted before and has no place on the disk yet.
+    /// Checks that `bytes` more bytes of file data may be written. `owed` is the amount admitted
+    /// earlier but not yet allocated on disk.
     ///
     /// # Errors
-    /// `NoSpace` when the disk has little but its reserve; `Io`.
+    /// `NoSpace` if the write would use the disk's reserve; `Io`.
     pub fn admit(&self, bytes: u64, owed: u64) -> Result<(), StoreError> {
         let take = |space_credit: u64| space_credit.checked_sub(bytes);
         if self.space_credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
@@ -220,20 +222,19 @@ impl LocalStore {
         let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
         let free = space.available.saturating_sub(RESERVE_BYTES).saturating_sub(owed);
         let left = free.checked_sub(bytes);
-        // Others write to the disk, too.
+        // Take only part of the free space as credit, because the disk has other writers.
         self.space_credit
             .store(left.map_or(0, |left| (left / 4).min(SPACE_CREDIT_BYTES)), Ordering::Relaxed);
         left.map(drop).ok_or(StoreError::NoSpace)
     }
 
-    /// Bytes in the cache of blocks, and places known to be verified.
+    /// Returns the bytes in the block cache and the number of verified locations.
     #[must_use]
     pub fn cached(&self) -> (u64, u64) {
         self.cache.usage()
     }
 
-    /// Up to `limit` blocks after `after`, with their lengths, in the order of
-    /// their CIDs' bytes.
+    /// Returns up to `limit` blocks after `after` with their lengths, ordered by CID bytes.
     ///
     /// # Errors
     /// `Index`.
@@ -242,28 +243,30 @@ impl LocalStore {
         Ok(page.into_iter().map(|(cid, location)| (cid, location.len.into())).collect())
     }
 
-    /// The folder.
+    /// Returns the store's root directory.
     #[must_use]
     pub fn root(&self) -> &Path {
         self.layout.root()
     }
 
-    /// Path of a segment's file. Bytes read from it are not verified.
+    /// Returns the path of a segment file. Reading it directly bypasses verification.
     #[must_use]
     pub fn segment_path(&self, segment: SegmentId) -> PathBuf {
         self.layout.file(segment)
     }
 
-    /// Whether the block at this place was verified since the store was opened.
+    /// Returns whether the block at `location` was verified since the store was opened.
     #[must_use]
     pub fn is_verified(&self, location: &Location) -> bool {
         self.cache.is_verified(location)
     }
 
-    /// Appends blocks to the open pack. They can be read at once; durable and
-    /// indexed after `sync`. Blocks that are here already are skipped, when what is here
-    /// is good: it is read once in this life. The caller has hashed its own. Who will refer to
-    /// them has a [`LocalStore::begin_commit`] or a [`LocalStore::hold`].
+    /// Appends blocks to the open pack. They are readable immediately, and durable and indexed
+    /// after `sync`.
+    ///
+    /// A block that is already stored is skipped if the stored copy is intact, which is checked
+    /// once after the store is opened. The caller must have hashed `blocks`, and must hold a
+    /// [`LocalStore::begin_commit`] guard or a [`LocalStore::hold`] if it will refer to them.
     ///
     /// # Errors
     /// `NoSpace`, `TooLarge` (over [`Block::MAX_LEN`]), `Poisoned`, `Index`, `Io`.
@@ -287,8 +290,8 @@ impl LocalStore {
         Ok(ticket)
     }
 
-    /// Whether an indexed block matches its hash: what rotted is not spread to what is
-    /// written now.
+    /// Returns whether an indexed block matches its hash, so that new data is never deduplicated
+    /// against a corrupt copy.
     fn is_good(&self, cid: &Cid) -> Result<bool, StoreError> {
         let Some(location) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
         if self.cache.is_verified(&location) {
@@ -301,7 +304,7 @@ impl LocalStore {
                 | StoreError::SegmentMissing { .. }
                 | StoreError::Io { .. }),
             ) => {
-                tracing::warn!(%error, "a local block is bad; it is written anew");
+                tracing::warn!(%error, "a local block is corrupt or unreadable; rewriting it");
                 self.cache.forget(cid, Some(&location));
                 Ok(false)
             }
@@ -309,8 +312,8 @@ impl LocalStore {
         }
     }
 
-    /// Returns when everything appended up to `ticket` is on the disk and
-    /// indexed; calls at the same time share one flush.
+    /// Blocks until everything appended up to `ticket` is durable and indexed. Concurrent calls
+    /// share one flush.
     ///
     /// # Errors
     /// `Poisoned`, `Index`, `NoSpace`, `Io`.
@@ -318,11 +321,10 @@ impl LocalStore {
         self.packs.sync(ticket.0)
     }
 
-    /// Replaces a bad or missing block with good bytes (checked here): append,
-    /// sync, re-index.
+    /// Replaces a corrupt or missing block: verifies `block`, then appends, syncs and indexes it.
     ///
     /// # Errors
-    /// `Io` when the bytes are not the block's; as [`LocalStore::append`] and
+    /// `Io` if the data does not match the CID; otherwise the same as [`LocalStore::append`] and
     /// [`LocalStore::sync`].
     pub fn repair(&self, block: &Block) -> Result<(), StoreError> {
         if !block.is_intact() {
@@ -333,15 +335,15 @@ impl LocalStore {
         self.sync(ticket)
     }
 
-    /// Puts bytes that the caller has hashed in the place of a bad or missing block;
-    /// durable and indexed after `sync`. Until then a crash brings back what was before.
+    /// Replaces a corrupt or missing block with data that the caller has verified. The replacement
+    /// is durable and indexed after `sync`; a crash before that restores the old entry.
     pub(super) fn put_replacement(&self, block: &Block) -> Result<PackTicket, StoreError> {
         let recent = self.gate.read();
         self.cache.forget(&block.cid, self.find(&block.cid)?.as_ref());
         self.put(&recent, &[block], true)
     }
 
-    /// The staging of a file over a base of `base_size` bytes, on this store's disk.
+    /// Starts staging a file on this store's disk, over a base of `base_size` bytes.
     #[must_use]
     pub fn stage(&self, ino: Ino, base_size: u64, options: StagingOptions) -> Staging {
         let disk = self.disk.clone();
@@ -350,10 +352,10 @@ impl LocalStore {
         staging
     }
 
-    /// [`Staging::adopt`] on this store's disk.
+    /// Calls [`Staging::adopt`] on this store's disk.
     ///
     /// # Errors
-    /// `Io` when there is no such file or the pages do not fit.
+    /// `Io` if the file is missing or the pages are invalid.
     pub fn adopt(
         &self,
         ino: Ino,
@@ -368,14 +370,13 @@ impl LocalStore {
         Ok(staging)
     }
 
-    /// Path of the staging folder.
+    /// Returns the path of the staging directory.
     #[must_use]
     pub fn staging_dir(&self) -> PathBuf {
         self.layout.staging()
     }
 
-    /// Applies index changes as they are, such as dropping a corrupt block
-    /// that nobody can repair.
+    /// Applies index changes directly, for example to drop a corrupt block that cannot be repaired.
     ///
     /// # Errors
     /// `Index`.
@@ -389,7 +390,7 @@ impl LocalStore {
         self.index.apply(changes)
     }
 
-    /// Closes cached descriptors of a segment that was removed by hand.
+    /// Closes the cached descriptor of a segment that was removed externally.
     pub fn forget_segment(&self, segment: SegmentId) {
         self.files.forget(segment);
     }
@@ -420,7 +421,7 @@ impl LocalStore {
         self.is_indexed(recent, cid)
     }
 
-    /// Pending blocks do not count: their sync is still to be waited for.
+    /// Ignores pending blocks, because the caller still has to wait for their sync.
     fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool, StoreError> {
         if identity(cid).is_some() {
             return Ok(true);
@@ -444,7 +445,8 @@ impl LocalStore {
         Ok(found)
     }
 
-    /// First what is pending: a sync moves blocks from there to the index.
+    /// Looks up a block. Pending blocks are checked first, because a concurrent sync moves them
+    /// into the index.
     pub(super) fn find(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
         match self.packs.pending(cid) {
             Some(location) => Ok(Some(location)),
@@ -452,12 +454,12 @@ impl LocalStore {
         }
     }
 
-    /// Reads and, at first use, hashes.
+    /// Reads a block, verifying it on first use.
     pub(super) fn load(&self, cid: &Cid, location: Location) -> Result<Bytes, StoreError> {
         self.retry_if_moved(cid, location, |location| self.load_from(cid, location))
     }
 
-    /// When a repair moved the block in the meantime, the new place is tried.
+    /// Runs `read`, retrying at the new location if a repair moved the block in the meantime.
     fn retry_if_moved<T>(
         &self,
         cid: &Cid,
@@ -490,7 +492,7 @@ impl LocalStore {
         Ok(data)
     }
 
-    /// The whole block into `buf`, which holds nothing that may be used after an error.
+    /// Reads the whole block into `buf`. After an error, the contents of `buf` must not be used.
     fn fill(&self, cid: &Cid, location: &Location, buf: &mut [u8]) -> Result<(), StoreError> {
         self.files.read(cid, location, 0, buf)?;
         if !self.cache.is_verified(location) {
@@ -506,7 +508,7 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Reads and hashes, whatever was verified before.
+    /// Reads and hashes a block even if it was verified before.
     pub(super) fn rehash(&self, cid: &Cid, location: &Location) -> Result<(), StoreError> {
         self.cache.forget(cid, Some(location));
         self.load_from(cid, location).map(drop)
@@ -529,10 +531,10 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Whether it takes writes.
+    /// Checks that the store accepts writes.
     ///
     /// # Errors
-    /// `Poisoned` after a sync that failed.
+    /// `Poisoned` after a failed sync.
     pub fn check_poison(&self) -> Result<(), StoreError> {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
@@ -555,7 +557,7 @@ impl LocalStore {
         }
     }
 
-    /// Removes staging files that are not in `keep`; how many.
+    /// Removes the staging files that are not in `keep` and returns their number.
     ///
     /// # Errors
     /// `Io`.
@@ -564,7 +566,7 @@ impl LocalStore {
     }
 }
 
-/// An identity CID holds its block itself; nothing is ever stored for it.
+/// Returns the data embedded in an identity CID. Such blocks are never stored.
 fn identity(cid: &Cid) -> Option<Bytes> {
     (cid.hash().code() == cid::IDENTITY).then(|| Bytes::copy_from_slice(cid.hash().digest()))
 }

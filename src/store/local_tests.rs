@@ -1,3 +1,5 @@
+//! Tests of [`LocalStore`] on a real filesystem.
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -32,7 +34,7 @@ fn synced_blocks_survive_and_unsynced_tails_vanish() {
     for lost in &blocks[30..] {
         assert_eq!(store.get(&lost.cid).unwrap(), None);
     }
-    // The store goes on after the cut.
+    // The store accepts writes after the tail was truncated.
     let ticket = store.append(&blocks[30..]).unwrap();
     store.sync(ticket).unwrap();
     let mut problems = 0;
@@ -85,7 +87,7 @@ fn both_halves_of_a_large_block_come_from_one_read_of_the_disk() {
 
 #[test]
 fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
-    // One that is kept in memory, and one that is read anew each time.
+    // One block is small enough for the memory cache and the other is not.
     for block in [block(1), Block::raw(Bytes::from(vec![7; 300_000]))] {
         let dir = tempfile::tempdir().unwrap();
         let index = Arc::new(MemoryIndex::default());
@@ -244,7 +246,7 @@ fn packs_that_no_index_knows_are_kept() {
     let store = open(dir.path(), &Arc::default());
     store.sync(store.append(&[block(1), block(2)]).unwrap()).unwrap();
     drop(store);
-    // The index is lost; the blocks must not go with it.
+    // Losing the index must not delete the blocks.
     drop(open(dir.path(), &Arc::default()));
     let packs: Vec<_> = std::fs::read_dir(dir.path().join("packs")).unwrap().collect();
     assert_eq!(packs.len(), 1);

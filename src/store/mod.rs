@@ -1,16 +1,15 @@
-//! The local store: blocks in segment files, written once, and the staging of
-//! files that are being written.
+//! The local store: write-once segment files that hold blocks, and staging for files that are being
+//! written.
 //!
-//! Two kinds of segment: *flat* (a sealed staging file; leaf `i` at its natural
-//! offset, possibly sparse) and *pack* (small blocks and dag-pb nodes, framed
-//! as `CARv1`). Blocks are found by a [`BlockIndex`] that the volume supplies.
-//! A block enters the index only after its bytes are on stable storage, so
-//! after a crash the index never points at bytes that are not there; a pack's
-//! unindexed tail is cut at open. A block is hashed at its first use after a
-//! restart, not on each read.
+//! There are two kinds of segment. A *flat* segment is a sealed staging file, possibly sparse, with
+//! leaf `i` at its offset in the file. A *pack* holds small blocks and dag-pb nodes in `CARv1`
+//! framing. Blocks are located through a [`BlockIndex`] that the volume supplies.
 //!
-//! Not here: which file has which content, replication, and deciding what is
-//! garbage.
+//! A block enters the index only after its data is on stable storage, so the index never points to
+//! missing data after a crash. The unindexed tail of a pack is truncated on open. A block is
+//! verified on its first use after a restart, not on every read.
+//!
+//! Higher layers map files to content, replicate it, and decide which blocks are garbage.
 
 mod cache;
 mod disk;

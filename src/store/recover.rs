@@ -1,4 +1,4 @@
-//! What opening a store after a crash repairs.
+//! Crash recovery, run whenever a store is opened.
 
 use std::collections::HashSet;
 
@@ -10,12 +10,11 @@ use super::segments::pack::{PREFIX_LEN, PackWriter};
 use crate::runtime::failpoint;
 use crate::types::SegmentId;
 
-/// Makes the folders, cuts what no index entry can refer to, and goes on in
-/// the newest pack that has room.
+/// Creates the directories, truncates unindexed pack tails, and resumes the newest pack if it is
+/// not full.
 ///
-/// A pack without a mark was never indexed. It is not deleted here unless it
-/// has no block: an index that was lost must not take the blocks with it. A
-/// collection removes it.
+/// A pack without a mark was never indexed. It is deleted here only if it is empty, because losing
+/// the index must not destroy the blocks. Otherwise garbage collection removes it.
 pub(super) fn recover(
     disk: &dyn Disk,
     layout: &Layout,
@@ -44,7 +43,7 @@ pub(super) fn recover(
     let newest = marks.iter().rev().find(|mark| found.contains(&mark.segment)).map(|m| m.segment);
     for mark in marks.iter().filter(|mark| mark.len > 0) {
         if !found.remove(&mark.segment) {
-            tracing::error!(pack = %mark.segment, "a pack is missing; its blocks need other copies");
+            tracing::error!(pack = %mark.segment, "a pack is missing; its blocks need a replica");
             continue;
         }
         let path = layout.file(mark.segment);
@@ -52,11 +51,11 @@ pub(super) fn recover(
         let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
         let len = file.stat().map_err(io)?.len;
         if len > mark.len {
-            tracing::info!(pack = %mark.segment, from = len, to = mark.len, "unindexed tail is cut");
+            tracing::info!(pack = %mark.segment, from = len, to = mark.len, "truncating unindexed tail");
             file.set_len(mark.len).map_err(io)?;
             failpoint::reach("store.recover.cut");
         } else if len < mark.len {
-            tracing::error!(pack = %mark.segment, len, indexed = mark.len, "a pack was cut short");
+            tracing::error!(pack = %mark.segment, len, indexed = mark.len, "a pack is truncated");
             continue;
         }
         if newest == Some(mark.segment) {

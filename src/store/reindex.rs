@@ -115,9 +115,9 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
         Ok(())
     });
     if let Err(error) = read {
-        tracing::warn!(%error, path = %path.display(), "the end of a pack is not readable");
+        tracing::warn!(%error, path = %path.display(), "cannot read the rest of a pack; skipping it");
     }
-    // The mark covers the whole file, so that opening the store cuts nothing off.
+    // The mark covers the whole file, so that opening the store truncates nothing.
     changes.push(IndexChange::Mark(segment, size));
     changes.chunks(BATCH).try_for_each(|batch| index.apply(batch))
 }

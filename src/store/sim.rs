@@ -1,5 +1,5 @@
-//! A disk in memory that loses, at a power cut, what was not synced: any part
-//! of it, whole, torn or not at all.
+//! An in-memory disk for crash tests. At a power cut, each unsynced change is applied, torn or lost
+//! at random.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::disk::{Disk, DiskFile, FileStat, OpenMode};
 use crate::runtime::Room;
 
-/// What a disk writes at once or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
 #[derive(Debug, Clone)]
@@ -48,11 +48,11 @@ struct State {
     failing: bool,
     full: bool,
     uncached: Vec<u64>,
-    /// The threads that closed files without a name.
+    /// The threads that closed unlinked files.
     freed_by: Vec<ThreadId>,
 }
 
-/// Clones share the disk.
+/// A simulated disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SimDisk(Arc<Mutex<State>>);
 
@@ -113,8 +113,8 @@ impl State {
         if self.off { Err(power_off()) } else { Ok(()) }
     }
 
-    /// Whether this sync still does its work; the cut comes right after or
-    /// right before it.
+    /// Counts a sync and returns whether it takes effect. A scheduled power cut happens either just
+    /// before or just after it.
     fn begin_sync(&mut self) -> io::Result<bool> {
         self.check()?;
         self.syncs += 1;
@@ -131,7 +131,7 @@ impl State {
 }
 
 impl SimDisk {
-    /// Where the ranges begin that were to leave the cache.
+    /// Returns the start offsets of all `uncache` calls.
     pub fn uncached(&self) -> Vec<u64> {
         self.0.lock().uncached.clone()
     }
@@ -144,22 +144,22 @@ impl SimDisk {
         self.0.lock().syncs
     }
 
-    /// The power goes at the `n`th sync from the beginning (1 is the first).
+    /// Schedules a power cut at the `n`th sync, counting from 1.
     pub fn cut_at(&self, n: u64) {
         self.0.lock().cut_at = Some(n);
     }
 
-    /// The power stays.
+    /// Cancels the scheduled power cut.
     pub fn disarm(&self) {
         self.0.lock().cut_at = None;
     }
 
-    /// The power goes now.
+    /// Cuts the power immediately.
     pub fn cut(&self) {
         self.0.lock().off = true;
     }
 
-    /// A sync of something that has no bytes here.
+    /// Simulates a sync of a file whose data is not stored on this disk.
     pub fn sync(&self, path: &Path) -> io::Result<()> {
         self.sync_dir(path)
     }
@@ -172,7 +172,7 @@ impl SimDisk {
         self.0.lock().failing = failing;
     }
 
-    /// Writes find no room.
+    /// Sets whether writes fail with `StorageFull`.
     pub fn fill(&self, full: bool) {
         self.0.lock().full = full;
     }
@@ -185,7 +185,7 @@ impl SimDisk {
         self.0.lock().names.keys().cloned().collect()
     }
 
-    /// Power off and on: what was not synced is there in part.
+    /// Simulates a power cycle, keeping a random part of the unsynced changes.
     pub fn crash(&self, rng: &mut fastrand::Rng) {
         let mut state = self.0.lock();
         let state = &mut *state;
@@ -194,7 +194,7 @@ impl SimDisk {
                 match (rng.u8(0..3), change) {
                     (0, _) => {}
                     (1, Change::Write(at, data)) => {
-                        // The length reached the disk, and some of the sectors.
+                        // Torn write: the new length is persisted, but only some of the sectors.
                         let end = at as usize + data.len();
                         let len = inode.durable.len().max(end);
                         inode.durable.resize(len, 0);
@@ -375,7 +375,7 @@ impl DiskFile for SimFile {
                 inode.durable.clone_from(&inode.bytes);
                 inode.pending.clear();
             } else if works.is_err() && !state.off {
-                // A failed sync drops the dirty pages and calls them clean.
+                // A failed sync discards the dirty pages and marks them clean.
                 state.inodes.entry(self.inode).or_default().pending.clear();
             }
         }

@@ -1,4 +1,4 @@
-//! What `fsck` and `status` ask of the store.
+//! Integrity checks and usage accounting, for `fsck` and `status`.
 
 use bytes::Bytes;
 
@@ -8,15 +8,15 @@ use super::layout;
 use super::local::{LocalStore, StoreUsage, VerifyProblem};
 use crate::types::{Cid, SegmentId};
 
-/// Index entries checked between two reports of progress.
+/// Index entries checked between progress reports.
 const PAGE_ROWS: usize = 1024;
 
 impl LocalStore {
-    /// Re-hashes every block; `report` gets problems, `progress` (blocks, bytes)
-    /// now and then. `deep=false` checks presence and length only.
+    /// Rehashes every block, or only checks presence and length if `deep` is false. Calls `report`
+    /// for each problem, and `progress` periodically with the blocks and bytes checked.
     ///
     /// # Errors
-    /// `Index`: what is wrong with a block goes to `report` instead.
+    /// `Index`. Errors in individual blocks are passed to `report` instead.
     pub fn verify(
         &self,
         deep: bool,
@@ -29,7 +29,7 @@ impl LocalStore {
             let mut page = self.index.page(after.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
-            // In the disk's order, not in that of the hashes.
+            // Read in disk order instead of hash order.
             page.sort_by_key(|(_, location)| (location.segment, location.offset));
             for (cid, location) in page {
                 let _gate = self.gate.read();
@@ -41,7 +41,7 @@ impl LocalStore {
                     }
                     (_, Err(error)) => Err(error),
                 };
-                // A block that was moved or dropped meanwhile is no problem.
+                // Ignore a block that was moved or dropped in the meantime.
                 if let Err(error) = checked
                     && self.index.get(&cid)? == Some(location)
                 {
@@ -54,10 +54,10 @@ impl LocalStore {
         }
     }
 
-    /// As [`LocalStore::get`], read and hashed again whatever was verified before.
+    /// Like [`LocalStore::get`], but always reads from disk and verifies the hash.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`LocalStore::get`].
     pub fn reread(&self, cid: &Cid) -> Result<Option<Bytes>, StoreError> {
         let _gate = self.gate.read();
         let Some(location) = self.find(cid)? else { return Ok(None) };
@@ -65,8 +65,8 @@ impl LocalStore {
         self.load(cid, location).map(Some)
     }
 
-    /// Space taken and left. The first call looks at every segment file, later
-    /// ones only ask the filesystem below.
+    /// Returns used and available space. The first call stats every segment file; later calls only
+    /// query the underlying filesystem.
     ///
     /// # Errors
     /// `Io`.

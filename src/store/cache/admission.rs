@@ -1,15 +1,14 @@
-//! The store as a cache: a budget of bytes on the disk, and who is told that it is
-//! passed.
+//! Cache admission for a store that has a disk budget.
 //!
-//! The budget binds what is brought from elsewhere ([`LocalStore::keep`]): it finds
-//! room or is not kept. What is written here is taken whatever there is: nobody else
-//! has it yet. What goes is decided above, where it is known what lies elsewhere,
-//! and goes by a [`crate::store::Collection`], after a crash as any other.
+//! The budget applies to blocks fetched from backends ([`LocalStore::keep`]), which are cached only
+//! if they fit. Locally written blocks are always accepted, because they have no replica yet. A
+//! higher layer, which knows the replica locations, chooses the blocks to evict. Eviction runs as a
+//! [`crate::store::Collection`] and is crash-safe like any other GC pass.
 //!
-//! A content was used when its root came here (a segment's number is a time), or
-//! when it was last read in this life: after a restart only the first is known.
+//! The last use of a file's content is the later of two times: when its root block was stored (a
+//! segment id is a timestamp) and when it was last read. Read times do not survive a restart.
 //!
-//! Lock order: after the gate and the pack's state; nothing is locked below.
+//! Lock order: the budget's locks are taken last, after the gate and the pack state.
 
 use std::time::{Duration, Instant};
 
@@ -19,44 +18,46 @@ use crate::store::local::{LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
 
-/// What became of a block that was brought from elsewhere.
+/// Outcome of [`LocalStore::keep`] for a fetched block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kept {
-    /// It is here, in the place of a bad or missing one; durable after a sync.
+    /// The block replaced a corrupt or missing one. It is durable once the ticket is synced.
     Repaired(PackTicket),
-    /// It is here, in the cache.
+    /// The block is in the cache.
     Cached,
-    /// There is no room for it now.
+    /// The block was not stored, for lack of space.
     PassedBy,
 }
 
 impl LocalStore {
-    /// Bytes that it may take as a cache; `None`: it is a replica.
+    /// Returns the cache's size limit in bytes, or `None` if the store is a full replica.
     #[must_use]
     pub fn budget(&self) -> Option<u64> {
         self.budget.as_ref().map(Budget::bytes)
     }
 
-    /// Keeps a block that was brought from elsewhere because it is missing or bad
-    /// here, and that the caller has just hashed: as a repair, and in a cache when there
-    /// is room. A crash may take what a cache keeps.
+    /// Stores a block that was fetched because the local copy is missing or corrupt. The caller
+    /// must have verified its hash.
+    ///
+    /// Repairs are always stored. A cache admits a new block only if it fits, and may lose it in a
+    /// crash.
     ///
     /// # Errors
-    /// As [`LocalStore::append`] and [`LocalStore::sync`].
+    /// Same as [`LocalStore::append`] and [`LocalStore::sync`].
     pub fn keep(&self, block: &Block) -> Result<Kept, StoreError> {
         let Some(budget) = &self.budget else {
             return self.put_replacement(block).map(Kept::Repaired);
         };
         if self.find(&block.cid)?.is_some() {
-            // Two readers may have missed it, one after the other.
+            // Another reader may have missed the same block and stored it first.
             if matches!(self.get(&block.cid), Ok(Some(_))) {
                 return Ok(Kept::Cached);
             }
             return self.put_replacement(block).map(Kept::Repaired);
         }
         let len = block.data.len() as u64;
-        // Without its nodes nothing of a file can be found, and they are few: they take
-        // an eighth more, and wait for nobody.
+        // Interior nodes are few, and no part of a file can be located without them, so they may
+        // exceed the budget by an eighth and never wait for eviction.
         let fits = match block.cid.codec() {
             cid::DAG_PB => self.used()?.saturating_add(len) <= budget.bytes() + budget.bytes() / 8,
             _ => self.wait_for_space(budget, len)?,
@@ -76,8 +77,7 @@ impl LocalStore {
         Ok(Kept::Cached)
     }
 
-    /// Whether so many bytes fit into the budget; waits a little while something
-    /// goes.
+    /// Returns whether `len` bytes fit in the budget, waiting briefly for eviction if needed.
     fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<bool, StoreError> {
         let start = Instant::now();
         loop {
@@ -90,7 +90,7 @@ impl LocalStore {
         }
     }
 
-    /// Whether so many bytes more would be kept now. Never waits.
+    /// Returns whether `bytes` more bytes would be admitted now. Never waits for eviction.
     pub fn has_room(&self, bytes: u64) -> bool {
         let within = self.budget.as_ref().is_none_or(|budget| {
             self.used().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
@@ -98,7 +98,7 @@ impl LocalStore {
         within && self.admit(bytes, 0).is_ok()
     }
 
-    /// Bytes that should go now; none of a replica, or while the budget is kept.
+    /// Returns the number of bytes to evict: 0 for a full replica or a cache within its budget.
     ///
     /// # Errors
     /// `Io`.
@@ -107,23 +107,23 @@ impl LocalStore {
         Ok(budget.excess(self.used()?))
     }
 
-    /// Waits until something should go, at most so long.
+    /// Blocks until eviction is needed, for at most `timeout`.
     pub fn wait_for_excess(&self, timeout: Duration) {
         let Some(budget) = &self.budget else { return };
         budget.wait_for_excess(timeout);
     }
 
-    /// A look for what may go is over: `stuck` when nothing was found. Who waits for
-    /// room goes on.
+    /// Ends an eviction pass and wakes the threads waiting for space. `stuck` means that the pass
+    /// found nothing to evict.
     pub fn looked(&self, stuck: bool) {
         let Some(budget) = &self.budget else { return };
         budget.finish_eviction(stuck);
     }
 
-    /// Makes all that was brought durable, so that it can go again.
+    /// Makes all fetched blocks durable, so that they can be evicted.
     ///
     /// # Errors
-    /// As [`LocalStore::sync`].
+    /// Same as [`LocalStore::sync`].
     pub fn sync_kept(&self) -> Result<(), StoreError> {
         let Some(budget) = &self.budget else { return Ok(()) };
         if budget.take_unsynced() > 0 {
@@ -133,14 +133,14 @@ impl LocalStore {
         Ok(())
     }
 
-    /// A content was read.
+    /// Records a read of the content at `root`, for eviction order.
     pub fn note_read(&self, root: &Cid) {
         let Some(budget) = &self.budget else { return };
         budget.note_read(root);
     }
 
-    /// When a content whose root is here was last used, in microseconds since 1970;
-    /// `None` when the root is not here.
+    /// Returns when the content at `root` was last used, in microseconds since the Unix epoch, or
+    /// `None` if the root block is not stored.
     ///
     /// # Errors
     /// `Index`.
@@ -150,13 +150,13 @@ impl LocalStore {
         Ok(Some((location.segment.0 >> 1).max(read.unwrap_or(0))))
     }
 
-    /// Bytes of all segments, as [`LocalStore::usage`] counts them.
+    /// Returns the total size of all segments, as counted by [`LocalStore::usage`].
     pub(super) fn used(&self) -> Result<u64, StoreError> {
         let known = *self.used.lock();
         known.map_or_else(|| self.usage().map(|usage| usage.used_bytes), Ok)
     }
 
-    /// Counts anew what the segments take: what is added up meanwhile is rough.
+    /// Recomputes disk usage from the segment files, because the running total is approximate.
     ///
     /// # Errors
     /// `Io`.
@@ -186,7 +186,7 @@ mod tests {
         LocalStore::open(dir, Arc::clone(index) as Arc<_>, options).unwrap()
     }
 
-    /// Lets go of all that `may` says; the bytes that came back.
+    /// Evicts every block that `may` accepts and returns the bytes freed.
     fn evict(store: &LocalStore, may: &dyn Fn(&Cid) -> bool) -> u64 {
         store.sync_kept().unwrap();
         let collection = store.begin_collection().unwrap();
@@ -201,7 +201,7 @@ mod tests {
     fn what_is_brought_is_kept_within_the_budget_and_passed_by_above_it() {
         let (dir, index) = (tempfile::tempdir().unwrap(), Arc::new(MemoryIndex::default()));
         let store = open(dir.path(), &index, 16 << 20);
-        // Nobody makes room, and says so: nothing waits.
+        // Report the evictor as stuck, so that `keep` does not wait.
         store.looked(true);
         let kept: Vec<Kept> = (0..24).map(|n| store.keep(&block(n, 1 << 20)).unwrap()).collect();
         let cached = kept.iter().filter(|kept| **kept == Kept::Cached).count();
@@ -209,7 +209,7 @@ mod tests {
         assert_eq!(kept[cached..], vec![Kept::PassedBy; 24 - cached]);
         assert!(store.usage().unwrap().used_bytes <= 16 << 20);
         assert!(store.excess().unwrap() >= 1 << 20, "who passes by asks for room");
-        // Nodes are kept all the same, and so is what is written here.
+        // Interior nodes and local writes are admitted even over budget.
         let node = Block { cid: cid::of_dag_pb(b"node"), data: Bytes::from_static(b"node") };
         assert_eq!(store.keep(&node).unwrap(), Kept::Cached);
         store.sync(store.append(&[block(99, 1 << 20)]).unwrap()).unwrap();

@@ -150,7 +150,7 @@ impl Budget {
     }
 }
 
-/// Half of a digest, which is random.
+/// Returns the first 16 bytes of the digest, which are uniformly distributed.
 fn key(root: &Cid) -> [u8; 16] {
     let mut key = [0; 16];
     for (to, from) in key.iter_mut().zip(root.hash().digest()) {

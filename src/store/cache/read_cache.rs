@@ -1,4 +1,4 @@
-//! What was verified in this life, and the bytes of small blocks.
+//! In-memory cache of small blocks, and of the locations verified since the store was opened.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::types::{Cid, SegmentId};
 /// Larger blocks are left to the kernel's page cache: most are file leaves
 /// that a stream reads once.
 const CACHED_BLOCK_MAX: usize = 64 * 1024;
-/// Large blocks that are kept after their first use: as many as the kernel reads ahead.
+/// Large blocks retained after their first read, enough to cover the kernel's readahead.
 const STREAM_SLOTS: usize = 8;
-/// What an entry takes beside its bytes, roughly.
+/// Approximate memory overhead of a cache entry.
 const ENTRY_BYTES: u64 = 160;
 
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl Weighter<Cid, Bytes> for ByteWeighter {
 type Slot = Arc<Mutex<Option<Bytes>>>;
 
 pub(crate) struct ReadCache {
-    /// By place, not by CID: a block that moved must be verified again.
+    /// Keyed by location instead of CID, because a block that moved must be verified again.
     verified: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByteWeighter>,
     streamed: Mutex<VecDeque<(Cid, Slot)>>,
@@ -49,7 +49,7 @@ impl ReadCache {
         }
     }
 
-    /// Bytes of blocks, and entries of the set of verified places.
+    /// Returns the cached bytes and the number of verified locations.
     pub fn usage(&self) -> (u64, u64) {
         (self.blocks.weight(), self.verified.len() as u64)
     }
@@ -66,8 +66,10 @@ impl ReadCache {
         self.blocks.get(cid)
     }
 
-    /// The slot of a large block at its first use, and shortly after. Requests of a stream do not
-    /// end where leaves do: two at a time want the same one, and would both read and hash it.
+    /// Returns the shared slot for a large block on its first read and shortly afterwards.
+    ///
+    /// Sequential reads are not aligned to leaves, so two concurrent requests often need the same
+    /// leaf. Without the slot, both would read and hash it.
     pub fn streamed(&self, cid: &Cid, location: &Location) -> Option<Slot> {
         let mut streamed = self.streamed.lock();
         if let Some((_, slot)) = streamed.iter().find(|(of, _)| of == cid) {
@@ -82,7 +84,7 @@ impl ReadCache {
         Some(slot)
     }
 
-    /// Whether a block of so many bytes is kept.
+    /// Returns whether a block of `len` bytes is small enough to cache.
     pub const fn is_cacheable(len: usize) -> bool {
         len <= CACHED_BLOCK_MAX
     }

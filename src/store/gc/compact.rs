@@ -1,9 +1,8 @@
-//! Room in segments that hold little: live blocks move out of packs that are
-//! mostly dead, and what no entry names is punched out of flat segments.
+//! Compaction of underused segments: moves live blocks out of mostly dead packs, and punches
+//! unindexed ranges out of flat segments.
 //!
-//! A pack whose blocks have moved is removed by the next collection, once the
-//! new places are durable. Bytes of a flat segment are named by no entry when
-//! the same block was sealed again elsewhere.
+//! An emptied pack is removed by the next GC pass, once the new locations are durable. A range of a
+//! flat segment becomes unindexed when the same block is sealed again in another segment.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,17 +15,17 @@ use crate::store::layout::SegmentKind;
 use crate::store::local::LocalStore;
 use crate::types::{Block, Cid, SegmentId};
 
-/// Entries looked at in one collection: bounds memory and time.
+/// Maximum index entries compacted per GC pass, to bound memory and time.
 const ENTRIES_MAX: u64 = 64 * 1024;
-/// Bytes moved in one collection.
+/// Maximum bytes moved per GC pass.
 const MOVED_MAX: u64 = 256 << 20;
-/// Bytes that one sync makes durable.
+/// Bytes moved between syncs.
 const BATCH_BYTES: usize = 4 << 20;
-/// Less garbage than this in one segment is let be.
+/// Segments with less garbage than this are not compacted.
 pub(super) const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 
-/// Makes room in the segments of `files`. A full disk ends it early: the next
-/// collection goes on with what this one freed.
+/// Compacts the segments in `files`. Stops early if the disk is full; the next GC pass continues
+/// with the space that this one freed.
 pub(super) fn compact(
     store: &LocalStore,
     files: &HashSet<SegmentId>,
@@ -46,13 +45,13 @@ pub(super) fn compact(
             .extend(page.into_iter().filter(|(_, location)| chosen.contains(&location.segment)));
     }
     locations.sort_by_key(|(_, location)| (location.segment, location.offset));
-    // Who read a place before its entry moved has done with it.
+    // Wait for readers that looked up a location before its index entry changed.
     drop(store.gate.write());
     let mut packed = Vec::new();
     for segment in locations.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
         let id = segment[0].1.segment;
         match layout::kind(id) {
-            // Since it was chosen.
+            // The segment was handed to the kernel for passthrough after it was chosen.
             SegmentKind::Flat if store.is_passed_through(id) => {}
             SegmentKind::Flat => report.bytes_freed += trim(store, id, segment)?,
             SegmentKind::Pack => packed.extend_from_slice(segment),
@@ -63,13 +62,13 @@ pub(super) fn compact(
             report.bytes_moved += bytes;
             report.more |= bytes > 0;
         }
-        Err(StoreError::NoSpace) => tracing::debug!("no room to move blocks out of packs"),
+        Err(StoreError::NoSpace) => tracing::debug!("not enough free space to compact packs"),
         Err(error) => return Err(error),
     }
     Ok(())
 }
 
-/// Segments with enough garbage, those with the most first.
+/// Selects segments with enough garbage, preferring those with the most.
 fn choose(
     store: &LocalStore,
     files: &HashSet<SegmentId>,
@@ -83,7 +82,7 @@ fn choose(
         let garbage = allocated.saturating_sub(usage.bytes);
         let enough = match layout::kind(*id) {
             SegmentKind::Flat => garbage >= MIN_GARBAGE_BYTES && !store.is_passed_through(*id),
-            // Moving costs as much as stays: only where more goes.
+            // The cost is proportional to the live bytes, so more than half must be garbage.
             SegmentKind::Pack => garbage >= MIN_GARBAGE_BYTES && garbage > allocated / 2,
         };
         if enough {
@@ -104,8 +103,8 @@ fn choose(
     Ok(found.into_iter().map(|(_, id, _)| id).collect())
 }
 
-/// Punches what lies between the places. No entry ever comes to an old flat
-/// segment, so what is unnamed now stays so.
+/// Punches out the gaps between `locations` and returns the bytes freed. An old flat segment never
+/// gains index entries, so the gaps stay unreferenced.
 fn trim(
     store: &LocalStore,
     id: SegmentId,
@@ -130,8 +129,8 @@ fn trim(
     Ok(before.allocated.saturating_sub(after.allocated))
 }
 
-/// Appends live blocks to the open pack. Those that died or moved meanwhile, or
-/// that are damaged, stay where they are.
+/// Appends live blocks to the open pack and returns the bytes moved. Skips blocks that are corrupt,
+/// or that died or moved in the meantime.
 fn relocate(
     store: &LocalStore,
     locations: &[(Cid, Location)],
@@ -148,7 +147,7 @@ fn relocate(
                     bytes += data.len();
                     batch.push(Block { cid: *cid, data });
                 }
-                Err(error) => tracing::warn!(%error, "a damaged block stays where it is"),
+                Err(error) => tracing::warn!(%error, "cannot read a block; compaction skips it"),
             }
             drop(gate);
         }

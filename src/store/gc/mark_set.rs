@@ -4,40 +4,39 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::types::Cid;
 
-/// A set of CIDs in bounded memory (a Bloom filter). It may hold what was not
-/// put in: used as the set of what lives, that only keeps garbage.
+/// A set of CIDs in bounded memory (a Bloom filter). In the live set, a false positive only causes
+/// garbage to be retained.
 #[derive(Debug)]
 pub struct MarkSet {
     words: Box<[AtomicU64]>,
 }
 
-/// Bits set for each CID. With 10 bits of memory a CID, 7 give 0.8 % false
-/// positives, the least there is.
+/// Bits set per CID. At 10 bits of memory per CID, 7 is optimal and gives 0.8% false positives.
 const HASHES: u64 = 7;
 
 impl MarkSet {
-    /// For about `blocks` CIDs at 10 bits each, in at most `max_bytes`.
+    /// Creates a set sized for about `blocks` CIDs at 10 bits each, capped at `max_bytes`.
     #[must_use]
     pub fn new(blocks: u64, max_bytes: u64) -> Self {
         let words = (blocks.saturating_mul(10) / 64).min(max_bytes / 8).max(16);
         Self { words: (0..words).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// Puts a CID in.
+    /// Adds `cid` to the set.
     pub fn insert(&self, cid: &Cid) {
         for (word, bit) in self.bit_positions(cid) {
             self.words[word].fetch_or(bit, Ordering::Relaxed);
         }
     }
 
-    /// Whether it may be in; false is certain.
+    /// Returns whether `cid` may be in the set. There are no false negatives.
     #[must_use]
     pub fn contains(&self, cid: &Cid) -> bool {
         self.bit_positions(cid)
             .all(|(word, bit)| self.words[word].load(Ordering::Relaxed) & bit != 0)
     }
 
-    /// Whether so much is in that most answers are "maybe".
+    /// Returns whether over three quarters of the bits are set, making false positives common.
     #[must_use]
     pub fn is_saturated(&self) -> bool {
         let ones: u64 =
@@ -45,7 +44,7 @@ impl MarkSet {
         ones > self.words.len() as u64 * 64 * 3 / 4
     }
 
-    /// A digest is already random: two of its words give all positions
+    /// Derives all positions from two words of the digest, which is already uniformly distributed
     /// (Kirsch and Mitzenmacher, "Less hashing, same performance").
     fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = (usize, u64)> + '_ {
         let digest = cid.hash().digest();

@@ -4,12 +4,12 @@
 use super::mark_set::MarkSet;
 use crate::types::Cid;
 
-/// Bits for some 1.6 million blocks between two collections; beyond that
-/// garbage stays longer.
+/// Filter size, enough for about 1.6 million blocks between GC passes. Beyond that, garbage is
+/// retained longer.
 const RECENT_BYTES: u64 = 2 << 20;
 
-/// What was written or found lately. A collection begins a new generation; the
-/// one before is kept while a commit that began in it still runs.
+/// Recently written or deduplicated blocks. Each GC pass starts a new generation, and the previous
+/// one is kept while a commit that started in it is still running.
 pub(crate) struct RecentBlocks {
     current: MarkSet,
     previous: Option<MarkSet>,

@@ -7,44 +7,44 @@ use crate::store::error::StoreError;
 use crate::store::local::LocalStore;
 use crate::store::staging::retired::Aside;
 
-/// To free more bytes of the disk takes longer than a sync.
+/// Freeing a file larger than this takes longer than a sync.
 const FAST_FREE_BYTES: u64 = 1 << 20;
 
-/// A large file without a name. The disk frees its blocks when this is dropped, which took ext4
-/// 1.8 s for 10,000 scattered pages.
+/// A large file that is unlinked but still open. Dropping it frees its disk blocks, which can be
+/// slow: ext4 took 1.8 s for 10,000 scattered pages.
 #[derive(Debug)]
 pub struct Unlinked {
     _open: Arc<dyn DiskFile>,
 }
 
 impl LocalStore {
-    /// Bytes of the disk that were set aside since the opening.
+    /// Returns the total size of the staging files retired since the store was opened.
     pub fn aside_bytes(&self) -> u64 {
         self.retired.bytes()
     }
 
-    /// Some of the files that are set aside, to be given back by
-    /// [`LocalStore::keep_aside`] or removed by [`LocalStore::remove_aside`].
+    /// Takes a batch of retired files. Pass each to [`LocalStore::keep_aside`] or
+    /// [`LocalStore::remove_aside`].
     pub fn take_aside(&self) -> Vec<Aside> {
         self.retired.take_batch()
     }
 
-    /// The record of `aside` still names it.
+    /// Requeues a retired file that its record still refers to.
     pub fn keep_aside(&self, aside: Aside) {
         self.retired.keep(aside);
     }
 
-    /// Removes it: no durable record names it, nor will one after a crash.
+    /// Removes a retired file. No durable record may refer to it, even after a crash.
     ///
     /// # Errors
-    /// `Io`. A collection tries again.
+    /// `Io`. A later GC pass retries the removal.
     pub fn remove_aside(&self, aside: Aside) -> Result<Option<Unlinked>, StoreError> {
         let path = self.layout.file(aside.id);
-        // One that cannot be opened is freed at once.
+        // If the open fails, the unlink frees the blocks synchronously.
         let open =
             (aside.bytes > FAST_FREE_BYTES).then(|| self.disk.open(&path, OpenMode::Read).ok());
         match self.disk.remove(&path) {
-            // A collection may have been here before.
+            // A GC pass may have removed it already.
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io(&path, e)),
             _ => Ok(open.flatten().map(|open| Unlinked { _open: open })),
         }

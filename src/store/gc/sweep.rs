@@ -1,14 +1,12 @@
-//! Local reclamation: drops what a complete mark found dead.
+//! The sweep phase of garbage collection: drops the blocks that a complete mark found dead.
 //!
-//! A mark of the metadata cannot see what is being committed beside it. Who
-//! writes blocks that no row refers to yet has a [`CommitGuard`] from before its
-//! first block until its row is committed: what was written, or found to be
-//! here, under a guard that a mark may not have seen is kept. Longer work (an
-//! import, an export) takes a [`Hold`], beside which nothing is dropped at all.
+//! The mark cannot see concurrent commits. A writer of blocks that no metadata row refers to yet
+//! must hold a [`CommitGuard`] from before its first block until the row is committed. The sweep
+//! keeps every block written or deduplicated under a guard that the mark may have missed. Longer
+//! operations, such as import and export, take a [`Hold`], which suspends collection entirely.
 //!
-//! Order: entries leave the index, the index is persisted, bytes go. The
-//! reverse could leave an index, after a crash, that answers for bytes that are
-//! gone.
+//! Entries are removed from the index, the index is persisted, and only then is the data freed. In
+//! the reverse order, a crash could leave index entries that point to freed data.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -26,12 +24,12 @@ use crate::store::local::LocalStore;
 use crate::store::staging::page_map::PAGE;
 use crate::types::{Cid, SegmentId};
 
-/// Index entries looked at under one lock.
+/// Index entries processed per lock acquisition.
 pub(crate) const PAGE_ROWS: usize = 4096;
-/// Dropped entries whose bytes wait for one persist: bounds memory.
+/// Dropped entries that may accumulate before the index is persisted, to bound memory.
 const DEAD_MAX: usize = 64 * 1024;
 
-/// While it lives nothing is collected.
+/// A guard that suspends garbage collection until it is dropped.
 #[derive(Debug)]
 pub struct Hold {
     holds: Arc<AtomicUsize>,
@@ -43,8 +41,8 @@ impl Drop for Hold {
     }
 }
 
-/// While it lives, what was written or found since it was made is not
-/// collected.
+/// A guard that protects the blocks written or deduplicated since its creation from garbage
+/// collection.
 #[derive(Debug)]
 pub struct CommitGuard<'a> {
     running: &'a AtomicUsize,
@@ -56,34 +54,33 @@ impl Drop for CommitGuard<'_> {
     }
 }
 
-/// What a collection did.
+/// Statistics of one GC pass.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CollectReport {
     /// Entries dropped from the index.
     pub blocks_removed: u64,
-    /// Bytes of these blocks.
+    /// Total size of those blocks, in bytes.
     pub bytes_removed: u64,
     /// Segment files removed.
     pub segments_removed: u64,
-    /// Bytes that the disk got back.
+    /// Bytes returned to the filesystem.
     pub bytes_freed: u64,
-    /// Bytes of live blocks that were moved out of packs that were mostly dead.
+    /// Bytes of live blocks moved out of mostly dead packs.
     pub bytes_moved: u64,
-    /// The next collection can free more: blocks were moved out of packs, or a
-    /// hold cut this one short.
+    /// Another pass can free more, because packs were compacted or a hold interrupted this one.
     pub more: bool,
 }
 
-/// What a pass over the index found in one segment.
+/// Totals of the index entries in one segment.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SegmentUsage {
     pub blocks: u64,
     pub bytes: u64,
-    /// Of them, bytes that are dead: they are in a pack that is written.
+    /// The part of `bytes` that is dead but retained because the pack is still being written.
     pub dead: u64,
 }
 
-/// A collection that has begun: mark now, then [`Collection::run`].
+/// A GC pass in progress. Mark the live blocks, then call [`Collection::run`].
 pub struct Collection<'a> {
     store: &'a LocalStore,
     _exclusive: MutexGuard<'a, ()>,
@@ -92,17 +89,18 @@ pub struct Collection<'a> {
 }
 
 impl LocalStore {
-    /// Keeps everything that is here until the hold is dropped. A collection
-    /// that runs drops nothing more once this returns.
+    /// Suspends garbage collection until the hold is dropped. Once this returns, a running pass
+    /// drops no more blocks.
     pub fn hold(&self) -> Hold {
         self.holds.fetch_add(1, Ordering::AcqRel);
-        // Waits for a page that is being dropped.
+        // Wait for the page of entries that is currently being dropped.
         drop(self.gate.read());
         Hold { holds: self.holds.clone() }
     }
 
-    /// For a commit, from before its first block until its row is there. Keep
-    /// it short: what it covers is kept, and what the one before covered.
+    /// Protects a commit from garbage collection. Hold the guard from before the first block until
+    /// the metadata row is written, and no longer: it retains the blocks of its own generation and
+    /// of the adjacent one.
     pub fn begin_commit(&self) -> CommitGuard<'_> {
         let recent = self.gate.read();
         let running = &self.commits[recent.generation() % 2];
@@ -110,8 +108,8 @@ impl LocalStore {
         CommitGuard { running }
     }
 
-    /// Begins a collection; the mark must be made from metadata read after
-    /// this. Waits for one that runs; `None` beside a [`Hold`].
+    /// Starts a GC pass, waiting for a running one to finish. The mark must use metadata read after
+    /// this call. Returns `None` while a [`Hold`] exists.
     pub fn begin_collection(&self) -> Option<Collection<'_>> {
         let exclusive = self.collecting.lock();
         let mut recent = self.gate.write();
@@ -119,7 +117,7 @@ impl LocalStore {
             return None;
         }
         let running = |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
-        // The counter of the generation before is the next one's, too.
+        // The previous and the next generation share a counter.
         if !running(recent.generation() + 1) {
             recent.rotate(running);
         }
@@ -131,7 +129,7 @@ impl LocalStore {
         })
     }
 
-    /// Blocks and bytes in the index that `live` denies.
+    /// Returns the number and total size of the indexed blocks that `live` rejects.
     ///
     /// # Errors
     /// `Index`.
@@ -150,15 +148,16 @@ impl LocalStore {
 }
 
 impl Collection<'_> {
-    /// Drops every block that `live` denies and that no commit may need, frees
-    /// its bytes, removes segment files that hold nothing any more, and makes
-    /// room in those that hold little. `named` are the files that staged records
-    /// name now: one that was set aside is in no index, and a crash brings its
-    /// record back until another is durable. `persist` makes index and records
-    /// durable. Any error ends the collection; what was freed by then was dead.
+    /// Drops every block that `live` rejects and that no running commit may need, frees its space,
+    /// removes empty segment files, and compacts underused ones.
+    ///
+    /// `named` returns the files that staged records currently refer to. A retired staging file is
+    /// not indexed, but a crash restores its record until the replacement is durable. `persist`
+    /// makes the index and the records durable.
     ///
     /// # Errors
-    /// Of `named` and `persist`; `Index`, `Io`.
+    /// `Index`, `Io`, or an error from `named` or `persist`. Any error ends the pass; only dead
+    /// data has been freed by then.
     pub fn run(
         self,
         live: &dyn Fn(&Cid) -> bool,
@@ -167,8 +166,8 @@ impl Collection<'_> {
     ) -> Result<CollectReport, StoreError> {
         let store = self.store;
         let mut report = CollectReport::default();
-        // First the files, then what is unfinished, then the index: a segment that
-        // is finished in between is in the index, one that is begun is not in the list.
+        // Read the file list, then the unfinished segments, then the index. A segment finished in
+        // between is then in the index, and one started in between is not in the list.
         let files = self.old_files()?;
         let busy = store.unfinished();
         let mut unused: HashSet<SegmentId> = files.difference(&busy).copied().collect();
@@ -197,7 +196,7 @@ impl Collection<'_> {
             report.blocks_removed += (dead.len() - before) as u64;
             report.bytes_removed += dead[before..].iter().map(|p| u64::from(p.len)).sum::<u64>();
             if report.more {
-                // What was not looked at may be anywhere.
+                // The entries not yet scanned may refer to any segment.
                 unused.clear();
                 break;
             }
@@ -207,8 +206,8 @@ impl Collection<'_> {
             }
         }
         if !unused.is_empty() {
-            // After the list and before the persist: a file is let go of once, and a
-            // record that names it no more is durable before it goes.
+            // Call this after listing and before persisting. A file is retired only once, and the
+            // record that no longer refers to it must be durable before the file is removed.
             let named = named()?;
             unused.retain(|id| !named.contains(id));
         }
@@ -238,8 +237,8 @@ impl Collection<'_> {
         Ok(report)
     }
 
-    /// Takes candidates out of the index unless they were touched or moved.
-    /// False, and nothing is taken, when a hold came.
+    /// Removes the candidates from the index, except those recently used or moved. Returns false
+    /// and removes nothing if a hold was taken.
     fn drop_entries(
         &self,
         candidates: &[(Cid, Location)],
@@ -268,7 +267,7 @@ impl Collection<'_> {
         Ok(true)
     }
 
-    /// Punches dead ranges out of files that stay. Neighbours go in one call.
+    /// Punches dead ranges out of the remaining files, merging adjacent ranges into one call.
     fn punch_dead(
         &self,
         dead: &mut Vec<Location>,
@@ -320,7 +319,7 @@ impl Collection<'_> {
         Ok(freed)
     }
 
-    /// All segment files older than this collection.
+    /// Returns all segment files older than this pass.
     fn old_files(&self) -> Result<HashSet<SegmentId>, StoreError> {
         let mut ids = HashSet::new();
         self.store.for_each_segment(&mut |id| {
@@ -341,7 +340,7 @@ pub(super) fn punch_pages(
     len: u64,
 ) -> std::io::Result<()> {
     let start = start.next_multiple_of(PAGE);
-    // The file's last page may go whole: nothing follows.
+    // A partial last page can be punched entirely, because no data follows it.
     let end = if end >= len { end.next_multiple_of(PAGE) } else { end / PAGE * PAGE };
     if start < end { file.punch(start, end - start) } else { Ok(()) }
 }

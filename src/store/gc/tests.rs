@@ -1,3 +1,5 @@
+//! Tests of garbage collection, compaction and passthrough segments.
+
 use std::collections::HashSet;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -29,7 +31,7 @@ impl BaseReader for NoBase {
     }
 }
 
-/// Seals a file of `count` leaves; their names.
+/// Seals a file of `count` leaves and returns their CIDs.
 fn seal(store: &LocalStore, ino: u64, count: u32) -> Vec<Cid> {
     let options = StagingOptions { memory_limit: 0, leaf_size: LEAF };
     let mut staging = Staging::empty(&store.staging_dir(), Ino(ino), options);
@@ -54,7 +56,7 @@ fn what_was_written_lately_is_kept_and_the_rest_of_the_dead_goes() {
     let store = open(dir.path(), &index);
     let commit = store.begin_commit();
     let file = seal(&store, 1, 16);
-    // A commit is between its blocks and its root, however many collections run beside it.
+    // The blocks of an unfinished commit survive any number of GC passes.
     for _ in 0..3 {
         assert_eq!(collect(&store, &|_| false), CollectReport::default());
     }
@@ -66,12 +68,12 @@ fn what_was_written_lately_is_kept_and_the_rest_of_the_dead_goes() {
     let path = store.segment_path(segment);
     let before = std::fs::metadata(&path).unwrap().blocks();
     let live: Vec<Cid> = file.iter().step_by(2).copied().collect();
-    // One that began later has found them.
+    // The later commit looked the blocks up, so it protects them too.
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
     drop(later);
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!((report.blocks_removed, report.segments_removed), (8, 0));
-    // The disk may take a block for the list of extents.
+    // The filesystem may allocate a block for the extent tree.
     assert!(report.bytes_freed >= 7 * LEAF, "{report:?}");
     assert!(std::fs::metadata(&path).unwrap().blocks() < before);
     for cid in &file {
@@ -103,7 +105,7 @@ fn beside_a_hold_nothing_is_collected() {
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
     let file = seal(&store, 1, 2);
-    // Also by a collection that has begun before.
+    // A hold also stops a pass that has already started.
     let collection = store.begin_collection().unwrap();
     let hold = store.hold();
     let report = collection.run(&|_| false, &|| Ok(HashSet::new()), &mut || Ok(())).unwrap();
@@ -179,7 +181,7 @@ fn bytes_that_were_sealed_again_elsewhere_are_given_back() {
     let first = seal(&store, 1, 64);
     let path = store.segment_path(store.locate(&first[0]).unwrap().unwrap().segment);
     let before = std::fs::metadata(&path).unwrap().blocks();
-    // The same leaves but one, in a new file: the index names the new places.
+    // Seal a new file with all but one leaf in common. The index then points to the new copies.
     let options = StagingOptions { memory_limit: 0, leaf_size: LEAF };
     let mut again = Staging::empty(&store.staging_dir(), Ino(2), options);
     let mut leaves = Vec::new();
@@ -209,7 +211,7 @@ fn the_file_of_a_staging_whose_commit_failed_stays() {
     let leaf = SealedLeaf { cid: data.cid, offset: 0, len: LEAF as u32 };
     store.seal(&mut [(&mut staging, vec![leaf.clone()])]).unwrap();
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
-    // Tried again, and now its row is there.
+    // The retry succeeds and commits its row.
     store.seal(&mut [(&mut staging, vec![leaf])]).unwrap();
     drop(staging);
     collect(&store, &|_| true);
@@ -289,7 +291,7 @@ fn readers_beside_a_collection_see_a_block_whole_or_not_at_all() {
     assert_eq!(index.page(None, 10).unwrap().len(), 0);
 }
 
-/// Lends the file of `count` leaves that has these at their indexes, and holes between.
+/// Requests passthrough for a file of `count` leaves, with `cids` at `indexes` and holes elsewhere.
 fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option<std::fs::File> {
     let leaf =
         |(cid, at): (&Cid, &u64)| SealedLeaf { cid: *cid, offset: at * LEAF, len: LEAF as u32 };

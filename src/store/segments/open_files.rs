@@ -1,4 +1,4 @@
-//! Open segment files, flat and pack alike.
+//! A cache of read-only descriptors for flat segments and packs.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::types::{Cid, SegmentId};
 
 struct OpenSegment {
     file: Arc<dyn DiskFile>,
-    /// Bytes that are known to be there; a pack grows.
+    /// Last observed file length. A pack may have grown since.
     len: AtomicU64,
 }
 
@@ -30,7 +30,7 @@ impl OpenSegments {
         Self { disk, layout, open: Cache::new(limit.max(8)) }
     }
 
-    /// Whether the file is there and long enough: cheap, no byte is read.
+    /// Returns whether the segment file exists and is long enough, without reading any data.
     pub fn holds(&self, location: &Location) -> Result<bool, StoreError> {
         let Some(segment) = self.segment(location.segment)? else { return Ok(false) };
         let Some(end) = location.offset.checked_add(u64::from(location.len)) else {
@@ -60,7 +60,7 @@ impl OpenSegments {
         if got == buf.len() { Ok(()) } else { Err(missing()) }
     }
 
-    /// For changing the file: opened anew, not cached.
+    /// Opens a writable handle, bypassing the cache.
     pub fn open_for_writing(&self, id: SegmentId) -> Result<Arc<dyn DiskFile>, StoreError> {
         let path = self.layout.file(id);
         self.disk.open(&path, OpenMode::ReadWrite).map_err(|e| StoreError::io(&path, e))

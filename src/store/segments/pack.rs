@@ -1,14 +1,11 @@
-//! The open pack: small blocks, framed as CAR (`CARv1` specification), made
-//! durable in groups.
+//! The pack writer: appends small blocks in `CARv1` framing and makes them durable by group commit.
 //!
-//! The header has a fixed size, so that a pack can be begun before its content
-//! is known: one root, the CID of the empty raw block, which is also the first
-//! section. Readers that refuse a CAR without roots, or whose root is missing,
-//! accept it.
+//! The header is fixed, so a pack can be started before its content is known. Its single root is
+//! the CID of the empty raw block, which is also the first section. This satisfies readers that
+//! reject a CAR with no root or with a missing root block.
 //!
-//! Lock order: `state` is the only lock here and is never held over a sync or
-//! over the index. One caller at a time is the leader of a group; the others
-//! wait for it.
+//! Locking: `state` is the only lock and is never held during a sync or an index update. One caller
+//! at a time leads a group commit while the others wait for it.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -26,19 +23,19 @@ use crate::store::layout::{Layout, SegmentKind};
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId, cid};
 
-/// Space is reserved in steps of this many bytes: a sync into reserved space
-/// need not allocate (measured: 115 instead of 158 microseconds).
+/// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
+/// microseconds).
 const RESERVE_STEP: u64 = 8 << 20;
-/// With this much waiting, an append syncs by itself: bounds `pending`.
+/// Number of unsynced blocks above which an append syncs first, to bound `pending`.
 const PENDING_MAX: usize = 64 * 1024;
 
 /// Bytes before the first block of every pack: header (59), empty block (37).
 pub(crate) const PREFIX_LEN: u64 = 96;
 
-/// The header and the first section.
+/// Returns the header and first section of a pack.
 pub(crate) fn prefix() -> Vec<u8> {
     let root = cid::of_raw(b"").to_bytes();
-    // DAG-CBOR {"roots": [42(h'00' root)], "version": 1}, keys by length.
+    // DAG-CBOR {"roots": [42(h'00' root)], "version": 1}, with keys sorted by length.
     let mut header = vec![0xa2, 0x65];
     header.extend(b"roots");
     header.extend([0x81, 0xd8, 0x2a, 0x58, 0x25, 0x00]);
@@ -52,7 +49,7 @@ pub(crate) fn prefix() -> Vec<u8> {
     out
 }
 
-/// One length-prefixed part; returns where `data` begins in `out`.
+/// Appends one length-prefixed section and returns the offset of `data` in `out`.
 fn frame(out: &mut Vec<u8>, cid: &[u8], data: &[u8]) -> usize {
     let mut varint = unsigned_varint::encode::u64_buffer();
     let total = (cid.len() + data.len()) as u64;
@@ -69,7 +66,7 @@ struct OpenPack {
     file: Arc<dyn DiskFile>,
     len: u64,
     reserved: u64,
-    /// Its name is on stable storage.
+    /// The directory entry is durable.
     named: bool,
 }
 
@@ -78,16 +75,16 @@ struct State {
     open: Option<OpenPack>,
     /// Full packs that the next group syncs and seals.
     full: Vec<OpenPack>,
-    /// Bytes appended in this life, and how many of them are durable.
+    /// Bytes appended since the store was opened. `synced` is the durable prefix.
     appended: u64,
     synced: u64,
-    /// Appended and not in the index yet.
+    /// Blocks that are appended but not yet indexed.
     pending: HashMap<Cid, Location>,
-    /// The same in order; what the next group indexes.
+    /// Index changes for the next group commit, in append order.
     order: Vec<IndexChange>,
-    /// What the last append was framed in, for the next: 3 MiB at most are used of it.
+    /// Framing buffer, reused between appends. At most 3 MiB of it are used.
     frames: Vec<u8>,
-    /// A leader is at work.
+    /// A group commit is in progress.
     committing: bool,
     /// Packs that the leader has taken from `full`.
     sealing: Vec<SegmentId>,
@@ -116,7 +113,7 @@ impl PackWriter {
         Self { disk, layout, index, pack_bytes, poisoned, state, group_done: Condvar::new() }
     }
 
-    /// Goes on in a pack that an earlier life began, cut to what is indexed.
+    /// Resumes appending to an existing pack that was truncated to its indexed length.
     pub fn resume(&self, id: SegmentId, file: Arc<dyn DiskFile>, len: u64) {
         if len < self.pack_bytes {
             let path = self.layout.file(id);
@@ -129,15 +126,15 @@ impl PackWriter {
         self.state.lock().pending.get(cid).copied()
     }
 
-    /// Packs that may still be written.
+    /// Returns the packs that may still be written.
     pub fn active(&self) -> HashSet<SegmentId> {
         let state = self.state.lock();
         let packs = state.open.iter().chain(&state.full).map(|pack| pack.id);
         packs.chain(state.sealing.iter().copied()).collect()
     }
 
-    /// No more blocks go into the open pack, if it is this one: most of it is
-    /// garbage. It stays active while something of it is not durable.
+    /// Stops appending to pack `id` if it is the open one, because it is mostly garbage. It stays
+    /// active until all of it is durable.
     pub fn retire(&self, id: SegmentId) {
         let mut state = self.state.lock();
         let Some(pack) = state.open.take_if(|pack| pack.id == id) else { return };
@@ -149,8 +146,8 @@ impl PackWriter {
         release_reservation(&pack);
     }
 
-    /// Writes blocks to the pack, each whether it is elsewhere or not (but
-    /// once in `pending`, unless `again`). Returns places and the position.
+    /// Appends blocks without consulting the index. Blocks that are already pending are skipped
+    /// unless `again` is set. Returns their locations and the ticket to sync.
     pub fn append(
         &self,
         blocks: &[&Block],
@@ -178,7 +175,8 @@ impl PackWriter {
         Ok((locations, state.appended))
     }
 
-    /// Appends as many blocks as one write into one pack takes: at least one.
+    /// Appends as many blocks as fit in a single write to one pack and returns the count, which is
+    /// at least one.
     fn append_run(
         &self,
         state: &mut State,
@@ -204,7 +202,7 @@ impl PackWriter {
         let mut order = Vec::new();
         let mut count = 0;
         for block in blocks {
-            // 1 MiB: bounds the copy; the kernel takes larger writes no faster.
+            // The 1 MiB limit bounds the copy, and larger writes are no faster.
             if buf.len() >= 1 << 20 || pack.len + buf.len() as u64 >= self.pack_bytes {
                 break;
             }
@@ -237,17 +235,17 @@ impl PackWriter {
         Ok(count)
     }
 
-    /// After an error the pack's length is as before: the next append
-    /// overwrites what this one left.
+    /// Appends `buf`. On error the pack's length is unchanged, so the next append overwrites any
+    /// partial write.
     fn write(&self, pack: &mut OpenPack, buf: &[u8]) -> Result<(), StoreError> {
         let end = pack.len + buf.len() as u64;
         if end > pack.reserved {
             let step = RESERVE_STEP.min(self.pack_bytes).max(end - pack.len);
-            // Only an optimization: without room the write itself will say so.
+            // Preallocation is only an optimization. If the disk is full, the write reports it.
             match pack.file.reserve(pack.len, step) {
                 Ok(()) => pack.reserved = pack.len + step,
                 Err(error) => {
-                    tracing::debug!(%error, "no reservation for the pack");
+                    tracing::debug!(%error, "cannot preallocate space for the pack");
                     pack.reserved = u64::MAX;
                 }
             }
@@ -265,7 +263,7 @@ impl PackWriter {
         let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, named: false };
         if let Err(error) = self.write(&mut pack, &prefix()) {
             if let Err(error) = self.disk.remove(&pack.path) {
-                tracing::warn!(%error, pack = %pack.id, "half-made pack is left");
+                tracing::warn!(%error, pack = %pack.id, "cannot remove an incomplete pack");
             }
             return Err(error);
         }
@@ -273,12 +271,12 @@ impl PackWriter {
         Ok(pack)
     }
 
-    /// Bytes appended in this life: the position of the last append.
+    /// Returns the bytes appended since the store was opened, which is the latest ticket.
     pub fn appended(&self) -> u64 {
         self.state.lock().appended
     }
 
-    /// Returns when everything up to `ticket` is durable and in the index.
+    /// Blocks until everything up to `ticket` is durable and indexed.
     pub fn sync(&self, ticket: u64) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         loop {
@@ -300,7 +298,7 @@ impl PackWriter {
         result
     }
 
-    /// The leader's work, without the lock.
+    /// Syncs and indexes a group. The leader calls this without holding the lock.
     fn commit(&self, group: &Group) -> Result<(), StoreError> {
         for (path, file) in &group.files {
             file.sync_data().map_err(|e| self.poison(StoreError::io(path, e)))?;
@@ -317,10 +315,10 @@ impl PackWriter {
         Ok(())
     }
 
-    /// A failed sync tells once and may have thrown the bytes away (fsync
-    /// findings of `PostgreSQL`, 2018): nothing more is accepted in this life.
+    /// Rejects all writes until the store is reopened. A sync failure is reported only once and may
+    /// have discarded the data (the fsync findings of `PostgreSQL`, 2018).
     fn poison(&self, error: StoreError) -> StoreError {
-        tracing::error!(%error, "a sync failed; the store takes no more writes");
+        tracing::error!(%error, "sync failed; the store rejects further writes");
         self.poisoned.store(true, Ordering::Release);
         error
     }
@@ -342,7 +340,8 @@ impl PackWriter {
                 pack.named |= group.open == Some(pack.id);
             }
         } else {
-            // Only the index failed, or we are poisoned: the changes wait for the next group.
+            // The index update failed or the store is poisoned. Requeue the changes for the next
+            // group.
             let later = std::mem::replace(&mut state.order, group.changes);
             state.order.extend(later);
             state.full.extend(group.full);
@@ -355,15 +354,15 @@ impl PackWriter {
     }
 }
 
-/// Gives back the reserved space behind the end of a pack.
+/// Frees the preallocated space beyond the end of a pack.
 fn release_reservation(pack: &OpenPack) {
     if let Err(error) = pack.file.set_len(pack.len) {
-        tracing::warn!(%error, pack = %pack.id, "reserved space is not given back");
+        tracing::warn!(%error, pack = %pack.id, "cannot free a pack's preallocated space");
     }
     failpoint::reach("store.pack.closed");
 }
 
-/// What one leader makes durable.
+/// The files and index changes of one group commit.
 struct Group {
     files: Vec<(PathBuf, Arc<dyn DiskFile>)>,
     full: Vec<OpenPack>,
@@ -380,8 +379,8 @@ impl Group {
         state.sealing = full.iter().map(|pack| pack.id).collect();
         let order = std::mem::take(&mut state.order);
         let packs = || full.iter().chain(&state.open);
-        // Marks first: should an index apply only a beginning, no indexed byte
-        // lies behind its pack's mark.
+        // Marks come first, so that even if the index applies only a prefix of the changes, no
+        // indexed block is beyond its pack's mark.
         let marks = packs().map(|pack| IndexChange::Mark(pack.id, pack.len));
         let changes = marks.chain(order).collect();
         Self {

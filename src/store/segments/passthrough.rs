@@ -1,8 +1,9 @@
-//! Segments that the kernel reads by itself (decision 0030).
+//! Segments that the kernel reads directly through FUSE passthrough (decision 0030).
 //!
-//! Nobody tells us when it stops: a mapping outlives its descriptor, and both outlive this process.
-//! So the segment is marked with the id of this boot, and until the next one nothing is punched
-//! out of it. It may be removed whole: who reads it keeps the file.
+//! There is no notification when the kernel stops reading: a mapping outlives its descriptor, and
+//! both can outlive this process. The segment is therefore tagged with the current boot id, and no
+//! holes are punched in it until the next boot. Unlinking it is still safe, because readers keep
+//! the file open.
 
 use std::fs::File;
 use std::io;
@@ -16,21 +17,24 @@ use crate::store::local::LocalStore;
 use crate::store::staging::overlay::SealedLeaf;
 use crate::types::SegmentId;
 
-/// The extended attribute, with its version.
+/// Versioned name of the extended attribute that holds the boot id.
 pub(crate) const PASSTHROUGH_XATTR: &str = "user.cairn.lent.1";
 
-/// A UUID as a line of text, another after each boot (random(4)).
+/// Returns the boot id, a UUID in text form that changes on each boot (random(4)).
 fn boot_id() -> io::Result<Vec<u8>> {
     std::fs::read("/proc/sys/kernel/random/boot_id")
 }
 
 impl LocalStore {
-    /// Offers `accept` the file that is these leaves, in order, and nothing else: `size` bytes that
-    /// are not verified, and stay as they are once this has returned. `None` when there is no such
-    /// file, or the store is a cache, which must be able to make room.
+    /// Calls `accept` with the segment file that consists of exactly `leaves`, in order, and is
+    /// `size` bytes long. The data is not verified, and is not modified after this returns.
+    ///
+    /// Returns `None` if there is no such file, or if the store is a cache, which must remain able
+    /// to free space.
     ///
     /// # Errors
-    /// `Index`; `Io`, also of `accept` and on a disk without extended attributes. Nothing is lent then.
+    /// `Index` or `Io`, including errors from `accept` and a filesystem without extended
+    /// attributes. The file must not be used for passthrough in that case.
     pub fn lend<T>(
         &self,
         leaves: &[SealedLeaf],
@@ -38,7 +42,8 @@ impl LocalStore {
         accept: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<Option<T>, StoreError> {
         let Some(first) = leaves.first().filter(|_| self.budget.is_none()) else { return Ok(None) };
-        // Until it is marked: a collection passes the gate between an entry's end and its bytes'.
+        // Hold the gate until the file is tagged. GC takes it between dropping an entry and freeing
+        // the data.
         let _gate = self.gate.read();
         let Some(Location { segment, .. }) = self.find(&first.cid)? else { return Ok(None) };
         let mut offset = 0;
@@ -61,7 +66,7 @@ impl LocalStore {
         Ok(Some(accepted))
     }
 
-    /// Whether somebody may still read all of it; in doubt, yes.
+    /// Returns whether the kernel may still be reading the segment. Errs on the side of true.
     pub(crate) fn is_passed_through(&self, segment: SegmentId) -> bool {
         let mut mark = [0; 64];
         match getxattr(self.layout.file(segment), PASSTHROUGH_XATTR, &mut mark) {

@@ -1,4 +1,4 @@
-//! Staging files become flat segments.
+//! Sealing, which turns staging files into flat segments without copying them.
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::PathBuf;
@@ -16,25 +16,23 @@ use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
 use crate::types::{Block, Cid, SegmentId};
 
-/// Syncs that run at once: enough for the disk's queue, few enough that a
-/// thousand files do not start a thousand threads.
+/// Maximum concurrent syncs: enough to fill the disk's queue without starting a thread per file.
 const PARALLEL_SYNCS: usize = 4;
 
-/// A staging with the leaves that it brings.
+/// A staged file and its new leaves.
 type Item<'a> = (&'a mut Staging, Vec<SealedLeaf>);
 
 impl LocalStore {
-    /// Turns staging files into flat segments: fdatasync, rename, directory
-    /// sync, index; many at once share the directory syncs. `leaves` are the new
-    /// leaves with their offsets; raw leaves only. A staging in memory is
-    /// appended to the pack instead; one whose leaves are all here already
-    /// leaves no segment. All is durable and indexed when this returns.
+    /// Turns staging files into flat segments: fdatasync, rename, directory sync, then index. The
+    /// files of a batch share the directory syncs, and everything is durable and indexed on return.
     ///
-    /// A sealed staging can still be read; a change to it goes to a copy.
+    /// Each item lists its new leaves, which must be raw, with their offsets. An in-memory staging
+    /// is appended to the pack instead. A file whose leaves are all stored already produces no
+    /// segment. A sealed staging remains readable, and writing to it makes a copy first.
     ///
     /// # Errors
-    /// `Poisoned`, `NoSpace`, `Index`, `Io`. The stagings are as before then;
-    /// those in memory may be in the pack.
+    /// `Poisoned`, `NoSpace`, `Index`, `Io`. The stagings are then unchanged, although in-memory
+    /// ones may have been appended to the pack.
     pub fn seal(&self, sealed: &mut [Item<'_>]) -> Result<(), StoreError> {
         self.check_poison()?;
         for (staging, leaves) in sealed.iter() {
@@ -51,8 +49,8 @@ impl LocalStore {
         self.seal_all(sealed)
     }
 
-    /// Segments that may still get entries: packs that are written, and files
-    /// of stagings. A staging whose commit failed is sealed again later.
+    /// Returns the segments that may still gain index entries: active packs and the files of live
+    /// stagings, which are sealed again if their commit failed.
     pub(crate) fn unfinished(&self) -> HashSet<SegmentId> {
         let mut busy = self.packs.active();
         let mut sealing = self.sealing.lock();
@@ -63,7 +61,7 @@ impl LocalStore {
 
     fn seal_all(&self, sealed: &mut [Item<'_>]) -> Result<(), StoreError> {
         let mut ticket = None;
-        // What brings no new block leaves no segment.
+        // A file with no new blocks produces no segment.
         let mut flat = Vec::new();
         for item in sealed.iter_mut().filter(|item| !item.1.is_empty()) {
             if item.0.is_in_memory() {
@@ -83,8 +81,8 @@ impl LocalStore {
         ticket.map_or(Ok(()), |ticket| self.sync(ticket))
     }
 
-    /// Whether every leaf is here already, and was seen good in this life: an
-    /// equal file was sealed before.
+    /// Returns whether every leaf is already stored and was verified since the store was opened, as
+    /// happens when an identical file was sealed before.
     fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool, StoreError> {
         let recent = self.gate.read();
         for leaf in leaves {
@@ -99,8 +97,8 @@ impl LocalStore {
         Ok(true)
     }
 
-    /// A staging whose sync failed never syncs again: the kernel tells of lost
-    /// bytes once.
+    /// Syncs the files in parallel. A staging whose sync failed is poisoned, because the kernel
+    /// reports lost data only once.
     fn sync_files(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
         for item in items.iter() {
             item.0.check_poison()?;
@@ -144,17 +142,17 @@ impl LocalStore {
         Ok(())
     }
 
-    /// From here to the end a failure puts the names back.
+    /// Renames and indexes the files, undoing the renames on failure.
     fn rename_and_index(&self, items: &mut [&mut Item<'_>]) -> Result<(), StoreError> {
         let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
         let result = self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items));
         if let Err(error) = result {
             let lost = self.poisoned.load(Ordering::Acquire);
             for (at, old) in renamed {
-                // A folder's sync failed: whether the name is there is not known.
+                // After a failed directory sync, the durability of the name is unknown.
                 items[at].0.poisoned |= lost;
                 let Body::File { path, file } = &mut items[at].0.body else { continue };
-                // Where even this fails the staging goes on under its new name.
+                // If this fails too, the staging continues under its new name.
                 match self.disk.rename(path, &old) {
                     Ok(()) => {
                         file.renamed(&old);
@@ -193,7 +191,8 @@ impl LocalStore {
         if folders.is_empty() {
             return Ok(());
         }
-        // A new shard's own name, the names in it, and that the old ones are gone.
+        // Persist the entry of a new shard, the entries in it, and the removal of the staging
+        // names.
         folders.extend([self.layout.segments(), self.layout.staging()]);
         for folder in &folders {
             self.disk.sync_dir(folder).map_err(|e| self.poison(StoreError::io(folder, e)))?;
@@ -231,7 +230,7 @@ impl LocalStore {
     }
 
     fn poison(&self, error: StoreError) -> StoreError {
-        tracing::error!(%error, "a sync failed; the store takes no more writes");
+        tracing::error!(%error, "sync failed; the store rejects further writes");
         self.poisoned.store(true, Ordering::Release);
         error
     }

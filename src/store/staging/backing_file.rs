@@ -1,4 +1,4 @@
-//! How a staging becomes a file, durable, and how a crash's file is taken up.
+//! The file behind a [`Staging`]: spilling to disk, syncing, recovery after a crash, and removal.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,28 +18,26 @@ use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
 
 impl Staging {
-    /// The leaf index under which [`Staging::pages`] keeps its own header: 8 bytes
-    /// id of the staging file, 8 bytes size of the whole content below, little
-    /// endian. No leaf has it: a file of that many leaves cannot be.
+    /// The reserved leaf index under which [`Staging::pages`] stores its header: the id of the
+    /// staging file and the full size of the base, each 8 bytes little endian. No file is large
+    /// enough to have a real leaf at this index.
     pub const HEADER_LEAF: u64 = u64::MAX;
 
-    /// The leaf index under which [`Staging::pages`] keeps a small file itself: 8 bytes size
-    /// of the whole content below, little endian, and all bytes of the file. There is no
-    /// staging file then.
+    /// The reserved leaf index under which [`Staging::pages`] inlines a small file: the full size
+    /// of the base (8 bytes, little endian), followed by the file's data. Such a record has no
+    /// staging file.
     pub const BYTES_LEAF: u64 = u64::MAX - 1;
 
-    /// Takes up a staging file that a crash left, with its persisted pages.
+    /// Recovers a staging file after a crash, given its persisted pages.
     ///
-    /// The file may be newer than the record: what was appended after it is
-    /// cut, a truncation after it stands (both as a local disk would do). When
-    /// the file was sealed but the index lost it, its bytes are copied back from
-    /// the segment, which stays as it is.
+    /// The file may be newer than the record. As on a local filesystem, later appends are discarded
+    /// and a later truncation is kept. If the file was sealed but its index entries were lost, the
+    /// data is copied back from the segment, which is left unchanged.
     ///
-    /// `sizes`: of the file, of the base that is still visible, of the whole
-    /// content below.
+    /// `sizes` holds the file size, the visible size of the base, and the full size of the base.
     ///
     /// # Errors
-    /// `Io` when there is no such file or the pages do not fit.
+    /// `Io` if the file is missing or the pages are invalid.
     pub fn adopt(
         dir: &Path,
         ino: Ino,
@@ -85,7 +83,7 @@ impl Staging {
         Ok(staging)
     }
 
-    /// Makes the bytes of a row the body; how many they are.
+    /// Loads an inlined file into memory and returns its length.
     fn load_inline_row(&mut self, row: &[u8]) -> Option<u64> {
         let (size, bytes) = row.split_first_chunk::<8>()?;
         self.original_size = u64::from_le_bytes(*size);
@@ -94,14 +92,14 @@ impl Staging {
         Some(self.len)
     }
 
-    /// Whether [`Staging::pages`] have all of its bytes: one flush makes them durable with
-    /// their record.
+    /// Returns whether [`Staging::pages`] inlines the whole file, so that one flush makes both the
+    /// data and its record durable.
     #[must_use]
     pub fn is_row(&self) -> bool {
         matches!(&self.body, Body::Memory(bytes) if (1..=ROW_BYTES).contains(&bytes.len()))
     }
 
-    /// Makes the file `path` the body, or a copy when another name shares it.
+    /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
     fn adopt_file(&mut self, id: SegmentId, path: PathBuf) -> Result<(), StoreError> {
         let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
         let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
@@ -122,7 +120,7 @@ impl Staging {
         self.copy_into_own(file.as_ref())
     }
 
-    /// A segment is never written again: goes on in a copy, under a new id.
+    /// Switches to a copy of `from` under a new id, because segments are immutable.
     fn copy_into_own(&mut self, from: &dyn DiskFile) -> Result<(), StoreError> {
         self.id = layout::new_id(SegmentKind::Flat);
         let path = self.own_path();
@@ -134,8 +132,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Before a change: a sealed file (whose commit failed afterwards) belongs
-    /// to the store, so the change goes to a copy.
+    /// Copies a sealed file before it is modified. Sealing hands the file to the store, even if the
+    /// commit fails afterwards.
     pub(super) fn copy_if_sealed(&mut self) -> Result<(), StoreError> {
         if self.sealed
             && let Body::File { file, .. } = &self.body
@@ -147,8 +145,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Before all is cut away: what a record names stays as it is, so that a
-    /// crash finds all of the old bytes, never new ones between them.
+    /// Switches to a new file on truncation to zero. The recorded file is left intact, so a crash
+    /// recovers the old data and never a mix of old and new.
     pub(super) fn restart_empty(&mut self) -> Result<(), StoreError> {
         self.release()?;
         self.id = layout::new_id(SegmentKind::Flat);
@@ -169,7 +167,7 @@ impl Staging {
                 ino = self.ino.0,
                 size,
                 found,
-                "staged file was cut after its last sync"
+                "staging file was truncated after its last sync"
             );
         }
         self.len = found.min(size);
@@ -178,7 +176,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Moves it into its file.
+    /// Moves the staged data from memory into a file.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
@@ -193,21 +191,21 @@ impl Staging {
         let filled = file.set_len(self.len).and_then(|()| file.write_at(0, bytes));
         if let Err(error) = filled {
             if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, path = %path.display(), "half-made staging file is left");
+                tracing::warn!(%error, path = %path.display(), "cannot remove a partial staging file");
             }
             return Err(StoreError::io(&path, error));
         }
         failpoint::reach("store.staging.spilled");
         if matches!(self.body, Body::Memory(_)) {
-            // All of the base was read into memory: nothing is below any more.
+            // The in-memory body included the whole base, so every page is valid.
             self.valid.set(0, self.base_size.div_ceil(PAGE));
         }
         self.body = Body::File { path, file };
         Ok(())
     }
 
-    /// fdatasync of the file (spills first). A failure poisons: every later
-    /// sync fails too.
+    /// Spills the data and makes the file durable with fdatasync. A failed sync poisons the
+    /// staging, so all later syncs fail too.
     ///
     /// # Errors
     /// `Poisoned`, `NoSpace`, `Io`.
@@ -226,12 +224,11 @@ impl Staging {
         Ok(())
     }
 
-    /// Asks the disk for what was written to the file: whether all arrived. For
-    /// files whose bytes were read back to be kept elsewhere: pages that the disk
-    /// refused may read as zeros, and only a sync says so.
+    /// Syncs the file's data to detect writeback errors. Call this after reading data back to store
+    /// it elsewhere: pages that failed to write may read as zeros, and only a sync reports that.
     ///
     /// # Errors
-    /// `Poisoned`, `NoSpace`, `Io`; as [`Staging::sync`].
+    /// `Poisoned`, `NoSpace`, `Io`, as for [`Staging::sync`].
     pub fn sync_bytes(&mut self) -> Result<(), StoreError> {
         self.check_poison()?;
         match &self.body {
@@ -246,16 +243,18 @@ impl Staging {
         }
     }
 
+    /// Checks that no sync of this file has failed.
+    ///
     /// # Errors
-    /// `Poisoned` after a sync of it that failed: its bytes are not known.
+    /// `Poisoned` after a failed sync, which leaves the file's contents unknown.
     pub fn check_poison(&self) -> Result<(), StoreError> {
         let lost = matches!(&self.body, Body::File { file, .. } if file.is_lost());
         if self.poisoned || lost { Err(StoreError::Poisoned) } else { Ok(()) }
     }
 
-    /// The valid pages per leaf, to be persisted (`StagedRecord::pages`), and
-    /// one entry that names the file. A file without base needs no bitmap: all
-    /// of it is its own. Of a small file in memory, its bytes.
+    /// Returns the entries to persist in `StagedRecord::pages`: the valid-page bitmaps by leaf, and
+    /// a header that identifies the file. A file without a base needs no bitmaps. A small in-memory
+    /// file is returned inline instead.
     #[must_use]
     pub fn pages(&self) -> Vec<(u64, Vec<u8>)> {
         if let Body::Memory(bytes) = &self.body
@@ -271,21 +270,21 @@ impl Staging {
         pages
     }
 
-    /// Whether pages of [`Staging::pages`] are all there is of a file.
+    /// Returns whether `pages`, from [`Staging::pages`], inline the whole file.
     #[must_use]
     pub fn has_bytes(pages: &[(u64, Vec<u8>)]) -> bool {
         pages.iter().any(|(leaf, _)| *leaf == Self::BYTES_LEAF)
     }
 
-    /// The file that pages of [`Staging::pages`] name.
+    /// Returns the id of the file that `pages`, from [`Staging::pages`], refer to.
     #[must_use]
     pub fn id_in(pages: &[(u64, Vec<u8>)]) -> Option<SegmentId> {
         header_of(pages).and_then(parse_header).map(|(id, _)| id)
     }
 
-    /// Frees the disk's space outside of `data`, all dirty leaves that are no
-    /// zeros, in order: there the bytes are zero or the base's. Does nothing while
-    /// the file takes little more than `data`.
+    /// Frees the disk space outside `data`, which must list all dirty non-zero leaves in order. All
+    /// other bytes are zeros or belong to the base. Does nothing if the file occupies little more
+    /// than `data`.
     ///
     /// # Errors
     /// `Io`.
@@ -307,13 +306,11 @@ impl Staging {
             }
             at = range.end;
         }
-        // What KEEP_SIZE reserved past the end goes by truncation: ext4 punches
-        // nothing there.
+        // Truncate to free KEEP_SIZE preallocation, because ext4 does not punch past the end.
         file.set_len(self.len).map_err(io)
     }
 
-    /// Lets go of a file that is not needed any more, unless it has become a
-    /// segment.
+    /// Discards a file that is no longer needed, unless it has become a segment.
     ///
     /// # Errors
     /// `Io`.
@@ -321,9 +318,9 @@ impl Staging {
         self.discard()
     }
 
-    /// Removes the staging file. A file that a sync acknowledged is set aside
-    /// among the segments instead, unindexed: should a crash bring its record
-    /// back, it is found there by its id. See [`crate::store::Aside`].
+    /// Removes the staging file. A file whose sync was acknowledged is instead retired to the
+    /// segment directory, unindexed, where recovery can find it by id if a crash restores its
+    /// record. See [`crate::store::Aside`].
     ///
     /// # Errors
     /// `Io`.
@@ -357,8 +354,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Gets a body that can take writes up to `end`: memory while everything
-    /// is small, else the file.
+    /// Prepares the body for writes up to `end`: in memory if small enough, otherwise in a file.
     pub(super) fn materialize(
         &mut self,
         end: u64,
@@ -378,8 +374,8 @@ impl Staging {
         }
     }
 
-    /// Writes to the file without marking anything. When it fails, the file
-    /// is not left longer than the staged file: the tail would show later.
+    /// Writes to the file without marking pages valid. A failed write is truncated back to the
+    /// staged length, because the excess would become visible later.
     pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
@@ -408,7 +404,7 @@ fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
     header.map(|(_, header)| header.as_slice())
 }
 
-/// For a record without header: unambiguous only when the inode has one file.
+/// Finds the file of a record that has no header. Fails unless the inode has exactly one.
 fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId, StoreError> {
     let names = disk.list(dir).map_err(|e| StoreError::io(dir, e))?;
     let mut of_ino = names

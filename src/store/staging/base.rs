@@ -4,25 +4,24 @@ use std::path::Path;
 
 use crate::store::error::StoreError;
 
-/// Reads the sealed content below staged bytes. Bytes past its end read as 0.
+/// Reads the committed content under a staging overlay. Bytes past its end read as 0.
 pub trait BaseReader {
     /// Fills `buf` from `offset`.
     ///
     /// # Errors
-    /// When the bytes cannot be had from any copy.
+    /// Fails if no replica can supply the data.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), StoreError>;
 
-    /// The next data (or hole) at or after `offset`, as far as it is known;
-    /// `None` when there is none.
+    /// Returns the offset of the next known data (or hole) at or after `offset`, if any.
     ///
     /// # Errors
-    /// When the content's nodes cannot be had.
+    /// Fails if the DAG's interior nodes cannot be loaded.
     fn seek(&self, offset: u64, hole: bool) -> Result<Option<u64>, StoreError> {
         Ok((!hole).then_some(offset))
     }
 }
 
-/// For reads that must not need a base.
+/// A base that always fails, for reads that must not reach it.
 pub(super) struct NoBase;
 
 impl BaseReader for NoBase {

@@ -10,7 +10,7 @@ use crate::runtime::buffers;
 use crate::store::disk::DiskFile;
 use crate::store::error::StoreError;
 
-/// Reads one leaf of a staging file beside its writer.
+/// Reads one leaf of a staging file concurrently with its writer.
 #[derive(Debug, Clone)]
 pub struct LeafReader {
     pub(super) path: PathBuf,
@@ -21,26 +21,26 @@ pub struct LeafReader {
 }
 
 impl LeafReader {
-    /// The leaf's generation when this was made.
+    /// Returns the leaf's generation at the time this reader was created.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The leaf's bytes, torn if a writer is at work in it.
+    /// Returns the leaf's data, which may be torn by a concurrent write.
     ///
     /// # Errors
-    /// `Io`, also when the file was cut meanwhile.
+    /// `Io`, including when the file was truncated in the meantime.
     pub fn read(&self) -> Result<Bytes, StoreError> {
         buffers::filled(self.len, |buf| {
             read_exact(&self.path, self.file.as_ref(), self.offset, buf)
         })
     }
 
-    /// Frees the memory that caches the leaf, as far as the disk has it.
+    /// Drops the leaf's clean pages from the page cache.
     pub fn uncache(&self) {
         if let Err(error) = self.file.uncache(self.offset, self.len as u64) {
-            tracing::debug!(%error, "a leaf stays in the kernel's cache");
+            tracing::debug!(%error, "cannot drop a leaf from the page cache");
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::store::layout;
 use crate::store::layout::SegmentKind;
 use crate::types::{Cid, Ino, SegmentId};
 
-/// What a block takes in a pack besides its bytes, and its share of the index.
+/// Estimated disk overhead of a block in a pack, including its index entry.
 const FRAME_BYTES: u64 = 512;
 
 fn cost(
@@ -34,16 +34,16 @@ fn cost(
     len.saturating_add(whole.saturating_mul(leaf))
 }
 
-/// The leaves that a commit has to make anew.
+/// The leaves that a commit must rebuild.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StagedLeaves {
-    /// Leaves to hash, by index, in order.
+    /// Indexes of the leaves to hash, in ascending order.
     pub data: Vec<u64>,
-    /// Full leaves that were never written or were punched out: zeros.
+    /// Runs of full, all-zero leaves that were never written or were punched out.
     pub zeros: Vec<Range<u64>>,
 }
 
-/// How staging behaves.
+/// Size parameters of a [`Staging`].
 #[derive(Debug, Clone, Copy)]
 pub struct StagingOptions {
     /// Files up to this size stay in memory until sealed or synced (default 128 KiB).
@@ -55,82 +55,81 @@ pub struct StagingOptions {
 /// A leaf of a staging file that becomes part of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedLeaf {
-    /// Its raw block.
+    /// CID of the leaf's raw block.
     pub cid: Cid,
-    /// Offset in the staging file (the leaf's natural place).
+    /// Byte offset in the staging file, which equals the offset in the user's file.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u32,
 }
 
-/// Where the changed bytes live.
+/// Storage for the changed bytes.
 pub(crate) enum Body {
-    /// Nowhere: nothing was written, every byte is the base's or zero.
+    /// Nothing was written, so every byte is zero or comes from the base.
     Nothing,
-    /// Here, whole: a small base was read into it.
+    /// The whole file is in memory, including a copy of its small base.
     Memory(Vec<u8>),
-    /// In a sparse file that is as long as the staged file.
+    /// A sparse file of the same length as the staged file.
     File {
-        /// Its name.
+        /// Current path of the file.
         path: PathBuf,
         /// Open for reading and writing.
         file: Arc<dyn DiskFile>,
     },
 }
 
-/// The bytes of a file that is being changed: in memory while small, then a
-/// sparse file; over a base, with a bitmap of valid 4 KiB pages.
+/// The uncommitted data of a file: held in memory while small, then in a sparse file that overlays
+/// the base, with a bitmap of valid 4 KiB pages.
 ///
-/// Invariants: a page that begins below `base_size` and is not valid reads from
-/// the base up to `base_size` and as zero after it; every other byte is the
-/// body's own. `base_size <= len`, and it never grows.
+/// Invariants: a page that starts below `base_size` and is not valid reads from the base up to
+/// `base_size`, and as zeros beyond it. Every other byte comes from the body. `base_size <= len`,
+/// and `base_size` never grows.
 ///
-/// A base flat segment could be reflinked (FICLONE) instead of overlaid where
-/// the disk can: `create_file` is the place. The overlay is what every disk can.
+/// Where the filesystem supports it, a flat base segment could be reflinked (FICLONE) when the file
+/// is created. The overlay is used because it works on every filesystem.
 #[expect(clippy::struct_excessive_bools, reason = "each is a state of its own")]
 pub struct Staging {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// Where it is noted that this file was set aside.
+    /// The list to which this file is added when it is retired.
     pub(crate) retired: Arc<RetiredFiles>,
     pub(crate) ino: Ino,
-    /// The id this file has as a segment, given when it is begun.
+    /// The file's future segment id, assigned at creation.
     pub(crate) id: SegmentId,
     pub(crate) options: StagingOptions,
     pub(crate) len: u64,
     pub(crate) base_size: u64,
-    /// Size of the whole content below, as its DAG has it.
+    /// Full size of the base, according to its DAG.
     pub(crate) original_size: u64,
     pub(crate) body: Body,
     pub(crate) valid: PageMap,
     pub(crate) generations: Generations,
     pub(crate) record: Record,
-    /// The file's bytes are on stable storage.
+    /// The file's data is durable.
     pub(crate) synced: bool,
-    /// The file's name is too.
+    /// The file's directory entry is durable.
     pub(crate) named: bool,
     /// A sync failed.
     pub(crate) poisoned: bool,
-    /// A sync was acknowledged: a record may name this file for as long as the
-    /// metadata that replaces it is not persisted.
+    /// A sync was acknowledged, so a record may refer to this file until the metadata that replaces
+    /// the record is persisted.
     pub(crate) recorded: bool,
-    /// The file is a segment now: it is not written again.
+    /// The file has become a segment and is immutable.
     pub(crate) sealed: bool,
 }
 
 impl Staging {
-    /// The longest file that can be staged, in bytes: 16 TiB, what ext4 allows
-    /// with 4 KiB blocks. The disk below may
-    /// allow less.
+    /// The largest file that can be staged, in bytes: 16 TiB, the limit of ext4 with 4 KiB blocks.
+    /// The underlying filesystem may allow less.
     pub const MAX_LEN: u64 = 1 << 44;
 
-    /// For a file with nothing below it.
+    /// Creates a staging with no base.
     #[must_use]
     pub fn empty(dir: &Path, ino: Ino, options: StagingOptions) -> Self {
         Self::over(dir, ino, 0, options)
     }
 
-    /// Over a base of `base_size` bytes: nothing is valid here yet.
+    /// Creates an unmodified overlay on a base of `base_size` bytes.
     #[must_use]
     pub fn over(dir: &Path, ino: Ino, base_size: u64, options: StagingOptions) -> Self {
         Self::on(system_disk(), dir, ino, base_size, options)
@@ -165,50 +164,50 @@ impl Staging {
         }
     }
 
-    /// The id that its file has, also as a segment.
+    /// Returns the id of the staging file, which is also its future segment id.
     #[must_use]
     pub fn id(&self) -> SegmentId {
         self.id
     }
 
-    /// Bytes of the file now.
+    /// Returns the current file size in bytes.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether the file has no byte.
+    /// Returns whether the file size is zero.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Of the base, what is still visible.
+    /// Returns the length of the base that is still visible after any truncation.
     #[must_use]
     pub fn base_size(&self) -> u64 {
         self.base_size
     }
 
-    /// Size of the whole content below, as it was when staging began.
+    /// Returns the size of the base when staging began.
     #[must_use]
     pub fn original_size(&self) -> u64 {
         self.original_size
     }
 
-    /// Whether it still lives in memory only.
+    /// Returns whether the staging has no file on disk yet.
     #[must_use]
     pub fn is_in_memory(&self) -> bool {
         !matches!(self.body, Body::File { .. })
     }
 
-    /// Bytes of memory it holds (budget).
+    /// Returns the bytes to charge against the memory budget.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         let body = if let Body::Memory(bytes) = &self.body { bytes.capacity() as u64 } else { 0 };
         body + self.valid.memory_bytes() + self.record.memory_bytes()
     }
 
-    /// Bytes that a commit writes to the disk and that have no place there yet.
+    /// Returns the bytes that a commit will write and that are not yet allocated on disk.
     #[must_use]
     pub fn owed_bytes(&self) -> u64 {
         match &self.body {
@@ -218,8 +217,8 @@ impl Staging {
         }
     }
 
-    /// Bytes that a write may cost on the disk, now and at the commit: a leaf of
-    /// the base that is changed for the first time is written whole.
+    /// Returns the disk space that a write may need, now and at commit time. The first change to a
+    /// base leaf costs the whole leaf.
     #[must_use]
     pub fn cost_of(&self, offset: u64, len: u64) -> u64 {
         match &self.body {
@@ -231,27 +230,27 @@ impl Staging {
         }
     }
 
-    /// The same for the first write to a file of `size` bytes.
+    /// Returns [`Staging::cost_of`] for the first write to a file of `size` bytes.
     #[must_use]
     pub fn first_cost(size: u64, options: &StagingOptions, offset: u64, len: u64) -> u64 {
         if offset.saturating_add(len).max(size) <= options.memory_limit {
-            // All of it goes to a pack again.
+            // The whole file is rewritten to a pack.
             return size + len + FRAME_BYTES;
         }
         cost(size, options, &|_| false, offset, len)
     }
 
-    /// Changes whenever the bytes of this leaf may have: a hash made beside the
-    /// writer is good while the generation it began with lasts.
+    /// Returns a counter that changes whenever the leaf may have changed. A hash computed
+    /// concurrently with writes is valid only while the generation stays the same.
     #[must_use]
     pub fn generation(&self, leaf: u64) -> u64 {
         self.generations.of(leaf)
     }
 
-    /// Reads up to the end of the file; the bytes read. Changes nothing.
+    /// Reads into `buf`, stopping at the end of the file. Returns the number of bytes read.
     ///
     /// # Errors
-    /// Of the base and of the staging file.
+    /// Fails if the base or the staging file cannot be read.
     pub fn read_at(
         &self,
         offset: u64,
@@ -284,12 +283,12 @@ impl Staging {
         Ok(count as usize)
     }
 
-    /// Writes `data` at `offset`; extends the file where needed.
+    /// Writes `data` at `offset`, extending the file if needed.
     ///
     /// # Errors
-    /// `NoSpace`, `TooLarge`, `Io`; of the base, whose pages are completed at
-    /// the edges. After an error part of the range may be written, and the
-    /// length is as it was.
+    /// `NoSpace`, `TooLarge`, `Io`, or an error from the base, which is read to fill partially
+    /// written pages. After an error, part of the range may be written, but the length is
+    /// unchanged.
     pub fn write_at(
         &mut self,
         offset: u64,
@@ -316,7 +315,7 @@ impl Staging {
         Ok(())
     }
 
-    /// Cuts or extends (with zeros) to `len`.
+    /// Truncates or zero-extends the file to `len`.
     ///
     /// # Errors
     /// `NoSpace`, `TooLarge`, `Io`.
@@ -333,8 +332,8 @@ impl Staging {
             self.restart_empty()?;
         }
         self.copy_if_sealed()?;
-        // Into a file at once: the disk says here, not at the commit, when it
-        // has no files of that length.
+        // Spill now, so that the filesystem rejects an unsupported length here instead of at
+        // commit.
         if len > self.len && len > self.options.memory_limit {
             self.spill()?;
         }
@@ -355,11 +354,11 @@ impl Staging {
         Ok(())
     }
 
-    /// Zeroes a range; extends the file unless `keep_size`. Frees disk space
-    /// where it can.
+    /// Zeroes a range, freeing disk space where possible. Extends the file unless `keep_size` is
+    /// set.
     ///
     /// # Errors
-    /// As [`Staging::write_at`].
+    /// Same as [`Staging::write_at`].
     pub fn zero_range(
         &mut self,
         range: Range<u64>,
@@ -391,8 +390,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Reserves disk space for a range; extends the file unless `keep_size`.
-    /// Afterwards it is a file, whatever its size.
+    /// Preallocates disk space for a range, spilling to a file regardless of size. Extends the file
+    /// unless `keep_size` is set.
     ///
     /// # Errors
     /// `NoSpace`, `TooLarge`, `Io`.
@@ -411,7 +410,7 @@ impl Staging {
         self.mark_unsynced();
         if let Body::File { path, file } = &self.body {
             match file.reserve(range.start, end - range.start) {
-                // No reservation on this filesystem: the length is all we can give.
+                // The filesystem cannot preallocate, so only the length is set.
                 Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {}
                 other => other.map_err(|e| StoreError::io(path, e))?,
             }
@@ -419,11 +418,11 @@ impl Staging {
         if end > self.len && !keep_size { self.resize(end) } else { Ok(()) }
     }
 
-    /// Next data or hole at or after `offset`. `None` past the end, or when there
-    /// is no more data.
+    /// Returns the offset of the next data or hole at or after `offset`. Returns `None` if `offset`
+    /// is past the end or no data follows.
     ///
     /// # Errors
-    /// `Io`; of the base.
+    /// `Io`, or an error from the base.
     pub fn seek(
         &self,
         offset: u64,
@@ -436,7 +435,7 @@ impl Staging {
             let found = if own {
                 self.seek_own(at, hole)?.filter(|found| *found < stop)
             } else if at < self.base_size {
-                // Of the last page, what lies behind the base is zeros.
+                // The part of the last page beyond the base is zeros.
                 let end = stop.min(self.base_size);
                 let found = base.seek(at, hole)?.filter(|found| *found < end);
                 found.or((hole && end < stop).then_some(end))
@@ -451,18 +450,18 @@ impl Staging {
         Ok((hole && offset < self.len).then_some(self.len))
     }
 
-    /// In bytes that are not the base's.
+    /// Seeks within the body, ignoring the base.
     fn seek_own(&self, at: u64, hole: bool) -> Result<Option<u64>, StoreError> {
         match &self.body {
             Body::File { path, file } => file.seek(at, hole).map_err(|e| StoreError::io(path, e)),
-            // A file that was never written: zeros after the base are a hole.
+            // Nothing was written, so everything after the base is a hole.
             Body::Nothing => Ok(hole.then_some(at)),
             Body::Memory(_) => Ok((!hole).then_some(at)),
         }
     }
 
-    /// About how many bytes are no holes; the base has `base_holes` bytes of them.
-    /// Opens no file.
+    /// Estimates the number of bytes outside holes, given that the base has `base_holes` bytes of
+    /// holes. Does not open a file.
     ///
     /// # Errors
     /// `Io`.
@@ -478,14 +477,13 @@ impl Staging {
         Ok(below.saturating_add(own).min(self.len))
     }
 
-    /// Runs of leaves that differ from the base's DAG, in order and apart:
-    /// written leaves, leaves beyond the old end, and the old or new last leaf
-    /// when its length changed.
+    /// Returns the sorted, disjoint runs of leaves that differ from the base's DAG: written leaves,
+    /// leaves beyond the old end, and the old or new last leaf if its length changed.
     #[must_use]
     pub fn dirty_runs(&self) -> Vec<Range<u64>> {
         let size = self.options.leaf_size;
         let count = self.len.div_ceil(size);
-        // From here on bytes came or went: below it only written leaves differ.
+        // Resizing affected everything from this offset. Below it, only written leaves differ.
         let changed_from = if self.base_size < self.original_size {
             self.base_size
         } else if self.len > self.original_size {
@@ -493,7 +491,7 @@ impl Staging {
         } else {
             self.len
         };
-        // A leaf that ends right at the cut is as it was.
+        // A leaf that ends exactly at the truncation point is unchanged.
         let tail = if self.len == changed_from && changed_from == self.original_size {
             count
         } else {
@@ -508,7 +506,7 @@ impl Staging {
         runs
     }
 
-    /// What a commit has to make anew; with `all` every leaf of the file.
+    /// Returns the leaves that a commit must rebuild, or every leaf if `all` is set.
     ///
     /// # Errors
     /// `Io`.
@@ -522,7 +520,7 @@ impl Staging {
             while leaf < run.end {
                 let data = self.next_data(leaf * size, (run.end * size).min(self.len))?;
                 let next = data.map_or(run.end, |at| at / size);
-                // A last leaf that is not full is no full leaf of zeros.
+                // A short last leaf cannot use the full-size zero leaf.
                 let full = next.min(self.len / size).max(leaf);
                 match found.zeros.last_mut() {
                     _ if full == leaf => {}
@@ -538,7 +536,7 @@ impl Staging {
         Ok(found)
     }
 
-    /// Where something may be that is no hole; what is the base's counts.
+    /// Returns the first offset in `from..end` that may hold data. The base counts as data.
     fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>, StoreError> {
         let mut at = from;
         while at < end {
@@ -554,11 +552,11 @@ impl Staging {
         Ok(None)
     }
 
-    /// Brings what one leaf still has of the base into this staging, so that
-    /// it can be read without the base and sealed.
+    /// Copies the leaf's remaining base data into the staging, so that the leaf can be read without
+    /// the base and sealed.
     ///
     /// # Errors
-    /// Of the base and of the staging file.
+    /// Fails if the base cannot be read or the staging file cannot be written.
     pub fn complete_leaf(&mut self, leaf: u64, base: &dyn BaseReader) -> Result<(), StoreError> {
         let Some(range) = self.leaf_range(leaf) else { return Ok(()) };
         let mut at = range.start;
@@ -580,11 +578,10 @@ impl Staging {
         Ok(())
     }
 
-    /// Bytes of one leaf (shorter at the end of the file) that
-    /// [`Staging::complete_leaf`] has completed.
+    /// Reads a leaf completed by [`Staging::complete_leaf`]. The last leaf may be short.
     ///
     /// # Errors
-    /// `Io`, also when the leaf still has bytes of the base.
+    /// `Io`, including when the leaf still depends on the base.
     pub fn read_leaf(&self, leaf: u64, buffer: &mut Vec<u8>) -> Result<(), StoreError> {
         let range = self.leaf_range(leaf).unwrap_or(0..0);
         buffer.resize((range.end - range.start) as usize, 0);
@@ -596,9 +593,9 @@ impl Staging {
         Some(start..(start + self.options.leaf_size).min(self.len))
     }
 
-    /// A handle that reads one leaf beside the writer, without this staging's
-    /// lock; `None` while the leaf is in memory or partly the base's. What it
-    /// reads is the leaf only if [`Staging::generation`] is still the same.
+    /// Returns a handle that reads one leaf without this staging's lock, or `None` if the leaf is
+    /// in memory or still depends on the base. The data read is valid only if
+    /// [`Staging::generation`] is unchanged afterwards.
     #[must_use]
     pub fn leaf_reader(&self, leaf: u64) -> Option<LeafReader> {
         let Body::File { path, file } = &self.body else { return None };
@@ -613,8 +610,8 @@ impl Staging {
         })
     }
 
-    /// Whether the bytes at `at` are the body's own, and where (at most `end`)
-    /// that changes. `at < end <= len`.
+    /// Returns whether the byte at `at` comes from the body, and where that run ends (at most
+    /// `end`). Requires `at < end <= len`.
     fn run(&self, at: u64, end: u64) -> (bool, u64) {
         match &self.body {
             Body::Nothing if at < self.base_size => (false, self.base_size.min(end)),
@@ -626,7 +623,7 @@ impl Staging {
                     return (true, end);
                 }
                 let (own, stop) = self.valid.run(page, pages);
-                // What follows the base's last page is the file's own, too.
+                // Everything after the base's last page also comes from the body.
                 let stop = if own && stop == pages { end } else { stop * PAGE };
                 (own, stop.min(end))
             }
@@ -647,8 +644,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Fills the parts of the edge pages that `written` leaves to the base, so
-    /// that these pages can be marked valid.
+    /// Fills the unwritten parts of the first and last page of `written` from the base, so that
+    /// both pages can be marked valid.
     fn complete_edges(
         &mut self,
         written: Range<u64>,
@@ -710,7 +707,7 @@ impl fmt::Debug for Staging {
     }
 }
 
-/// Opens for reading and writing, as a new file.
+/// Creates a new file, open for reading and writing.
 pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>, StoreError> {
     disk.open(path, OpenMode::CreateNew).map_err(|e| StoreError::io(path, e))
 }

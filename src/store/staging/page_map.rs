@@ -1,27 +1,27 @@
-//! Which pages of an overlay are its own and which are still the base's, and
-//! which leaves changed since somebody hashed them.
+//! Tracks which pages of an overlay replace the base, and which leaves changed since they were
+//! hashed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Bytes of a page. Fixed, because bitmaps of it are persisted.
+/// Page size in bytes. It cannot change, because page bitmaps are persisted.
 pub(crate) const PAGE: u64 = 4096;
 
-/// A bitmap a leaf, and runs of leaves that are set as a whole: a hole of a
-/// tebibyte is one run. Bit `p % 8` of byte `p / 8` is page `p` of the leaf.
+/// A set of pages, stored as one bitmap per leaf plus runs of fully set leaves, so that a 1 TiB
+/// hole takes one entry. Bit `p % 8` of byte `p / 8` represents page `p` of the leaf.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PageMap {
     per_leaf: u64,
-    /// Leaves that are set in part, or once were; none is in a run.
+    /// Bitmaps of the leaves that are, or once were, partially set. None of them is in a run.
     leaves: BTreeMap<u64, Vec<u8>>,
-    /// First leaf to the one after the last. Apart: runs that touch are one.
+    /// Runs, from first leaf to exclusive end. Adjacent runs are merged.
     whole: BTreeMap<u64, u64>,
-    /// Pages that are set in `leaves`.
+    /// Number of pages set in `leaves`.
     pages: u64,
 }
 
-/// First byte of a persisted run of leaves, before the leaf after its last (8
-/// bytes, little endian). A run is told from a bitmap by its length.
+/// Tag byte of a persisted run, followed by the run's exclusive end (8 bytes, little endian). A run
+/// is distinguished from a bitmap by its length.
 const RUN: u8 = 1;
 const RUN_BYTES: usize = 9;
 
@@ -66,7 +66,7 @@ impl PageMap {
             let bits = self.leaves.remove(&leaf).unwrap_or_default();
             self.pages -= ones(&bits);
         }
-        // Runs that touch it become part of it.
+        // Merge overlapping and adjacent runs.
         while let Some((&start, &end)) = self.whole.range(..=last).next_back() {
             if end < first {
                 break;
@@ -77,13 +77,13 @@ impl PageMap {
         self.whole.insert(first, last);
     }
 
-    /// The run that has this leaf.
+    /// Returns the run that contains `leaf`.
     fn run_of(&self, leaf: u64) -> Option<(u64, u64)> {
         let (&start, &end) = self.whole.range(..=leaf).next_back()?;
         (leaf < end).then_some((start, end))
     }
 
-    /// Forgets all pages from `start` on.
+    /// Clears all pages from `start` onwards.
     pub fn clear_from(&mut self, start: u64) {
         let leaf = start / self.per_leaf;
         if let Some((first, _)) = self.run_of(leaf) {
@@ -106,13 +106,12 @@ impl PageMap {
         self.pages = self.leaves.values().map(|bits| ones(bits)).sum();
     }
 
-    /// Bytes that are not set in leaves that have some: they are brought from
-    /// the base when their leaf is committed.
+    /// Returns the unset bytes of partially set leaves, which a commit copies from the base.
     pub fn missing_bytes(&self) -> u64 {
         (self.leaves.len() as u64 * self.per_leaf).saturating_sub(self.pages) * PAGE
     }
 
-    /// Whether any page of a leaf is set.
+    /// Returns whether any page of `leaf` is set.
     pub fn has(&self, leaf: u64) -> bool {
         self.leaves.contains_key(&leaf) || self.run_of(leaf).is_some()
     }
@@ -121,7 +120,7 @@ impl PageMap {
         self.run(page, page + 1).0
     }
 
-    /// Whether `page` is set, and where (at most `end`) that ends.
+    /// Returns whether `page` is set, and where that run of pages ends (at most `end`).
     pub fn run(&self, page: u64, end: u64) -> (bool, u64) {
         let first = self.bit(page);
         let mut at = page + 1;
@@ -134,7 +133,7 @@ impl PageMap {
                 if self.run_of(leaf).is_some() {
                     break;
                 }
-                // A leaf without bitmap has nothing set; skip to the next that has one.
+                // A leaf without a bitmap has no page set, so skip to the next bitmap or run.
                 let bits = self.leaves.range(leaf..).next().map(|(n, _)| *n);
                 let whole = self.whole.range(leaf..).next().map(|(n, _)| *n);
                 let next = bits.into_iter().chain(whole).min();
@@ -156,7 +155,7 @@ impl PageMap {
         }
     }
 
-    /// Runs of leaves below `end` that have a page set, in order and apart.
+    /// Returns the sorted, disjoint runs of leaves below `end` that have any page set.
     pub fn leaf_runs(&self, end: u64) -> Vec<Range<u64>> {
         let mut runs: Vec<Range<u64>> = Vec::new();
         let bits = self.leaves.range(..end).map(|(leaf, _)| *leaf..*leaf + 1);
@@ -179,7 +178,7 @@ impl PageMap {
         }
     }
 
-    /// For persisting: bitmaps by leaf, and runs by their first leaf.
+    /// Serializes the map: bitmaps keyed by leaf, and runs keyed by their first leaf.
     pub fn export(&self) -> Vec<(u64, Vec<u8>)> {
         let bits = self.leaves.iter().map(|(leaf, bits)| (*leaf, bits.clone()));
         let runs = self.whole.iter().map(|(first, last)| {
@@ -190,8 +189,7 @@ impl PageMap {
         bits.chain(runs).collect()
     }
 
-    /// Takes what [`PageMap::export`] gave; false when it does not fit the leaf
-    /// size.
+    /// Loads one entry from [`PageMap::export`]. Returns false if it does not match the leaf size.
     #[must_use]
     pub fn import(&mut self, leaf: u64, bits: &[u8]) -> bool {
         if bits.len() as u64 == self.per_leaf.div_ceil(8) {
@@ -212,7 +210,7 @@ impl PageMap {
     }
 
     pub fn memory_bytes(&self) -> u64 {
-        // 64: a tree entry and a vector, roughly.
+        // A tree entry and a vector header take about 64 bytes.
         self.leaves.len() as u64 * (self.per_leaf.div_ceil(8) + 64) + self.whole.len() as u64 * 64
     }
 }
@@ -221,18 +219,18 @@ fn ones(bits: &[u8]) -> u64 {
     bits.iter().map(|byte| u64::from(byte.count_ones())).sum()
 }
 
-/// Counts changes per leaf, so that a hash made beside the writer can be told
-/// to be stale. Large ranges share one counter: that can only cost a hash.
+/// Per-leaf change counters, used to detect that a hash computed concurrently with writes is stale.
+/// Large ranges share one counter, which at worst causes an unnecessary rehash.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Generations {
     clock: u64,
     leaves: BTreeMap<u64, u64>,
-    /// All leaves from the first on have at least this generation.
+    /// A leaf index, and the minimum generation of all leaves from that index onwards.
     tail: Option<(u64, u64)>,
 }
 
 impl Generations {
-    /// Leaves `first..=last` changed.
+    /// Records a change to leaves `first..=last`.
     pub fn touch(&mut self, first: u64, last: u64) {
         self.clock += 1;
         if last - first > 64 {
@@ -243,7 +241,7 @@ impl Generations {
         }
     }
 
-    /// All leaves from `first` on changed.
+    /// Records a change to all leaves from `first` onwards.
     pub fn touch_from(&mut self, first: u64) {
         self.clock += 1;
         let first = self.tail.map_or(first, |(older, _)| older.min(first));

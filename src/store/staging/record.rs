@@ -1,4 +1,6 @@
-//! What a staging's record has, and what the next sync adds to it (decision 0028).
+//! Incremental updates to the metadata record of a staged file (decision 0028).
+//!
+//! Small files and small appends are inlined in the record, so that an fsync needs only one flush.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,33 +8,35 @@ use std::ops::Range;
 use super::overlay::{Body, Staging};
 use crate::store::error::StoreError;
 
-/// Up to so many bytes lie in a record at a time: they are written twice, which costs less than
-/// a second flush.
+/// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
+/// second flush.
 pub(super) const ROW_BYTES: usize = 16 << 10;
-/// Leaf indexes of appends that the file may lack after a crash, in their order: 8 bytes offset,
-/// little endian, and the bytes. When all are taken, the file is synced.
+/// Reserved leaf indexes that log, in order, the appends that the file may lose in a crash. Each
+/// entry is an offset (8 bytes, little endian) followed by the data. When the range is used up, the
+/// file itself is synced.
 pub(super) const APPEND_LEAVES: Range<u64> = 1 << 63..(1 << 63) + 64;
 
-/// For a record of staged bytes, by leaf index.
+/// An update to the pages of a staged record, keyed by leaf index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StagedPages {
-    /// In place of whatever it has.
+    /// Replaces all pages of the record.
     All(Vec<(u64, Vec<u8>)>),
-    /// Those that differ; an empty one goes.
+    /// Updates only these pages. An empty value deletes the page.
     Changed(Vec<(u64, Vec<u8>)>),
 }
 
 #[derive(Default)]
 pub(crate) struct Record {
-    /// Its pages; those with bytes of the file are empty here. To ask the engine would cost more
-    /// with each sync: a scan steps over all earlier versions of a row.
+    /// A copy of the record's pages, with inlined file data left empty. Reading them from the
+    /// metadata engine would slow down with each sync, because a scan visits every old version of a
+    /// row.
     pages: BTreeMap<u64, Vec<u8>>,
-    /// While nothing else happened to the file since it was synced and recorded.
+    /// Set while the file has only been appended to since it was synced and recorded.
     tail: Option<Tail>,
 }
 
-/// What was appended since the last record. It is not read back from the file: pages that the
-/// disk refused may read as zeros.
+/// Data appended since the last record update. It is buffered instead of read back, because pages
+/// that failed to write may read as zeros.
 struct Tail {
     leaf: u64,
     offset: u64,
@@ -44,7 +48,7 @@ impl Record {
         (self.pages.len() * 96 + self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity())) as u64
     }
 
-    /// The file took these bytes.
+    /// Tracks a successful write, dropping the tail unless the write is an append that fits.
     pub fn wrote(&mut self, offset: u64, data: &[u8]) {
         self.tail.take_if(|tail| {
             let held = tail.bytes.len();
@@ -57,12 +61,12 @@ impl Record {
 }
 
 impl Staging {
-    /// The file changes in a way that only a sync of it makes durable.
+    /// Notes a change that can only be made durable by syncing the file.
     pub(super) fn mark_unsynced(&mut self) {
         (self.synced, self.record.tail) = (false, None);
     }
 
-    /// Whether [`Staging::record`] has all that is new, without a [`Staging::sync`] before.
+    /// Returns whether [`Staging::record`] alone captures all changes, without a [`Staging::sync`].
     #[must_use]
     pub fn fits_record(&self) -> bool {
         self.is_row() || (self.appended().is_some() && self.check_poison().is_ok())
@@ -73,10 +77,10 @@ impl Staging {
         self.record.tail.as_ref().filter(fits).filter(|_| !self.synced)
     }
 
-    /// Brings its record up to date by `put`, which does all or nothing.
+    /// Updates the record by calling `put`, which must be atomic.
     ///
     /// # Errors
-    /// Of `put`.
+    /// Returns the error from `put`.
     pub fn record<E>(&mut self, put: impl FnOnce(StagedPages) -> Result<(), E>) -> Result<(), E> {
         let mut next = APPEND_LEAVES.start;
         if let Some(&Tail { leaf, offset, ref bytes }) = self.appended() {
@@ -102,8 +106,8 @@ impl Staging {
         Ok(())
     }
 
-    /// Writes the appends of a record into the file that a crash left, unless it was cut before
-    /// them since.
+    /// Replays a record's logged appends after a crash, skipping those that start beyond the end of
+    /// a file that has since been truncated.
     pub(super) fn replay(&self, pages: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let io = |error| StoreError::io(path, error);

@@ -1,7 +1,8 @@
-//! Staging files that were let go of while the record of a sync may still name
-//! them: they lie among the segments, unindexed, until the metadata that names
-//! them no more is durable. Who persists it asks for them before and removes them
-//! afterwards. After a crash, or beyond [`FILES_MAX`], a collection finds them.
+//! Retired staging files: discarded, but possibly still referenced by a durable record.
+//!
+//! They stay in the segment directory, unindexed, until the metadata that drops the reference is
+//! durable. The thread that persists the metadata takes a batch beforehand and removes the files
+//! afterwards. Garbage collection finds those left by a crash or in excess of [`FILES_MAX`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,30 +12,31 @@ use parking_lot::Mutex;
 use super::header::parse_header;
 use crate::types::{Ino, SegmentId};
 
-/// Most files that are kept in mind.
+/// Maximum number of retired files tracked.
 const FILES_MAX: usize = 4096;
-/// Looked at beside one persist: it is to stay a small part of it.
+/// Files handled per metadata persist, so that they add little to its cost.
 const BATCH_MAX: usize = 64;
 
-/// A staging file that was let go of.
+/// A retired staging file that awaits removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Aside {
-    /// The inode whose record may name it.
+    /// The inode whose record may refer to the file.
     pub ino: Ino,
     pub(crate) id: SegmentId,
     pub(crate) bytes: u64,
 }
 
 impl Aside {
-    /// Whether the page that [`crate::store::Staging::pages`] keeps under
-    /// [`crate::store::Staging::HEADER_LEAF`] names it. One that is not understood may.
+    /// Returns whether `header`, the page that [`crate::store::Staging::pages`] stores under
+    /// [`crate::store::Staging::HEADER_LEAF`], refers to this file. An unparsable header is assumed
+    /// to.
     #[must_use]
     pub fn is_named_by(&self, header: &[u8]) -> bool {
         parse_header(header).is_none_or(|(id, _)| id == self.id)
     }
 }
 
-/// Those of one store.
+/// The retired files of one store.
 #[derive(Debug, Default)]
 pub(crate) struct RetiredFiles {
     files: Mutex<VecDeque<Aside>>,

@@ -1,3 +1,5 @@
+//! Tests of [`Staging`], including a comparison with an in-memory model.
+
 use proptest::prelude::*;
 
 use crate::store::*;
@@ -33,7 +35,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Holes and data alternate up to the end, and what is in no data is zero.
+/// Checks that holes and data alternate up to the end, and that holes read as zeros.
 fn check_holes(staging: &Staging, model: &[u8], base: &Slice) {
     let len = model.len() as u64;
     let (mut at, mut hole) = (0, 0);
@@ -103,7 +105,8 @@ proptest! {
             let mut read = vec![9; model.len() + 10];
             let n = staging.read_at(0, &mut read, &reader).unwrap();
             prop_assert_eq!(&read[..n], &model[..]);
-            // A generation that stands means bytes that stand; a reader beside the writer sees them.
+            // An unchanged generation implies unchanged data, and a leaf reader sees the current
+            // data.
             for (leaf, generation) in before.iter().enumerate() {
                 if *generation == staging.generation(leaf as u64) && !adopted {
                     let old = was.chunks(16_384).nth(leaf);
@@ -161,7 +164,7 @@ fn a_record_finds_its_bytes_after_the_file_became_a_segment() {
     let mut expected = vec![1; 40_000];
     expected[20_000..25_000].fill(2);
     assert_eq!(read, expected);
-    // Its next change is not a change of the segment.
+    // A later write must not modify the segment.
     again.write_at(20_000, &[3; 5000], &base).unwrap();
     assert_eq!(store.get(&cid).unwrap().unwrap(), leaf);
 }
