@@ -11,11 +11,11 @@ use super::sections::Config;
 use crate::backends::BackendSpec;
 use crate::replication::Policy;
 
-/// Two changes of the file at a time: the second sees the first.
+/// Serializes edits, so that each one sees the result of the previous one.
 static EDIT_LOCK: Mutex<()> = Mutex::new(());
 
 impl Config {
-    /// Changes the file, keeping comments and order.
+    /// Applies `change` to the file, preserving comments and key order.
     ///
     /// # Errors
     /// [`ConfigError`].
@@ -29,7 +29,7 @@ impl Config {
         })
     }
 
-    /// The same where the change may be refused: then the file is as it was.
+    /// Like [`Config::edit`], but `change` may fail, which leaves the file untouched.
     pub(super) fn edit_checked(
         volume: &Path,
         change: impl FnOnce(&mut toml_edit::DocumentMut) -> Result<(), ConfigError>,
@@ -102,7 +102,7 @@ impl Config {
         })
     }
 
-    /// Writes what the local store is into the file.
+    /// Writes the local store's role and cache size into the file.
     ///
     /// # Errors
     /// [`ConfigError`].

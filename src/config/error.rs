@@ -2,31 +2,31 @@
 
 use std::path::PathBuf;
 
-/// A setting that cannot be used.
+/// An error in loading, validating or saving the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The file does not parse, or has an unknown key or a bad value.
     #[error("{path}: {reason}")]
     Invalid {
-        /// The file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// What is wrong, with a hint.
+        /// A description of the problem, with a hint.
         reason: String,
     },
     /// An environment variable has a bad value.
     #[error("environment variable {name}: {reason}")]
     Environment {
-        /// Its name.
+        /// Name of the variable.
         name: String,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
 }

@@ -6,25 +6,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::replication::AlarmKind;
 
-/// `[[hooks]]`: who is told of alarms.
+/// `[[hooks]]`: a command or webhook that receives alerts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HookConfig {
-    /// Of which.
+    /// The kinds of alert to deliver.
     pub on: Vec<AlarmKind>,
-    /// A program and its arguments; JSON comes on its standard input.
+    /// A program and its arguments. It receives the alert as JSON on standard input.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// Where JSON is posted; `env:NAME` or `file:PATH` where the URL is a secret.
+    /// URL to which the alert is posted as JSON. Use `env:NAME` or `file:PATH` for a secret URL.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub webhook: String,
-    /// Headers of the post. Values are `env:NAME` or `file:PATH` where they are secret.
+    /// HTTP headers for the webhook. Use `env:NAME` or `file:PATH` for secret values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
-    /// Seconds in which one alarm of a kind and subject is told at most once.
+    /// Minimum seconds between deliveries of alerts with the same kind and subject.
     #[serde(default = "an_hour")]
     pub interval_s: u64,
-    /// Seconds that one telling may take.
+    /// Timeout for one delivery, in seconds.
     #[serde(default = "half_a_minute")]
     pub deadline_s: u64,
 }
@@ -38,10 +38,10 @@ fn half_a_minute() -> u64 {
 }
 
 impl HookConfig {
-    /// What is wrong with it.
+    /// Validates the hook.
     ///
     /// # Errors
-    /// Words for people.
+    /// Returns a user-facing description of the first problem.
     pub fn check(&self) -> Result<(), String> {
         if self.on.is_empty() {
             let kinds = AlarmKind::ALL.map(AlarmKind::as_str).join(", ");

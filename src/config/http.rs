@@ -5,23 +5,23 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// `[http]`.
+/// `[http]`: the API and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpConfig {
-    /// `ADDRESS:PORT`; empty is off.
+    /// `ADDRESS:PORT` to listen on. Empty disables the server.
     pub listen: String,
-    /// Certificates of this machine.
+    /// Path of the TLS certificate chain.
     pub cert: PathBuf,
-    /// Their key.
+    /// Path of the TLS private key.
     pub key: PathBuf,
-    /// Names that requests may ask by.
+    /// Host names that clients may use to reach the server.
     pub hosts: Vec<String>,
-    /// Beyond this machine without certificates.
+    /// Allows listening on a non-loopback address without TLS.
     pub insecure: bool,
-    /// Requests a second that one caller may make in the long run; 0: any.
+    /// Sustained requests per second allowed for each client; 0 disables the limit.
     pub rate: u32,
-    /// Where everybody sees what lies in IPFS, for links that are shared.
+    /// Public IPFS gateway used in shared links.
     pub gateway: String,
 }
 
@@ -40,10 +40,10 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
-    /// Where it listens; `None`: nowhere.
+    /// Returns the listen address, or `None` if the server is disabled.
     ///
     /// # Errors
-    /// What to write.
+    /// Returns a message with the expected format if `listen` does not parse.
     pub fn address(&self) -> Result<Option<SocketAddr>, String> {
         let text = self.listen.trim();
         if text.is_empty() {
@@ -55,14 +55,14 @@ impl HttpConfig {
         text.parse().map(Some).map_err(wrong)
     }
 
-    /// Certificates and their key, when there are any.
+    /// Returns the certificate and key paths, if TLS is configured.
     #[must_use]
     pub fn tls(&self) -> Option<(PathBuf, PathBuf)> {
         let given = !self.cert.as_os_str().is_empty();
         given.then(|| (self.cert.clone(), self.key.clone()))
     }
 
-    /// Refuses what cannot be meant.
+    /// Rejects malformed or inconsistent values.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             return Err("http.cert and http.key go together: write both, or none".to_owned());

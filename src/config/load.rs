@@ -16,15 +16,15 @@ use crate::backends::BackendSpec;
 use crate::replication::{InvalidPolicy, Policy, check_definition};
 use crate::types::ByteSize;
 
-/// Where a value comes from.
+/// The source of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// Built in.
+    /// The built-in default.
     Default,
-    /// The volume's file.
+    /// The volume's `cairn.toml`.
     File,
-    /// A `CAIRN_` variable.
+    /// A `CAIRN_` environment variable.
     Environment,
 }
 
@@ -42,14 +42,14 @@ impl fmt::Display for Origin {
 pub(super) type Origins = BTreeMap<String, Origin>;
 
 impl Config {
-    /// The file in a volume.
+    /// Returns the path of the configuration file in `volume`.
     #[must_use]
     pub fn path(volume: &Path) -> PathBuf {
         volume.join("cairn.toml")
     }
 
-    /// Reads a volume's settings, with the environment over the file. The
-    /// second value says where each `section.key` comes from.
+    /// Loads a volume's settings, with environment variables overriding the file. Also returns the
+    /// origin of each `section.key`.
     ///
     /// # Errors
     /// [`ConfigError`].
@@ -81,7 +81,7 @@ impl Config {
         Self::parse(&path, &text, environment)
     }
 
-    /// What a file says, with the environment over it.
+    /// Parses and validates `text`, applying environment overrides.
     pub(super) fn parse(
         path: &Path,
         text: &str,
@@ -139,20 +139,20 @@ impl Config {
         Ok((Settings { config, commit }, origins))
     }
 
-    /// The policy of the file.
+    /// Returns the configured volume policy.
     #[must_use]
     pub fn policy(&self) -> Policy {
-        // `load` has parsed it.
+        // `load` has already validated it.
         self.volume.policy.parse().unwrap_or_default()
     }
 }
 
-/// The variable that goes over a key.
+/// Returns the name of the environment variable that overrides a key.
 pub(super) fn env_name(section: &str, key: &str) -> String {
     format!("CAIRN_{}_{}", section.to_uppercase(), key.to_uppercase())
 }
 
-/// Reads a variable's text as the type of the default.
+/// Parses `text` as a value of the same type as `default`.
 pub(super) fn parse_like_default(text: &str, default: &toml::Value) -> Result<toml::Value, String> {
     Ok(match default {
         toml::Value::Integer(_) => match text.parse::<ByteSize>() {
@@ -219,7 +219,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// As [`Config::load`].
+    /// Like [`Config::load`], but includes `[commit]`.
     pub fn load(volume: &Path) -> Result<(Self, super::load::Origins), ConfigError> {
         Config::load_settings(volume, &|name| std::env::var(name).ok())
     }

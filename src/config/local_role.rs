@@ -1,4 +1,4 @@
-//! What the local store is to the volume.
+//! The role of the local store: a full replica, or a cache of the backends.
 
 use std::str::FromStr;
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::ByteSize;
 
-/// A smaller cache would be busy with itself: packs, and what is being written.
+/// Minimum cache size in bytes. Packs and in-progress writes would fill a smaller cache.
 pub const LEAST_CACHE: u64 = 16 << 20;
 
-/// What the local store is.
+/// The role of the local store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalRole {
-    /// The first copy of everything.
+    /// Stores the first replica of all data.
     #[default]
     Replica,
-    /// It keeps for a while what backends have; what lies there is no copy.
+    /// Caches data from the backends, and does not count as a replica.
     Cache,
 }
 
@@ -33,7 +33,7 @@ impl FromStr for LocalRole {
 }
 
 impl LocalRole {
-    /// The name in text and JSON.
+    /// Returns the name used in text and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,20 +43,20 @@ impl LocalRole {
     }
 }
 
-/// What is to change of the local store; nothing where nothing is said.
+/// A change to the local store's settings. `None` fields are left unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LocalChange {
-    /// Its role.
+    /// The new role.
     pub role: Option<LocalRole>,
-    /// Bytes of a cache.
+    /// The new cache size.
     pub cache_bytes: Option<ByteSize>,
 }
 
 impl LocalChange {
-    /// Whether it would be a cache, when it is `now`.
+    /// Returns the role that results from applying this change to the current role `now`.
     ///
     /// # Errors
-    /// A size without a cache, or too small a one.
+    /// Fails if a cache size is given for a replica, or is below the minimum.
     pub fn check(&self, now: LocalRole) -> Result<LocalRole, String> {
         let role = self.role.unwrap_or(now);
         match self.cache_bytes {

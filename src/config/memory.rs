@@ -1,80 +1,80 @@
-//! One budget of memory, and its parts.
+//! The memory budget and its division among subsystems.
 //!
-//! Each part has a bound that its owner keeps; together they are the budget. What
-//! does not fit waits (writers, commits, sends) or goes to the disk (dirty data,
-//! memtables, caches).
+//! Each subsystem enforces the limit of its own part, and the parts together fit in the budget.
+//! Work that does not fit either waits (writers, commits, uploads) or falls back to disk (dirty
+//! data, memtables, caches).
 //!
-//! | part | of the budget | its owner keeps it by |
+//! | part | share of the budget | how the limit is enforced |
 //! |---|---|---|
-//! | dirty | 1/8, `mount.dirty_bytes` | files being written go to the disk |
+//! | dirty | 1/8, `mount.dirty_bytes` | files being written spill to disk |
 //! | commits | 1/16 | smaller batches |
-//! | requests | 1/16 | threads, and a mebibyte each; eight leaves of streams; of writes that wait for a backend a quarter of it is in memory, and the rest on the disk |
-//! | rows | 1/16 | rows of inodes, CIDs of directories: a cache |
-//! | `node_cache` | 1/16, `store.node_cache_bytes` | a cache |
-//! | verified | 1/32 | places of blocks that were hashed: a cache |
-//! | `engine_cache` | 1/8, `store.engine_cache_bytes` | a cache |
-//! | `engine_writes` | 5/32 | memtables are written out |
-//! | sending | 5/32 | smaller batches; at least a block for each sender |
-//! | ahead | 1/32 | blocks that nobody asked for yet: fewer of them, at least one |
-//! | checkpoint | 1/32 | row groups of 2 MiB, one a table |
-//! | program | 3/32 | code, stacks, queues with a bound in items, the allocator's slack |
+//! | requests | 1/16 | 1 MiB per thread; 8 streamed leaves; blocked writes get 1/4, then spill to disk |
+//! | rows | 1/16 | eviction of cached inode rows and directory CIDs |
+//! | `node_cache` | 1/16, `store.node_cache_bytes` | cache eviction |
+//! | verified | 1/32 | eviction of verified block locations |
+//! | `engine_cache` | 1/8, `store.engine_cache_bytes` | cache eviction |
+//! | `engine_writes` | 5/32 | memtables are flushed |
+//! | sending | 5/32 | smaller upload batches, of at least one block per uploader |
+//! | ahead | 1/32 | fewer prefetched blocks, but at least one |
+//! | checkpoint | 1/32 | one 2 MiB row group per table |
+//! | program | 3/32 | covers code, stacks, length-bounded queues and allocator overhead |
 
 use super::sections::Config;
 use crate::types::ByteSize;
 
-/// With less than this not every part has what it needs to work.
+/// The smallest budget that gives every part enough memory to work.
 const MIN_BUDGET: u64 = 128 << 20;
-/// Memtables at most: one being filled, three that wait, and one that a snapshot keeps.
+/// Maximum live memtables: one active, three awaiting flush, and one pinned by a snapshot.
 const MEMTABLES: u64 = 5;
-/// What an entry of the set of verified places takes.
+/// Size of an entry in the set of verified locations.
 const VERIFIED_ENTRY_BYTES: u64 = 64;
-/// What a cached row of an inode takes, its strings included.
+/// Size of a cached inode row, including its strings.
 const ROW_BYTES: u64 = 640;
-/// And the CID of a directory.
+/// Size of a cached directory CID.
 const DIRECTORY_BYTES: u64 = 192;
 
-/// The bounds of the parts, in bytes.
+/// The memory limit of each subsystem, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
-    /// In all.
+    /// The total budget.
     pub budget: u64,
-    /// Files being written that are in memory.
+    /// In-memory data of files being written.
     pub dirty: u64,
     /// Blocks of files that are being committed.
     pub commits: u64,
-    /// Buffers of the kernel's requests.
+    /// FUSE request buffers.
     pub requests: u64,
-    /// Rows of inodes and CIDs of directories.
+    /// Cache of inode rows and directory CIDs.
     pub rows: u64,
-    /// Inner nodes and small blocks.
+    /// Cache of interior nodes and small blocks.
     pub node_cache: u64,
-    /// Places that were verified.
+    /// Set of verified block locations.
     pub verified: u64,
-    /// The engine's block cache.
+    /// Block cache of the metadata engine.
     pub engine_cache: u64,
-    /// The engine's memtables.
+    /// Memtables of the metadata engine.
     pub engine_writes: u64,
-    /// Batches on their way to backends.
+    /// Batches being uploaded to backends.
     pub sending: u64,
-    /// Blocks on their way from backends before somebody asked for them.
+    /// Blocks being prefetched from backends.
     pub ahead: u64,
-    /// Parquet being written.
+    /// Parquet write buffers.
     pub checkpoint: u64,
-    /// Everything else.
+    /// Code, stacks and all other overhead.
     pub program: u64,
 }
 
-/// A setting of its own may be lower than its share of the budget, and higher
-/// where the budget has room.
+/// Returns the limit for a configurable part. A value up to the default is capped at `share`. A
+/// larger one is used as given and must fit in the budget.
 fn part(set: ByteSize, default: u64, share: u64) -> u64 {
     if set.0 > default { set.0 } else { set.0.min(share) }
 }
 
 impl MemoryPlan {
-    /// Divides the budget.
+    /// Divides the configured budget into parts.
     ///
     /// # Errors
-    /// A budget that is too small, or parts that do not fit into it.
+    /// Fails if the budget is too small or the configured parts exceed it.
     pub fn of(config: &Config) -> Result<Self, String> {
         let budget = config.mount.memory_bytes.0;
         if budget < MIN_BUDGET {
@@ -112,7 +112,7 @@ impl MemoryPlan {
         Ok(plan)
     }
 
-    /// Name and bound of each part.
+    /// Returns the name and limit of each part.
     #[must_use]
     pub fn parts(&self) -> [(&'static str, u64); 12] {
         [
@@ -131,31 +131,31 @@ impl MemoryPlan {
         ]
     }
 
-    /// Bytes of one memtable.
+    /// Returns the size of one memtable in bytes.
     #[must_use]
     pub fn memtable(&self) -> u64 {
         self.engine_writes / MEMTABLES
     }
 
-    /// Bytes in memory of writes that wait.
+    /// Returns the bytes of memory available to blocked writes.
     #[must_use]
     pub fn held(&self) -> usize {
         (self.requests / 4) as usize
     }
 
-    /// Entries of the set of verified places.
+    /// Returns the capacity of the set of verified locations, in entries.
     #[must_use]
     pub fn verified_entries(&self) -> usize {
         (self.verified / VERIFIED_ENTRY_BYTES) as usize
     }
 
-    /// Rows of inodes that are cached.
+    /// Returns the number of inode rows to cache.
     #[must_use]
     pub fn cached_rows(&self) -> usize {
         (self.rows * 3 / 4 / ROW_BYTES) as usize
     }
 
-    /// CIDs of directories that are cached.
+    /// Returns the number of directory CIDs to cache.
     #[must_use]
     pub fn cached_directories(&self) -> usize {
         (self.rows / 4 / DIRECTORY_BYTES) as usize

@@ -1,8 +1,8 @@
-//! The volume's settings: `cairn.toml`, environment, defaults.
+//! Volume configuration.
 //!
-//! Flags go over `CAIRN_<SECTION>_<KEY>`, which go over the file, which goes over
-//! the defaults. Unknown keys are errors with a hint. The file keeps the user's
-//! comments when a verb changes it.
+//! Precedence, from highest to lowest: command-line flags, `CAIRN_<SECTION>_<KEY>` environment
+//! variables, `cairn.toml`, defaults. An unknown key is an error that suggests the closest match.
+//! Commands that change the file preserve the user's comments.
 
 mod commit;
 mod edit;

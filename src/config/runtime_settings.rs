@@ -5,40 +5,40 @@ use serde::{Deserialize, Serialize};
 use crate::backends::Micros;
 use crate::types::ByteSize;
 
-/// Longer times than ten years are a mistake, and in sums they would be none.
+/// Ten years. Longer durations are mistakes, and could overflow in time arithmetic.
 const MAX_SECONDS: u64 = 10 * 366 * 86_400;
 
-/// `[replication]`.
+/// `[replication]`: timeouts, health probes, scrubbing and backend garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ReplicationConfig {
-    /// What is lost is made anew, looked for and collected without being asked.
+    /// Enables automatic repair, scrubbing and backend garbage collection.
     pub automatic: bool,
-    /// Seconds of one call.
+    /// Timeout for one backend call, in seconds.
     pub call_deadline_s: u64,
-    /// Seconds of a wait for a level.
+    /// Timeout for reaching the durability level, in seconds.
     pub level_deadline_s: u64,
-    /// Seconds between probes of backends that are up.
+    /// Seconds between probes of healthy backends.
     pub probe_interval_s: u64,
-    /// Seconds between probes of backends that are away.
+    /// Seconds between probes of unreachable backends.
     pub retry_interval_s: u64,
-    /// Seconds away after which copies stop counting.
+    /// Seconds that a backend may be unreachable before its replicas stop counting.
     pub grace_s: u64,
-    /// Seconds between two looks at all contents.
+    /// Seconds between checks of all pins against their policies.
     pub check_interval_s: u64,
-    /// Seconds for which a proof lets another copy go.
+    /// Seconds for which a verification remains valid for releasing another replica.
     pub proof_age_s: u64,
-    /// Days in which every copy is read back.
+    /// Days within which every replica is read back and verified.
     pub scrub_days: u64,
-    /// Bytes a second that are read back at most.
+    /// Maximum scrub rate, in bytes per second.
     pub scrub_bytes_per_second: ByteSize,
-    /// Contents of each place that are proven each day besides; 0: none.
+    /// Additional pins sampled for verification per location per day; 0 disables sampling.
     pub sample_contents: u64,
-    /// Seconds for which a proof stands for a content that is written again.
+    /// Seconds for which a verification remains valid when identical content is written again.
     pub dedup_proof_s: u64,
-    /// Seconds between collections of a backend; 0: none by itself.
+    /// Seconds between GC passes on a backend; 0 disables automatic passes.
     pub collect_interval_s: u64,
-    /// Seconds that what nothing needs stays on a backend at least.
+    /// Minimum seconds that unreferenced data stays on a backend.
     pub collect_grace_s: u64,
 }
 
@@ -64,8 +64,10 @@ impl Default for ReplicationConfig {
 }
 
 impl ReplicationConfig {
+    /// Checks that all values are within range.
+    ///
     /// # Errors
-    /// What to write.
+    /// Returns a message that names the key and its allowed range.
     pub fn check(&self) -> Result<(), String> {
         let times = [
             ("call_deadline_s", self.call_deadline_s, 1),
@@ -97,23 +99,23 @@ impl ReplicationConfig {
     }
 }
 
-/// `[capacity]`.
+/// `[capacity]`: alert thresholds for size and cost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CapacityConfig {
-    /// Bytes of files that make an alarm.
+    /// Total file size above which an alert is raised.
     pub alarm_bytes: ByteSize,
-    /// Bytes of the local store that make an alarm.
+    /// Local store size above which an alert is raised.
     pub local_alarm_bytes: ByteSize,
-    /// What copies may cost a month; empty is no ceiling.
+    /// Monthly cost limit for replicas. Empty means no limit.
     pub cost_ceiling: String,
 }
 
 impl CapacityConfig {
-    /// The ceiling; `None` when there is none.
+    /// Returns the parsed cost limit, or `None` if there is none.
     ///
     /// # Errors
-    /// What to write.
+    /// Returns a message with the expected format if the amount does not parse.
     pub fn ceiling(&self) -> Result<Option<Micros>, String> {
         let text = self.cost_ceiling.trim();
         if text.is_empty() {
@@ -135,17 +137,17 @@ impl Default for CapacityConfig {
     }
 }
 
-/// What holds at once when it is changed: all of these but the deadlines.
+/// The settings that can change without a remount: these sections, except for the timeouts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Upkeep {
-    /// `[replication]`.
+    /// The `[replication]` section.
     pub replication: ReplicationConfig,
-    /// `[capacity]`.
+    /// The `[capacity]` section.
     pub capacity: CapacityConfig,
 }
 
 impl Upkeep {
-    /// Whether `section.key` is one of those.
+    /// Returns whether `key`, given as `section.key`, can change without a remount.
     #[must_use]
     pub fn has(key: &str) -> bool {
         let deadline = key.ends_with("_deadline_s");

@@ -13,87 +13,87 @@ use crate::replication::Policy;
 use crate::telemetry::LogFormat;
 use crate::types::ByteSize;
 
-/// `[volume]`.
+/// `[volume]`: the default replication policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct VolumeConfig {
-    /// Text form of the policy.
+    /// The policy in text form.
     pub policy: String,
 }
 
-/// `[mount]`.
+/// `[mount]`: threads and memory of the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MountConfig {
-    /// Request threads.
+    /// Number of threads that serve FUSE requests.
     pub threads: u32,
-    /// Microseconds for which one of them stays awake after an answer; 0: never.
+    /// Microseconds for which one request thread polls after a reply; 0 disables polling.
     pub poll_us: u16,
-    /// Memory in all.
+    /// Total memory budget.
     pub memory_bytes: ByteSize,
-    /// Dirty bytes in memory.
+    /// Limit on dirty data held in memory.
     pub dirty_bytes: ByteSize,
-    /// Files kept in memory.
+    /// Largest file that is staged entirely in memory.
     pub memory_file_bytes: ByteSize,
-    /// Hash threads.
+    /// Number of threads that hash a large file.
     pub hash_threads: u32,
 }
 
-/// `[store]`.
+/// `[store]`: the local store and its caches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StoreConfig {
-    /// What the local store is.
+    /// Whether the local store is a replica or a cache.
     pub role: LocalRole,
-    /// Bytes of the disk that it takes as a cache.
+    /// Disk space limit when the store is a cache.
     pub cache_bytes: ByteSize,
-    /// Pack size.
+    /// Size at which a pack is sealed.
     pub pack_bytes: ByteSize,
-    /// Engine cache.
+    /// Size of the metadata engine's block cache.
     pub engine_cache_bytes: ByteSize,
-    /// Node cache.
+    /// Size of the cache of interior nodes and small blocks.
     pub node_cache_bytes: ByteSize,
-    /// Seconds between collections.
+    /// Seconds between GC passes.
     pub collect_interval_s: u64,
-    /// Bytes given up that make a collection due.
+    /// Amount of released data that triggers an early GC pass.
     pub collect_bytes: ByteSize,
 }
 
-/// `[checkpoint]`.
+/// `[checkpoint]`: how often metadata checkpoints are written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CheckpointConfig {
-    /// Seconds between deltas.
+    /// Seconds between delta checkpoints.
     pub delta_interval_s: u64,
-    /// Seconds between bases.
+    /// Seconds between base checkpoints.
     pub base_interval_s: u64,
-    /// Bytes of deltas.
+    /// Total size of deltas that triggers a new base.
     pub base_bytes: ByteSize,
-    /// Number of deltas.
+    /// Number of deltas that triggers a new base.
     pub max_deltas: u64,
 }
 
-/// `[events]`.
+/// `[events]`: event retention and alert thresholds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct EventsConfig {
-    /// Days that events are kept.
+    /// Days for which events are retained.
     pub keep_days: u64,
-    /// Bytes of event files.
+    /// Limit on the total size of event files.
     pub keep_bytes: ByteSize,
-    /// Seconds that a cause must hold.
+    /// Seconds that a condition must persist before it raises an alert.
     pub alarm_after_s: u64,
-    /// Percent of a place's space.
+    /// Space usage of a location, in percent, that raises an alert.
     pub full_percent: u64,
 }
 
-/// `[log]`.
+/// `[log]`: log level and format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LogConfig {
-    /// Filter.
+    /// A log level, or a filter in `RUST_LOG` syntax.
     pub level: String,
-    /// Form.
+    /// Text or JSON output.
     pub format: LogFormat,
 }
 
@@ -157,28 +157,28 @@ impl Default for LogConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Copies.
+    /// The default replication policy.
     pub volume: VolumeConfig,
-    /// Policies by name, in text form.
+    /// Named policies, in text form.
     pub policies: BTreeMap<String, String>,
-    /// The mount.
+    /// Threads and memory of the daemon.
     pub mount: MountConfig,
-    /// The local store.
+    /// The local store and its caches.
     pub store: StoreConfig,
-    /// Checkpoints.
+    /// Checkpoint frequency.
     pub checkpoint: CheckpointConfig,
-    /// Backends' times.
+    /// Backend timeouts and maintenance intervals.
     pub replication: ReplicationConfig,
-    /// The audit, and alarms.
+    /// The event log and alert thresholds.
     pub events: EventsConfig,
-    /// Bytes and money.
+    /// Size and cost thresholds.
     pub capacity: CapacityConfig,
     /// The API and the dashboard.
     pub http: HttpConfig,
-    /// Logs.
+    /// Log level and format.
     pub log: LogConfig,
-    /// Who is told of alarms.
+    /// Commands and webhooks that receive alerts.
     pub hooks: Vec<HookConfig>,
-    /// Backends.
+    /// The backends, excluding the local store.
     pub backends: Vec<BackendSpec>,
 }

@@ -10,7 +10,7 @@ use super::load::{Settings, env_name, hint, parse_like_default};
 use super::runtime_settings::Upkeep;
 use super::sections::Config;
 
-/// A text as the file has it: what is a number or a truth value there is no text.
+/// Converts `text` to a TOML value, leaving integers and booleans unquoted.
 fn value(text: &str, default: &toml::Value) -> Value {
     match (default, text.parse::<i64>(), text.parse::<bool>()) {
         (toml::Value::Integer(_), Ok(number), _) => number.into(),
@@ -24,11 +24,11 @@ fn value(text: &str, default: &toml::Value) -> Value {
 }
 
 impl Config {
-    /// Changes values of the file, named `section.key`: all of them or, when one is none, not
-    /// any. What the settings are then, and which were others.
+    /// Sets values in the file by `section.key`. If any value is invalid, nothing changes. Returns
+    /// the resulting configuration and the keys that changed.
     ///
     /// # Errors
-    /// [`ConfigError`], with what to write.
+    /// [`ConfigError`], with a hint about valid input.
     pub fn set(
         volume: &Path,
         values: &BTreeMap<String, String>,
@@ -68,7 +68,7 @@ impl Config {
                 let wanted = parse_like_default(text, default)
                     .map_err(|e| invalid(format!("{name}: {e}")))?;
                 if now.get(section).and_then(|keys| keys.get(key)) == Some(&wanted) {
-                    // It stays as somebody has written it.
+                    // The value is unchanged, so keep the user's notation.
                     continue;
                 }
                 let over = env_name(section, key);
@@ -78,7 +78,7 @@ impl Config {
                 }
                 let table = document.entry(section).or_insert_with(toml_edit::table);
                 let mut value = value(text, default);
-                // What stands behind the old value on its line stays.
+                // Preserve the old value's trailing comment.
                 if let Some(before) = table.get(key).and_then(toml_edit::Item::as_value) {
                     *value.decor_mut() = before.decor().clone();
                 }
@@ -91,7 +91,7 @@ impl Config {
         Ok((settings.config, changed))
     }
 
-    /// What holds at once when it is changed.
+    /// Returns the settings that can change without a remount.
     #[must_use]
     pub fn upkeep(&self) -> Upkeep {
         Upkeep { replication: self.replication.clone(), capacity: self.capacity.clone() }

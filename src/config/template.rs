@@ -1,6 +1,6 @@
 //! The commented `cairn.toml` that a new volume gets.
 
-/// What a new volume's file says.
+/// The initial content of `cairn.toml`, with every value at its default.
 pub const TEMPLATE: &str = "\
 # Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables go over this file.
 # Sizes: 4096, \"512MiB\", \"10GB\". Times are in seconds or milliseconds as the name says.

@@ -1,9 +1,9 @@
-//! Lets the background threads of an idle volume sleep.
+//! Idle detection, which lets the background threads of an unused volume sleep.
 //!
-//! While a volume is in use, its threads poll for work at short intervals. Whatever creates work
+//! While a volume is in use, its threads poll for work at short intervals. Code that creates work
 //! calls [`Activity::note`]. Once the daemon has declared the volume idle, the threads sleep until
-//! the next such call, and otherwise wake once per [`HEARTBEAT`] for work that is due by time. So a
-//! missing call delays work, but never loses it. A volume without a daemon is never idle.
+//! the next such call, waking once per [`HEARTBEAT`] for scheduled work. A missing call therefore
+//! delays work but never loses it. A volume without a daemon is never idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -16,7 +16,7 @@ use super::shutdown::Shutdown;
 /// The longest sleep of a background thread.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 
-/// Whether one volume is in use. Its lock is taken last, so any thread may call any method.
+/// The idle state of one volume. Its lock is taken last, so any thread may call any method.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Activity(Arc<Shared>);
 
@@ -49,7 +49,7 @@ impl Activity {
         }
     }
 
-    /// Ends the idle state for good.
+    /// Ends the idle state permanently.
     pub fn end(&self) {
         self.0.ended.store(true, SeqCst);
         self.note();
@@ -59,7 +59,7 @@ impl Activity {
         self.0.idle.load(SeqCst)
     }
 
-    /// Whether there was activity since the last call.
+    /// Returns whether there was activity since the last call.
     pub fn take_noted(&self) -> bool {
         self.0.noted.swap(false, SeqCst)
     }
@@ -78,8 +78,8 @@ impl Activity {
         self.sleep_unless(|| false)
     }
 
-    /// Like [`Activity::sleep`], but skips the sleep if `has_work`. Whoever makes that true must
-    /// call [`Activity::nudge`] afterwards.
+    /// Like [`Activity::sleep`], but skips the sleep if `has_work` returns true. Code that makes it
+    /// true must call [`Activity::nudge`] afterwards.
     pub fn sleep_unless(&self, has_work: impl FnOnce() -> bool) -> bool {
         if !self.is_idle() {
             return false;
@@ -94,7 +94,8 @@ impl Activity {
         true
     }
 
-    /// The pause of a polling loop: `interval`, or a sleep if the volume is idle. True means shutdown.
+    /// Pauses a polling loop for `interval`, or sleeps if the volume is idle. Returns true on
+    /// shutdown.
     #[must_use]
     pub fn pause(&self, shutdown: &Shutdown, interval: Duration) -> bool {
         if !shutdown.is_triggered() && self.sleep() {

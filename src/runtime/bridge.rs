@@ -7,14 +7,14 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
-/// Owns the tokio runtime and is the only way from a thread into it.
+/// Owns the tokio runtime and is the only entry point to it from synchronous code.
 #[derive(Debug, Clone)]
 pub struct Bridge {
     runtime: Arc<Owned>,
 }
 
-/// A runtime whose last owner may be one of its own tasks: it ends without
-/// waiting for them.
+/// A runtime that shuts down without waiting for its tasks, because one of them may hold the last
+/// reference.
 #[derive(Debug)]
 struct Owned(Option<Runtime>, Handle);
 
@@ -26,10 +26,10 @@ impl Drop for Owned {
     }
 }
 
-/// A crossing that did not come back.
+/// An error from [`Bridge::wait`].
 #[derive(Debug, thiserror::Error)]
 pub enum BridgeError {
-    /// The deadline passed first.
+    /// The future did not complete within the timeout.
     #[error("no answer within {0:?}")]
     Deadline(Duration),
 }
@@ -38,7 +38,7 @@ impl Bridge {
     /// Starts a runtime with `threads` workers.
     ///
     /// # Errors
-    /// When the operating system refuses threads or an epoll descriptor.
+    /// Fails if the threads or the epoll descriptor cannot be created.
     pub fn start(threads: usize) -> std::io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads.max(1))
@@ -49,11 +49,11 @@ impl Bridge {
         Ok(Self { runtime: Arc::new(Owned(Some(runtime), handle)) })
     }
 
-    /// Runs `future` to its end or to the deadline, from a thread that is not
-    /// a worker of the runtime.
+    /// Blocks until `future` completes or `deadline` elapses. Must not be called from a runtime
+    /// worker.
     ///
     /// # Errors
-    /// [`BridgeError::Deadline`] when the time is over; the future is dropped.
+    /// [`BridgeError::Deadline`] on timeout, which drops the future.
     pub fn wait<F: Future>(&self, deadline: Duration, future: F) -> Result<F::Output, BridgeError> {
         self.runtime.1.block_on(async {
             tokio::time::timeout(deadline, future)
@@ -62,13 +62,13 @@ impl Bridge {
         })
     }
 
-    /// Runs `future`, whose own deadlines bound it, to its end, from a thread
-    /// that is not a worker of the runtime.
+    /// Blocks until `future` completes, relying on its own timeouts. Must not be called from a
+    /// runtime worker.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         self.runtime.1.block_on(future)
     }
 
-    /// Starts a task that lives as long as it wants.
+    /// Spawns a task with no timeout.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
@@ -77,7 +77,7 @@ impl Bridge {
         self.runtime.1.spawn(future)
     }
 
-    /// Runs `work`, which blocks on a disk or a lock, off the async workers.
+    /// Runs `work`, which may block on disk I/O or a lock, on the blocking thread pool.
     pub fn spawn_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -1,18 +1,19 @@
-//! Buffers for large blocks, used again. New memory costs more than reading into it: the
-//! kernel zeroes each page at its first touch (measured: 1.0 GB/s into new buffers, 7.7
-//! into used ones).
+//! A pool of reusable buffers for large blocks.
+//!
+//! Fresh memory costs more than the read that fills it, because the kernel zeroes each page on
+//! first touch (measured: 1.0 GB/s into new buffers, 7.7 GB/s into reused ones).
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Capacity of each, in bytes: a leaf of the usual profile, with its CID as in a CAR.
+/// Buffer size in bytes: one leaf of the default profile plus its CID, as in a CAR section.
 const CAPACITY: usize = (1 << 20) + 64;
-/// Kept for later at most.
+/// Maximum number of idle buffers.
 const MAX_POOLED: usize = 16;
 
 static FREE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
-/// Comes back when the last of its `Bytes` goes.
+/// A buffer that returns to the pool when its last `Bytes` handle is dropped.
 struct Buffer {
     memory: Vec<u8>,
     len: usize,
@@ -33,13 +34,13 @@ impl Drop for Buffer {
     }
 }
 
-/// So many bytes, as `fill` makes them. It must write all: what was read before may be
-/// in the buffer.
+/// Returns `len` bytes produced by `fill`, which must overwrite the whole slice because it may hold
+/// data from an earlier use.
 ///
 /// # Errors
-/// What `fill` says.
+/// Returns the error from `fill`.
 pub fn filled<E>(len: usize, fill: impl FnOnce(&mut [u8]) -> Result<(), E>) -> Result<Bytes, E> {
-    // Small ones would hold much more memory than they have bytes.
+    // A small block would waste most of a pooled buffer.
     if len <= CAPACITY / 2 || len > CAPACITY {
         let mut memory = vec![0; len];
         fill(&mut memory)?;

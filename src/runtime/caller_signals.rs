@@ -1,8 +1,8 @@
-//! Who waits for an answer, and whether they were signalled meanwhile.
+//! Cancels blocked requests whose calling process has received a signal.
 //!
-//! A thread polls `/proc` for the callers of waiting requests, and cancels the waits of those
-//! that were signalled. FUSE interrupts cannot replace it: they come once per request, name no
-//! signal, and do not come for a process that exits (decision 0005). It sleeps while none waits.
+//! A watcher thread polls `/proc` for the callers of blocked requests, and sleeps while there are
+//! none. FUSE interrupts cannot replace it: they are sent once per request, do not identify the
+//! signal, and are not sent for an exiting process (decision 0005).
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -14,45 +14,45 @@ use parking_lot::{Condvar, Mutex};
 use super::cancel::Cancel;
 use super::worker::Worker;
 
-/// A wait that is younger is not looked at.
+/// Minimum age of a wait before its caller is polled.
 const MIN_WAIT_AGE: Duration = Duration::from_millis(50);
-/// Between two looks; and at least as long as a look takes.
+/// Pause between polls. It is extended to the duration of the last poll if that was longer.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A signal that a program handles ends a wait when it is pending for so long:
-/// an ordinary sync is over by then, and its program sees no EINTR.
+/// How long a handled signal must stay pending before it cancels a wait. An ordinary sync completes
+/// sooner, so its caller sees no EINTR.
 const HANDLED_SIGNAL_GRACE: Duration = Duration::from_millis(400);
-/// How long a program that exits by itself waits for its open files: the kernel
-/// drops signals that are sent to it then, SIGKILL too.
+/// How long a normally exiting process may wait for its files to close. The kernel drops all
+/// signals to it in that state, including SIGKILL.
 const EXIT_GRACE: Duration = Duration::from_secs(10);
-/// Waits at a time. Each is a thread of a program, so there are fewer.
+/// Maximum concurrent waits. Each blocks an application thread, so real counts are lower.
 const MAX_WAITS: usize = 65_536;
-/// How long a thread that was signalled has its next waits looked at at once:
-/// one that is killed closes its files one by one.
+/// For this long after a cancellation, new waits of the same thread are checked immediately,
+/// because a killed process closes its files one at a time.
 const DYING_WINDOW: Duration = Duration::from_secs(10);
 
-/// Signals by which somebody asks a program to end: HUP, INT, QUIT, TERM.
+/// Signals that request termination: HUP, INT, QUIT, TERM.
 const TERMINATION_SIGNALS: u64 = bit(1) | bit(2) | bit(3) | bit(15);
 const KILL: u64 = bit(9);
-/// Without a handler these end nothing: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG, WINCH.
+/// Signals that do not terminate by default: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG, WINCH.
 const NON_FATAL_SIGNALS: u64 =
     bit(17) | bit(18) | bit(19) | bit(20) | bit(21) | bit(22) | bit(23) | bit(28);
-/// `PF_EXITING` of the flags in `/proc/TID/stat` (`include/linux/sched.h`).
+/// The `PF_EXITING` flag in `/proc/TID/stat` (`include/linux/sched.h`).
 const EXITING: u64 = 0x4;
 
 const fn bit(signal: u32) -> u64 {
     1 << (signal - 1)
 }
 
-/// What the signals of a thread mean for its wait.
+/// The effect of a thread's signal state on its wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// Go on.
+    /// No relevant signal is pending.
     Wait,
-    /// It handles one of [`TERMINATION_SIGNALS`].
+    /// One of [`TERMINATION_SIGNALS`] is pending and has a handler.
     Handling,
-    /// It exits by itself.
+    /// The thread is exiting normally.
     Exiting,
-    /// It ends, or is dead already.
+    /// A fatal signal is pending or has already killed the thread.
     Terminating,
 }
 
@@ -99,7 +99,7 @@ impl Signals {
     }
 }
 
-/// How a thread that exits came to it.
+/// The reason why a thread is exiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Exit {
     Normal,
@@ -107,10 +107,10 @@ enum Exit {
 }
 
 impl Exit {
-    /// From `/proc/TID/stat`: `flags` is the 9th field, `exit_code` the 52nd (0
-    /// for who may not know it).
+    /// Parses `/proc/TID/stat`, where `flags` is field 9 and `exit_code` is field 52. The latter
+    /// reads as 0 without permission.
     fn parse(stat: &str) -> Option<Self> {
-        // The second field, the name, may hold anything.
+        // The second field is the command name, which may contain any character.
         let (_, rest) = stat.rsplit_once(") ")?;
         let mut fields = rest.split_ascii_whitespace();
         let flags: u64 = fields.nth(6)?.parse().ok()?;
@@ -124,7 +124,7 @@ impl Exit {
 }
 
 fn probe(tid: u32) -> Verdict {
-    // A thread that is gone waits for nothing; who asked for it may still.
+    // The thread is gone, but the process that issued the request may still need the reply.
     let Ok(status) = fs::read_to_string(format!("/proc/{tid}/status")) else {
         return Verdict::Wait;
     };
@@ -135,7 +135,7 @@ fn probe(tid: u32) -> Verdict {
 struct Entry {
     tid: u32,
     since: Instant,
-    /// Since when one of [`TERMINATION_SIGNALS`] is pending.
+    /// When one of [`TERMINATION_SIGNALS`] was first seen pending.
     signalled_at: Option<Instant>,
     cancel: Cancel,
 }
@@ -145,7 +145,7 @@ struct State {
     waits: BTreeMap<u64, Entry>,
     next: u64,
     dying: HashMap<u32, Instant>,
-    /// The thread sleeps until it is woken: there was nothing to look at.
+    /// The watcher has no waits to poll and sleeps until notified.
     idle: bool,
     #[cfg(test)]
     wakes: u64,
@@ -158,12 +158,12 @@ struct Shared {
     wake: Condvar,
 }
 
-/// The callers of requests that wait.
+/// Watches the callers of blocked requests for signals.
 pub struct Callers {
     shared: Arc<Shared>,
 }
 
-/// One wait; forgotten when it is dropped.
+/// A watched wait. Dropping it stops the watch.
 pub struct Watched {
     shared: Arc<Shared>,
     id: u64,
@@ -171,7 +171,7 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Set when the caller was signalled.
+    /// Returns the flag that is set when the caller is signalled.
     #[must_use]
     pub fn cancel(&self) -> &Cancel {
         &self.cancel
@@ -192,10 +192,10 @@ impl Drop for Callers {
 }
 
 impl Callers {
-    /// Starts the thread that looks.
+    /// Starts the watcher thread.
     ///
     /// # Errors
-    /// When the operating system refuses it.
+    /// Fails if the thread cannot be spawned.
     pub fn start() -> std::io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let watcher = Arc::clone(&shared);
@@ -203,8 +203,8 @@ impl Callers {
         Ok(Self { shared })
     }
 
-    /// Watches a wait of thread `tid` (0: of nobody that we can see, as from
-    /// a pid namespace that is not below ours). `None` when too many wait already.
+    /// Watches a wait of thread `tid`, or returns `None` if there are too many waits. A `tid` of 0
+    /// is a caller that is not visible, such as one outside this pid namespace and its descendants.
     #[must_use]
     pub fn watch(&self, tid: u32) -> Option<Watched> {
         let cancel = Cancel::default();
@@ -219,8 +219,8 @@ impl Callers {
         state
             .waits
             .insert(id, Entry { tid, since: now, signalled_at: None, cancel: cancel.clone() });
-        // In its sleep between two looks it needs no call: this wait is young. Who
-        // waits again and again would pay for each.
+        // Wake the watcher only if it is idle. This wait is too young to poll, and a caller that
+        // blocks repeatedly would pay for every wake-up.
         if std::mem::take(&mut state.idle) {
             self.shared.wake.notify_all();
         }
@@ -231,7 +231,7 @@ impl Callers {
         Some(Watched { shared: Arc::clone(&self.shared), id, cancel })
     }
 
-    /// Waits that are under way.
+    /// Returns the number of waits in progress.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.shared.state.lock().waits.len()
@@ -316,7 +316,7 @@ mod tests {
             (signals(int, 0, int, 0), Verdict::Wait),
             (signals(int, 0, 0, int), Verdict::Handling),
             (signals(term, 0, 0, term), Verdict::Handling),
-            // A database is sent these all the time.
+            // Databases receive these routinely.
             (signals(usr1 | chld, 0, 0, usr1 | chld), Verdict::Wait),
             (signals(usr1, 0, 0, 0), Verdict::Terminating),
             (signals(chld | stop, 0, 0, 0), Verdict::Wait),
@@ -333,7 +333,7 @@ mod tests {
         let status = "Name:\tcat\nSigPnd:\t0000000000000100\nShdPnd:\t0000000000000002\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001000\nSigCgt:\t0000000180004002\n";
         let wanted = signals(0x102, 1, 0x1000, 0x1_8000_4002);
         assert_eq!(Signals::parse(status), wanted);
-        // This thread runs, and nothing is pending.
+        // The current thread is running and has no pending signal.
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         assert_eq!(probe(tid), Verdict::Wait);
         let stat = |flags: u64, code: u64| {
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn a_wait_whose_caller_was_signalled_is_cancelled_and_others_go_on() {
         let callers = Callers::start().unwrap();
-        // A child that ignores nothing is stopped, so that its signal stays pending.
+        // Stop a child with default handlers, so that its signal stays pending.
         let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();

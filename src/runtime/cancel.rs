@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Tells who waits that nobody wants the answer any more.
+/// Signals to a waiting request that its result is no longer needed.
 #[derive(Debug, Clone)]
 pub struct Cancel(Arc<watch::Sender<bool>>);
 
@@ -15,20 +15,20 @@ impl Default for Cancel {
 }
 
 impl Cancel {
-    /// Ends the wait.
+    /// Sets the flag and wakes all waiters.
     pub fn cancel(&self) {
         self.0.send_replace(true);
     }
 
-    /// Whether the wait is to end.
+    /// Returns whether the flag is set.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Returns when the wait is to end.
+    /// Completes once the flag is set.
     pub async fn cancelled(&self) {
-        // An error says that the sender is gone, and it is in `self`.
+        // This fails only if the sender is dropped, and `self` holds the sender.
         drop(self.0.subscribe().wait_for(|set| *set).await);
     }
 }

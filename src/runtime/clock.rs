@@ -5,13 +5,13 @@ use std::time::SystemTime;
 
 use crate::types::Timestamp;
 
-/// Tells the time; tests bring their own.
+/// A source of time that tests can replace.
 pub trait Clock: Send + Sync + 'static {
-    /// Now, by the wall clock.
+    /// Returns the current wall-clock time.
     fn now(&self) -> Timestamp;
 }
 
-/// The machine's clock.
+/// The system's wall clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
@@ -21,20 +21,20 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that stands still until it is moved.
+/// A clock that changes only when it is set or advanced.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicI64,
 }
 
 impl ManualClock {
-    /// A clock that says `start`.
+    /// Creates a clock set to `start`.
     #[must_use]
     pub fn at(start: Timestamp) -> Self {
         Self { nanos: AtomicI64::new(start.as_nanos()) }
     }
 
-    /// Sets the clock, also back.
+    /// Sets the time, which may move backwards.
     pub fn set(&self, to: Timestamp) {
         self.nanos.store(to.as_nanos(), Ordering::SeqCst);
     }

@@ -1,16 +1,15 @@
-//! Named places where a test may end the process, as SIGKILL does.
+//! Named crash points, at which a test can kill the process with SIGKILL.
 //!
-//! `CAIRN_CRASH_AT=NAME` or `NAME:N` kills the process when it reaches the point
-//! NAME for the Nth time (the first). Builds without debug assertions, such as
-//! releases, contain nothing of it: neither names nor the variable are in the
-//! binary.
+//! `CAIRN_CRASH_AT=NAME` or `NAME:N` kills the process when it reaches the point NAME for the Nth
+//! time (default 1). Builds without debug assertions, including releases, contain neither the names
+//! nor the variable.
 
-/// Every point, by layer and in the order in which a file meets them.
-/// `tests/program/failpoints.rs` dies at each and looks at what is left; it fails
-/// for a name that is here and not in the code, or the other way round.
+/// All crash points, grouped by layer in the order in which a file passes them.
+/// `tests/program/failpoints.rs` crashes at each one and checks the resulting state. It also fails
+/// if this list and the code disagree.
 #[cfg(debug_assertions)]
 pub const NAMES: &[&str] = &[
-    // A file's bytes become a segment or part of a pack.
+    // Writing file data to a segment or a pack.
     "store.staging.spilled",
     "store.staging.synced",
     "store.staging.named",
@@ -27,10 +26,10 @@ pub const NAMES: &[&str] = &[
     "store.pack.named",
     "store.pack.indexed",
     "store.pack.closed",
-    // Opening.
+    // Store recovery.
     "store.recover.cut",
     "store.recover.discarded",
-    // Collection.
+    // Local garbage collection.
     "store.collect.dropped",
     "store.collect.persisted",
     "store.collect.punched",
@@ -42,10 +41,10 @@ pub const NAMES: &[&str] = &[
     "daemon.collect.marked",
     "daemon.collect.checkpointed",
     "daemon.collect.rows_removed",
-    // What a cache lets go of.
+    // Cache eviction.
     "replication.evict.begun",
     "replication.evict.decided",
-    // Collection on a backend.
+    // Backend garbage collection.
     "collect.begun",
     "collect.marked",
     "collect.checkpointed",
@@ -68,7 +67,7 @@ pub const NAMES: &[&str] = &[
     "vfs.adopt.adopted",
     "vfs.adopt.persisted",
     "vfs.orphan.reaped",
-    // The engine.
+    // The metadata engine.
     "metadata.persist.begun",
     "metadata.persist.ended",
     "metadata.log.set_aside",
@@ -89,7 +88,7 @@ pub const NAMES: &[&str] = &[
     "checkpoint.upload.manifest",
     "checkpoint.upload.named",
     "checkpoint.upload.trimmed",
-    // Copies.
+    // Replication.
     "replication.send.sent",
     "replication.send.recorded",
     "backend.put.written",
@@ -100,27 +99,27 @@ pub const NAMES: &[&str] = &[
     "backend.pack.shown",
     "backend.name.written",
     "backend.name.shown",
-    // A request of the kernel is taken and not answered.
+    // A FUSE request is received but has no reply yet.
     "fuse.getattr.taken",
-    // An import.
+    // Import.
     "daemon.import.recorded",
     "daemon.import.grafted",
     "daemon.import.named",
-    // A backend leaves.
+    // Backend removal.
     "daemon.remove.configured",
-    // A backend is replaced by another one.
+    // Backend replacement.
     "daemon.replace.added",
     "daemon.move.begun",
     "daemon.replace.emptied",
     "daemon.replace.forgotten",
-    // The end of a mount.
+    // Unmount.
     "daemon.end.unmounted",
     "daemon.end.drained",
     "daemon.end.committed",
     "daemon.end.checkpointed",
     "daemon.end.persisted",
     "daemon.end.closed",
-    // A new volume from a backend.
+    // Volume recovery and rebuild.
     "recover.fetched",
     "recover.loaded",
     "recover.settled",
@@ -130,7 +129,7 @@ pub const NAMES: &[&str] = &[
     "rebuild.moved",
 ];
 
-/// The process is here. Ends it when it was told to.
+/// Marks the crash point `name`. Kills the process if `CAIRN_CRASH_AT` selects it.
 #[inline]
 pub fn reach(name: &'static str) {
     #[cfg(debug_assertions)]

@@ -1,11 +1,12 @@
-//! Where synchronous and asynchronous code meet, and the clock.
+//! Runtime support: the boundary between synchronous and asynchronous code, background threads, the
+//! clock and operating system resources.
 //!
-//! `fuse`, `vfs`, `metadata`, `content` and `store` are synchronous threads;
-//! `backends`, the executor and `api` run on tokio. Only [`Bridge`] crosses.
-//! No lock may be held across a crossing.
+//! `fuse`, `vfs`, `metadata`, `content` and `store` run on synchronous threads; `backends`, the
+//! executor and `api` run on tokio. [`Bridge`] is the only path between them, and no lock may be
+//! held across a call to it.
 //!
-//! What waits for a place that may never answer holds no thread: it is a
-//! [`Step`] that names a future, and is asked again when that has come.
+//! An operation that waits for a possibly unresponsive backend does not block a thread. It returns
+//! a [`Step`] with a future, and is called again once that future completes.
 
 mod activity;
 mod bridge;

@@ -1,12 +1,13 @@
-//! Two halves of a long work, on two processors.
+//! Helpers that run parts of a job concurrently on scoped threads.
 
 use std::sync::mpsc::sync_channel;
 
-/// Gives what `make` makes, until that is `None`, to `take` on another thread, in order. Two
-/// items are in memory at most.
+/// Calls `make` until it returns `None`, and passes each item in order to `take` on another thread.
+/// At most two items are in memory at a time.
 ///
 /// # Errors
-/// The first of either, which ends both; when there is no thread to be had.
+/// An error from either closure stops both and is returned. Also fails if the thread cannot be
+/// spawned.
 pub fn pipeline<T: Send, E: Send>(
     mut make: impl FnMut() -> Result<Option<T>, E>,
     take: impl FnMut(T) -> Result<(), E> + Send,
@@ -24,10 +25,10 @@ pub fn pipeline<T: Send, E: Send>(
     made.and(taken)
 }
 
-/// Runs one `here` and one `beside` it on another thread, both to their end.
+/// Runs `here` on the current thread and `beside` on another, and waits for both.
 ///
 /// # Errors
-/// When there is no thread to be had; neither has begun.
+/// Fails, without running either, if the thread cannot be spawned.
 pub fn side_by_side<A, B: Send>(
     here: impl FnOnce() -> A,
     beside: impl FnOnce() -> B + Send,
@@ -39,8 +40,8 @@ pub fn side_by_side<A, B: Send>(
     })
 }
 
-/// Applies `work` to each item on a thread of its own, and returns the results in order. An item
-/// that gets no thread is done on the caller's. Meant for a few items that wait for I/O.
+/// Applies `work` to each item on its own thread and returns the results in order. Falls back to
+/// the caller's thread if spawning fails. Intended for a few I/O-bound items.
 pub(crate) fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     std::thread::scope(|scope| {
         let work = &work;

@@ -15,24 +15,24 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::worker::Worker;
 use crate::types::Secret;
 
-/// The longest secret, in bytes.
+/// Maximum length of a secret, in bytes.
 const MAX_SECRET_BYTES: u64 = 64 << 10;
-/// How long a program may take to give one.
+/// Timeout for a command that prints a secret.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a secret is; never the secret itself.
+/// A reference to a secret. It never contains the secret itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecretSource {
     /// `env:NAME`: an environment variable.
     Variable(String),
-    /// `file:PATH`: a file of one's own (or root's) that only its owner can read.
+    /// `file:PATH`: a file owned by the current user or root, and accessible only to its owner.
     File(PathBuf),
-    /// `command:TEXT`: what a program (of `sh -c`) prints.
+    /// `command:TEXT`: the output of a command run with `sh -c`.
     Command(String),
 }
 
 impl SecretSource {
-    /// Reads `env:NAME`, `file:PATH` or `command:TEXT`; `None` for anything else.
+    /// Parses `env:NAME`, `file:PATH` or `command:TEXT`. Returns `None` for anything else.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':').filter(|(_, rest)| !rest.is_empty())?;
@@ -44,10 +44,10 @@ impl SecretSource {
         }
     }
 
-    /// Brings the secret, without what ends its last line. Blocks.
+    /// Reads the secret and trims trailing whitespace. May block.
     ///
     /// # Errors
-    /// What is wrong, and what to do; without the secret.
+    /// Returns a message with the cause and the remedy. It never includes the secret.
     pub fn read(&self) -> Result<Secret, String> {
         let text = match self {
             Self::Variable(name) => std::env::var(name).map_err(|_| {
@@ -63,12 +63,13 @@ impl SecretSource {
         Ok(Secret::new(text.to_owned()))
     }
 
-    /// Brings several, of which each has a name: `NAME=VALUE` lines, names in lower case.
-    /// Where there are `[sections]`, those of `section`. `#` and `;` begin comments; values
-    /// may stand in quotes. Blocks.
+    /// Reads named secrets from `NAME=VALUE` lines, converting names to lower case. May block.
+    ///
+    /// If the text has `[sections]`, only `section` is returned. `#` and `;` start comment lines,
+    /// and values may be quoted.
     ///
     /// # Errors
-    /// As of [`Self::read`]; also for another form, and without such a section.
+    /// Same as [`Self::read`]. Also fails on a malformed line or a missing section.
     pub fn read_named(&self, section: &str) -> Result<BTreeMap<String, Secret>, String> {
         let text = self.read()?;
         parse(text.expose(), section)
@@ -77,7 +78,7 @@ impl SecretSource {
     }
 }
 
-/// Whether a setting has a secret's name: where settings are shown, its value is not.
+/// Returns whether a setting's name suggests a secret, whose value must not be displayed.
 #[must_use]
 pub fn is_secret_name(key: &str) -> bool {
     const WORDS: [&str; 7] =
@@ -126,7 +127,7 @@ fn read_from_command(text: &str) -> Result<String, String> {
     let fail = |error: std::io::Error| format!("`{text}` cannot be run: {error}");
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    // Its children end with it.
+    // Use a new process group, so that its children can be killed with it.
     let mut child = command.process_group(0).spawn().map_err(fail)?;
     let group = Pid::from_child(&child);
     let output = child.stdout.take();
@@ -135,7 +136,7 @@ fn read_from_command(text: &str) -> Result<String, String> {
         let mut bytes = Vec::new();
         let read =
             output.map_or(Ok(0), |pipe| pipe.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
-        // Who does not listen any more killed it.
+        // The receiver is gone only after a timeout, which killed the command.
         sender.send(read.map(|_| bytes)).unwrap_or_default();
     };
     Worker::new("cairn-secret").run(run).map_err(fail)?;
@@ -143,7 +144,7 @@ fn read_from_command(text: &str) -> Result<String, String> {
     if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES)
         && let Err(error) = kill_process_group(group, Signal::KILL)
     {
-        tracing::debug!(%error, "a program that gives a secret has ended by itself");
+        tracing::debug!(%error, "cannot kill the secret command; it has already exited");
     }
     let status = child.wait().map_err(fail)?;
     let bytes = read

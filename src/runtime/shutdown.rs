@@ -5,27 +5,27 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Tells every thread of a daemon that the end has begun.
+/// Notifies all threads of a daemon that shutdown has started.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
     state: Arc<(Mutex<bool>, Condvar)>,
 }
 
 impl Shutdown {
-    /// Begins the end; wakes all who wait.
+    /// Starts shutdown and wakes all waiting threads.
     pub fn trigger(&self) {
         let (flag, wake) = &*self.state;
         *flag.lock() = true;
         wake.notify_all();
     }
 
-    /// Whether the end has begun.
+    /// Returns whether shutdown has started.
     #[must_use]
     pub fn is_triggered(&self) -> bool {
         *self.state.0.lock()
     }
 
-    /// Sleeps for `time`, or until the end begins. True means the end.
+    /// Sleeps for `time` or until shutdown starts. Returns true on shutdown.
     #[must_use]
     pub fn wait(&self, time: Duration) -> bool {
         let (flag, wake) = &*self.state;

@@ -1,5 +1,7 @@
-//! Bytes that requests leave while they wait: in memory as long as there is room,
-//! else in a file that has no name, so that no crash leaves it.
+//! Temporary storage for the payloads of blocked requests.
+//!
+//! Payloads stay in memory up to a limit. The rest spill to an unnamed file, which a crash cannot
+//! leave behind.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -10,11 +12,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// Bytes of a place in the file: one write of the kernel's.
+/// Size of a slot in the spill file, which holds one FUSE write.
 const SLOT_BYTES: u64 = 1 << 20;
-/// Places at most.
+/// Maximum number of slots.
 const MAX_SLOTS: u64 = 16_384;
-/// Where a filesystem has no `O_TMPFILE`.
+/// Temporary file name for filesystems without `O_TMPFILE`.
 const FALLBACK_NAME: &str = "waiting";
 
 #[derive(Default)]
@@ -22,12 +24,12 @@ struct State {
     /// Bytes in memory.
     memory: usize,
     file: Option<Arc<File>>,
-    /// Places that were used and are free, and how many there are in all.
+    /// Slots available for reuse. `slots` is the total allocated.
     free: Vec<u64>,
     slots: u64,
 }
 
-/// Keeps bytes for who waits.
+/// Holds the payloads of blocked requests.
 pub struct Spool {
     dir: PathBuf,
     memory_limit: usize,
@@ -39,7 +41,7 @@ enum Storage {
     File { file: Arc<File>, slot: u64, len: usize },
 }
 
-/// Bytes that are kept until this is dropped.
+/// A spooled payload. Dropping it frees its space.
 pub struct Held {
     spool: Arc<Spool>,
     storage: Storage,
@@ -59,13 +61,13 @@ fn unnamed(dir: &Path) -> io::Result<File> {
 }
 
 impl Spool {
-    /// Keeps up to `memory_limit` bytes in memory, and others on the disk of `dir`.
+    /// Creates a spool that holds up to `memory_limit` bytes in memory and spills to `dir`.
     #[must_use]
     pub fn new(dir: &Path, memory_limit: usize) -> Arc<Self> {
         Arc::new(Self { dir: dir.to_owned(), memory_limit, state: Mutex::default() })
     }
 
-    /// Keeps a copy in memory, when there is room.
+    /// Copies `bytes` into memory, or returns `None` if that would exceed the limit.
     #[must_use]
     pub fn in_memory(self: &Arc<Self>, bytes: &[u8]) -> Option<Held> {
         let mut state = self.state.lock();
@@ -77,11 +79,10 @@ impl Spool {
         Some(Held { spool: Arc::clone(self), storage: Storage::Memory(bytes.to_vec()) })
     }
 
-    /// Keeps a copy on the disk.
+    /// Copies `bytes` to the spill file.
     ///
     /// # Errors
-    /// Of the disk; `StorageFull` when too many wait; `InvalidInput` for more than a
-    /// mebibyte.
+    /// `StorageFull` if all slots are in use, `InvalidInput` for more than 1 MiB, or an I/O error.
     pub fn on_disk(self: &Arc<Self>, bytes: &[u8]) -> io::Result<Held> {
         if bytes.len() as u64 > SLOT_BYTES {
             return Err(io::ErrorKind::InvalidInput.into());
@@ -102,13 +103,13 @@ impl Spool {
         };
         drop(state);
         let storage = Storage::File { file: Arc::clone(&file), slot, len: bytes.len() };
-        // Dropped with an error it gives its place back.
+        // If the write fails, dropping `held` frees the slot.
         let held = Held { spool: Arc::clone(self), storage };
         held.store(bytes)?;
         Ok(held)
     }
 
-    /// Bytes in memory, and pieces on the disk.
+    /// Returns the bytes held in memory and the number of disk slots in use.
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
         let state = self.state.lock();
@@ -124,10 +125,10 @@ impl Held {
         }
     }
 
-    /// The bytes.
+    /// Returns the payload, reading it from disk if it was spilled.
     ///
     /// # Errors
-    /// Of the disk.
+    /// Fails if the spill file cannot be read.
     pub fn bytes(&self) -> io::Result<Cow<'_, [u8]>> {
         match &self.storage {
             Storage::Memory(bytes) => Ok(Cow::Borrowed(bytes)),
@@ -148,7 +149,7 @@ impl Drop for Held {
             Storage::File { slot, .. } => {
                 state.free.push(*slot);
                 if state.free.len() as u64 == state.slots {
-                    // Its space is the disk's again.
+                    // Close the empty spill file to free its disk space.
                     *state = State { memory: state.memory, ..State::default() };
                 }
             }
@@ -177,7 +178,7 @@ mod tests {
         }
         held.drain(2..12);
         assert_eq!(spool.held(), (2 << 20, 8));
-        // Places are used again, and memory first.
+        // Memory is used first, then the freed slots.
         held.extend((30..35).map(hold));
         assert_eq!((spool.held(), spool.state.lock().slots), ((3 << 20, 12), 17));
         assert!(held[14].bytes().unwrap() == piece(34) && held[5].bytes().unwrap() == piece(15));

@@ -2,17 +2,17 @@
 
 use futures_util::future::BoxFuture;
 
-/// How far work has come that may have to wait for a place elsewhere.
+/// The progress of an operation that may have to wait for a backend.
 pub enum Step<T, E> {
-    /// It is done.
+    /// The operation completed with this result.
     Done(T),
-    /// It goes on when this is over, by the same call; an error is its end. The
-    /// future uses no thread meanwhile, and to drop it gives up the wait only.
+    /// Await this future, then repeat the call. An error from the future fails the operation.
+    /// Waiting occupies no thread, and dropping the future abandons only the wait.
     Wait(BoxFuture<'static, Result<(), E>>),
 }
 
 impl<T, E> Step<T, E> {
-    /// Waits for `future`.
+    /// Boxes `future` into a [`Step::Wait`].
     pub fn wait(future: impl Future<Output = Result<(), E>> + Send + 'static) -> Self {
         Self::Wait(Box::pin(future))
     }

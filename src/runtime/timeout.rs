@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use super::worker::Worker;
 
-/// Runs work that may never come back (a call of a dead disk) on a thread of its
-/// own. `None` when it is late: the thread is left behind, and ends when the
-/// call does; so who calls this again does so a bounded number of times.
+/// Runs `work`, which may hang (on a dead disk, for example), on its own thread. Returns `None` on
+/// timeout.
+///
+/// After a timeout the thread is leaked until the call returns, so callers must bound their
+/// retries.
 ///
 /// # Errors
-/// When the operating system refuses a thread.
+/// Fails if the thread cannot be spawned.
 pub fn within<T: Send + 'static>(
     deadline: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
     let (sender, receiver) = channel();
     let run = move || {
-        // Nobody listens any more when it is late.
+        // The receiver is gone after a timeout.
         sender.send(work()).unwrap_or_default();
     };
     Worker::new("cairn-late").run(run)?;

@@ -1,7 +1,7 @@
 //! The token bucket behind the request and bandwidth limits.
 //!
-//! The bucket has no clock: its owner reports the time that has passed. So the same arithmetic
-//! serves the simulated replication core, async backend calls and the HTTP server.
+//! The bucket has no clock; its owner reports elapsed time. This lets the simulated replication
+//! core, async backend calls and the HTTP server share one implementation.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ impl TokenBucket {
         self.add(scaled(tokens));
     }
 
-    /// Whether not even a fraction of a token is left.
+    /// Returns whether the bucket holds no tokens, not even a fraction.
     pub fn is_empty(&self) -> bool {
         self.level <= 0
     }

@@ -1,36 +1,39 @@
-//! Lets the disk write while a stream is still coming. Left alone, the kernel keeps a tenth of
-//! the memory dirty before it begins, and a sync at the end waits for all of it.
+//! Starts writeback early for sequential writes.
+//!
+//! By default the kernel lets a tenth of memory become dirty before it starts writing, and the
+//! final sync then has to wait for all of it.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 
-/// Bytes that are handed to the disk at a time, from a multiple of it.
+/// Size and alignment of the ranges submitted for writeback, in bytes.
 const STRIDE: u64 = 8 << 20;
 
-/// Follows the writes to one file.
+/// Tracks the writes to one file and starts writeback of sequential runs.
 #[derive(Debug, Default)]
 pub struct Writeback {
-    /// Written without a gap, and not handed on.
+    /// The contiguous range that is written but not yet submitted.
     run: Range<u64>,
 }
 
 impl Writeback {
-    /// After a write. Makes nothing durable, and leaves errors to the next sync.
+    /// Records a completed write. Makes nothing durable, and leaves errors to the next sync.
     pub fn wrote(&mut self, file: &File, offset: u64, len: usize) {
         if let Some(range) = self.due(offset..offset + len as u64) {
             begin(file, range);
         }
     }
 
-    /// The same for a file that is complete.
+    /// Starts writeback of an entire file.
     pub fn all(file: &File) {
-        // A length of zero means: to its end.
+        // A length of zero extends to the end of the file.
         begin(file, 0..0);
     }
 
-    /// Only whole strides that came in order: scattered pages may well be written again.
+    /// Returns the whole strides that were written sequentially. Scattered pages are skipped,
+    /// because they are likely to be rewritten.
     fn due(&mut self, written: Range<u64>) -> Option<Range<u64>> {
         let start = if written.start == self.run.end { self.run.start } else { written.start };
         let whole = start.next_multiple_of(STRIDE)..written.end / STRIDE * STRIDE;
@@ -39,27 +42,28 @@ impl Writeback {
     }
 }
 
-/// `sync_file_range(2)`. Without its flags that wait it takes no error from the descriptor
-/// (fs/sync.c). `POSIX_FADV_DONTNEED` begins the same, and drops pages that are still to be hashed.
+/// Starts writeback with `sync_file_range(2)`. Without the wait flags, the call does not consume
+/// the descriptor's pending error (fs/sync.c). `POSIX_FADV_DONTNEED` also starts writeback, but
+/// drops pages that still have to be hashed.
 #[expect(unsafe_code, reason = "neither rustix nor nix has this call")]
 fn begin(file: &File, range: Range<u64>) {
     let (offset, len) = (range.start.cast_signed(), (range.end - range.start).cast_signed());
-    // SAFETY: it takes no pointer, and the descriptor is open while `file` is borrowed.
+    // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
     let result = unsafe {
         libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE)
     };
     if result != 0 {
         let error = io::Error::last_os_error();
-        tracing::trace!(%error, "bytes are left to the next sync");
+        tracing::trace!(%error, "cannot start writeback; deferring to the next sync");
     }
 }
 
-/// A file or a pipe that is written from its beginning on.
+/// A writer that starts writeback while a file or pipe is written sequentially from the start.
 #[derive(Debug)]
 pub struct Streamed<'f>(&'f File, Writeback);
 
 impl<'f> Streamed<'f> {
-    /// Nothing was written to it yet.
+    /// Wraps `file`, which must not have been written to yet.
     #[must_use]
     pub fn new(file: &'f File) -> Self {
         Self(file, Writeback::default())

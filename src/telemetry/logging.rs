@@ -1,3 +1,5 @@
+//! Log setup: level filter, output format and destination.
+
 use std::fs::OpenOptions;
 use std::io::IsTerminal;
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,14 +13,14 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -34,38 +36,37 @@ impl FromStr for LogFormat {
     }
 }
 
-/// Where log lines go.
+/// The destination of log lines.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum LogTarget {
     /// Standard error.
     #[default]
     Stderr,
-    /// A file, appended to; made with mode 0600, since names of files are in it.
+    /// A file opened for appending. It is created with mode 0600, because logs contain file names.
     File(PathBuf),
 }
 
-/// Libraries that name what they sign with at lower levels: whatever is asked for.
+/// These libraries log signing credentials at verbose levels, so they are always capped at warn.
 const QUIET: &str = "reqsign_core=warn,reqsign_aws_core=warn,reqsign_aws_v4=warn";
 
-/// Starts logging to standard error, as [`init_logging_to`] does.
+/// Calls [`init_logging_to`] with standard error as the target.
 ///
 /// # Errors
-/// When `filter` does not parse.
+/// Fails if `filter` does not parse.
 pub fn init_logging(filter: &str, format: LogFormat) -> Result<(), String> {
     init_logging_to(filter, format, &LogTarget::Stderr)
 }
 
-/// Starts logging. `filter` is a level or what `tracing_subscriber::EnvFilter`
-/// reads (`info,cairnfs::replication=debug`). A second call changes nothing.
+/// Starts logging. `filter` is a level or a `tracing_subscriber::EnvFilter` expression, such as
+/// `info,cairnfs::replication=debug`. Later calls have no effect.
 ///
 /// # Errors
-/// When `filter` does not parse or the file cannot be opened.
+/// Fails if `filter` does not parse or the file cannot be opened.
 pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> Result<(), String> {
-    // A plain level is about us: libraries speak from warnings on.
+    // A plain level applies only to Cairn; libraries log warnings and errors.
     let is_level = filter.parse::<tracing::Level>().is_ok();
-    // An answer that the kernel does not want any more, since its caller was killed,
-    // is an error of `fuser::reply`; it is none of ours. A connection that ends is told by
-    // who had it.
+    // `fuser::reply` logs an error when the kernel rejects a reply because the caller was killed,
+    // which is harmless. A closed connection is reported by its owner.
     let full = if is_level {
         format!("warn,fuser=error,fuser::reply=off,russh_sftp=error,cairnfs={filter}")
     } else {
@@ -91,7 +92,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
         }
         LogFormat::Json => registry.with(fmt::layer().json().with_writer(writer)).try_init(),
     };
-    // Already started (tests): the first one stays.
+    // If a subscriber is already installed, as in tests, keep it.
     started.or(Ok(()))
 }
 

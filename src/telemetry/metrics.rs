@@ -1,3 +1,5 @@
+//! The process-wide Prometheus registry and the declarations of all metrics.
+
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// How a call ended. Few values each: no paths and no CIDs.
+/// Labels of a backend call. Each has low cardinality: no paths or CIDs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct BackendCall {
     kind: &'static str,
@@ -83,8 +85,8 @@ fn durations<L: Clone + std::hash::Hash + Eq>() -> Durations<L> {
     Family::new_with_constructor(histogram as fn() -> Histogram)
 }
 
-/// Declares each metric once: its field, type, name and help. Counters get the
-/// suffix `_total` in the text.
+/// Declares each metric's field, type, name and help text together. The text format adds the suffix
+/// `_total` to counters.
 macro_rules! metrics {
     ($($(#[$meta:meta])* $vis:vis $field:ident: $type:ty = $make:expr, $name:literal, $help:literal;)*) => {
         /// Every metric of the process.
@@ -250,8 +252,7 @@ metrics! {
 }
 
 impl Metrics {
-    /// Counts one call of a backend; `outcome` is `ok`, `cancelled` or the kind
-    /// of the error.
+    /// Records one backend call. `outcome` is `ok`, `cancelled` or the error kind.
     pub fn backend_call(
         &self,
         kind: &'static str,
@@ -264,7 +265,7 @@ impl Metrics {
         seconds.observe(elapsed.as_secs_f64());
     }
 
-    /// Sets what a part of the memory's budget may hold, and holds if that is known.
+    /// Sets the limit of one part of the memory budget, and its usage if known.
     pub fn memory_part(&self, part: &'static str, most: i64, used: Option<i64>) {
         self.daemon_memory_most_bytes.get_or_create(&MemoryPart { part }).set(most);
         if let Some(used) = used {
@@ -277,7 +278,7 @@ impl Metrics {
         self.daemon_workers.get_or_create(&WorkerState { worker, state }).set(count.into());
     }
 
-    /// Sets the bytes that the cache must keep, as they wait for `copies` or `proof`.
+    /// Sets the bytes that the cache cannot evict yet. `waits_for` is `copies` or `proof`.
     pub fn cache_dirty(&self, waits_for: &'static str, bytes: i64) {
         self.store_cache_dirty_bytes.get_or_create(&CacheWait { waits_for }).set(bytes);
     }
@@ -292,30 +293,30 @@ impl Metrics {
         self.daemon_hooks.get_or_create(&HookRun { by, outcome }).inc();
     }
 
-    /// Counts bytes of blocks that a backend took.
+    /// Counts block bytes uploaded to a backend.
     pub fn backend_sent(&self, kind: &'static str, bytes: u64) {
         self.backend_sent_bytes.get_or_create(&BackendKind { kind }).inc_by(bytes);
     }
 
-    /// Counts bytes of a good block that was read at a backend of the volume.
+    /// Counts the bytes of a verified block read from the named backend.
     pub fn backend_read(&self, backend: &str, bytes: u64) {
         let name = BackendName { backend: backend.to_owned() };
         self.replication_read_bytes.get_or_create(&name).inc_by(bytes);
     }
 
-    /// Counts bytes of blocks that a backend gave.
+    /// Counts block bytes downloaded from a backend.
     pub fn backend_received(&self, kind: &'static str, bytes: u64) {
         self.backend_received_bytes.get_or_create(&BackendKind { kind }).inc_by(bytes);
     }
 
-    /// Counts one request of the kernel.
+    /// Records one FUSE request.
     pub fn fuse_request(&self, operation: &'static str, succeeded: bool, elapsed: Duration) {
         let outcome = if succeeded { "ok" } else { "error" };
         self.fuse_requests.get_or_create(&Request { operation, outcome }).inc();
         self.fuse_seconds.get_or_create(&Operation { operation }).observe(elapsed.as_secs_f64());
     }
 
-    /// All metrics in the `OpenMetrics` text format, which Prometheus reads.
+    /// Encodes all metrics in the `OpenMetrics` text format, which Prometheus can scrape.
     pub fn encode(&self) -> String {
         let mut text = String::new();
         match encode(&mut text, &self.registry) {
@@ -325,7 +326,7 @@ impl Metrics {
     }
 }
 
-/// The metrics of this process.
+/// Returns the process-wide metrics.
 pub fn metrics() -> &'static Metrics {
     static METRICS: OnceLock<Metrics> = OnceLock::new();
     METRICS.get_or_init(Metrics::new)
@@ -363,7 +364,7 @@ mod tests {
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
             .collect();
-        // Families without a value yet are left out.
+        // Families with no samples are omitted.
         assert!(names.len() > 15, "{names:?}");
         for name in names {
             let layer = name.strip_prefix("cairn_").and_then(|rest| rest.split('_').next());

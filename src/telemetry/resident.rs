@@ -1,5 +1,7 @@
-/// Resident memory of this process, now and at most, in bytes (proc(5), `VmRSS` and
-/// `VmHWM`); 0 where the system does not tell.
+//! Measurement of the process's resident memory.
+
+/// Returns the current and peak resident memory in bytes (`VmRSS` and `VmHWM` in proc(5)). A value
+/// that is unavailable is 0.
 #[must_use]
 pub fn resident_bytes() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

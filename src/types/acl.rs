@@ -1,11 +1,11 @@
-//! POSIX access control lists as extended attributes hold them.
+//! POSIX access control lists, in their extended attribute encoding.
 //!
-//! Bytes: the kernel's `linux/posix_acl_xattr.h` (version 2, little-endian); rules:
-//! acl(5), after POSIX 1003.1e draft 17, section 23.
+//! The encoding follows the kernel's `linux/posix_acl_xattr.h` (version 2, little-endian). The
+//! semantics follow acl(5), based on POSIX 1003.1e draft 17, section 23.
 
-/// The list that grants access.
+/// Name of the attribute that holds the access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The list that what is made in a directory starts with.
+/// Name of the attribute that holds a directory's default ACL, which new entries inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
@@ -26,13 +26,13 @@ struct Entry {
     id: u32,
 }
 
-/// A valid list, in the order of acl(5).
+/// A valid ACL, with its entries in acl(5) order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
 impl Acl {
-    /// Reads an attribute's value; `None` when it is no valid list. An empty
-    /// list, which removes, is `Some` of one without entries.
+    /// Parses an attribute value, returning `None` if it is not a valid ACL. An ACL with no
+    /// entries, which requests removal, is accepted.
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
         let (head, rest) = value.split_first_chunk::<4>()?;
@@ -52,7 +52,7 @@ impl Acl {
         (acl.is_empty() || acl.is_valid()).then_some(acl)
     }
 
-    /// An attribute's value.
+    /// Encodes the ACL as an attribute value.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
@@ -64,14 +64,14 @@ impl Acl {
         bytes
     }
 
-    /// Whether it has no entries.
+    /// Returns whether the ACL has no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Owner, users, owning group, groups, mask, others: each of the three
-    /// fixed ones once, a mask if anybody is named, ids rising.
+    /// Checks the entry order (owner, users, owning group, groups, mask, others), that each of the
+    /// three required entries appears once, that named entries have a mask, and that ids increase.
     fn is_valid(&self) -> bool {
         let count = |tag| self.0.iter().filter(|entry| entry.tag == tag).count();
         let known = USER_OWNER | USER | GROUP_OWNER | GROUP | MASK | OTHER;
@@ -89,25 +89,25 @@ impl Acl {
         self.0.iter().find(|entry| entry.tag == tag).map(|entry| u32::from(entry.perm))
     }
 
-    /// The permission bits (0777) that stand for this list: those of the group
-    /// are the mask's, where there is one.
+    /// Returns the corresponding permission bits (0777). The group bits come from the mask, if
+    /// there is one.
     #[must_use]
     pub fn mode(&self) -> u32 {
         let group = self.perm(MASK).or_else(|| self.perm(GROUP_OWNER)).unwrap_or(0);
         self.perm(USER_OWNER).unwrap_or(0) << 6 | group << 3 | self.perm(OTHER).unwrap_or(0)
     }
 
-    /// Whether the permission bits say all that it says.
+    /// Returns whether the permission bits alone can express this ACL.
     #[must_use]
     pub fn is_minimal(&self) -> bool {
         self.0.len() <= 3
     }
 
-    /// Takes the permission bits of a chmod.
+    /// Applies the permission bits of a chmod.
     pub fn set_mode(&mut self, mode: u32) {
         let group = if self.perm(MASK).is_some() { MASK } else { GROUP_OWNER };
         for entry in &mut self.0 {
-            // Three bits fit.
+            // The value has three bits, so the cast is lossless.
             let bits = |shift: u32| (mode >> shift & 7) as u16;
             match entry.tag {
                 USER_OWNER => entry.perm = bits(6),
@@ -118,9 +118,9 @@ impl Acl {
         }
     }
 
-    /// What something made with `mode` has of this default list: its access
-    /// list, no wider than the mode (which is the list's then; the umask has no
-    /// part, acl(5) "Object creation and default ACLs").
+    /// Returns the access ACL that an object created with `mode` inherits from this default ACL.
+    /// The result is limited by `mode` and determines the object's mode. The umask does not apply
+    /// (acl(5), "Object creation and default ACLs").
     #[must_use]
     pub fn inherited(&self, mode: u32) -> Self {
         let mut access = self.clone();
@@ -128,14 +128,14 @@ impl Acl {
         access
     }
 
-    /// What the permission bits say alone.
+    /// Returns the minimal ACL equivalent to `mode`.
     #[must_use]
     pub fn of_mode(mode: u32) -> Self {
         Self::of_users(mode, &[], 0)
     }
 
-    /// Whether a user with these groups may do all that is `wanted` (bits as in a mode) with what
-    /// belongs to an `owner` and its group: the access check algorithm of acl(5).
+    /// Runs the access check algorithm of acl(5). Returns whether the user with `uid` and `groups`
+    /// has all `wanted` permissions (rwx bits) on an object whose uid and gid are `owner`.
     #[must_use]
     pub fn allows(&self, (uid, groups): (u32, &[u32]), owner: (u32, u32), wanted: u32) -> bool {
         let has = |perm: u32| perm & wanted == wanted;
@@ -153,7 +153,7 @@ impl Acl {
         };
         let mut of_groups = self.0.iter().filter(of_groups).peekable();
         if of_groups.peek().is_some() {
-            // One of them is enough, and the rights of two do not add up.
+            // A single group must grant everything; permissions from several are not combined.
             return of_groups.any(|entry| has(masked(entry)));
         }
         has(self.perm(OTHER).unwrap_or(0))
@@ -166,7 +166,7 @@ impl Acl {
         entries.all(|entry| u32::from(entry.perm) & wanted == wanted)
     }
 
-    /// A list of named users besides the bits of `mode`.
+    /// Builds an ACL from `mode`, named users as (uid, permissions) pairs, and their `mask`.
     #[must_use]
     pub fn of_users(mode: u32, users: &[(u32, u16)], mask: u16) -> Self {
         let mut entries =
@@ -226,7 +226,7 @@ mod tests {
         let (ann, bob, eve) = ((1, &[10][..]), (2, &[20, 10][..]), (3, &[30][..]));
         assert!(bits.allows(ann, (1, 10), 6) && bits.allows(bob, (1, 10), 4));
         assert!(!bits.allows(bob, (1, 10), 2) && !bits.allows(eve, (1, 10), 4));
-        // The owner is no other.
+        // The bits for others do not apply to the owner.
         assert!(!Acl::of_mode(0o007).allows(ann, (1, 10), 4));
         assert!(!Acl::of_mode(0o707).allows(bob, (1, 10), 4));
         let list = Acl::of_users(0o600, &[(3, 6)], 4);

@@ -15,10 +15,10 @@ pub const SHA2_256: u64 = 0x12;
 /// Multihash code of the identity function: the digest is the block.
 pub const IDENTITY: u64 = 0x00;
 
-/// The sha2-256 digest of `data`.
+/// Returns the sha2-256 digest of `data`.
 ///
-/// By ring, which TLS needs anyway: 1.9 times as fast as the crate `sha2` where the processor
-/// has no instructions for it.
+/// Uses ring, which TLS already requires. It is 1.9 times as fast as the `sha2` crate on processors
+/// without SHA instructions.
 #[must_use]
 pub fn sha256(data: &[u8]) -> [u8; 32] {
     let mut digest = [0; 32];
@@ -26,7 +26,7 @@ pub fn sha256(data: &[u8]) -> [u8; 32] {
     digest
 }
 
-/// The `CIDv1` of a block with this codec and sha2-256 digest.
+/// Returns the `CIDv1` for a codec and a sha2-256 digest.
 #[must_use]
 pub fn v1(codec: u64, digest: &[u8; 32]) -> Cid {
     // 32 bytes always fit a 64-byte multihash, so the fallback is unreachable.
@@ -34,11 +34,11 @@ pub fn v1(codec: u64, digest: &[u8; 32]) -> Cid {
     Cid::new_v1(codec, hash)
 }
 
-/// The `CIDv0` (dag-pb, sha2-256) of a block with this digest.
+/// Returns the `CIDv0` (dag-pb, sha2-256) for a digest.
 #[must_use]
 pub fn v0(digest: &[u8; 32]) -> Cid {
     let hash = Multihash::wrap(SHA2_256, digest).unwrap_or_default();
-    // Only a multihash that is not sha2-256 of 32 bytes is refused.
+    // This fails only for a multihash other than 32-byte sha2-256.
     Cid::new_v0(hash).unwrap_or_default()
 }
 
@@ -54,31 +54,32 @@ pub fn of_dag_pb(data: &[u8]) -> Cid {
     v1(DAG_PB, &sha256(data))
 }
 
-/// The identity CID of no bytes, `bafkqaaa`: an empty content where "none" means another thing.
+/// Returns the identity CID of zero bytes, `bafkqaaa`. It represents empty content where `None` has
+/// a different meaning.
 #[must_use]
 pub fn of_nothing() -> Cid {
     Cid::new_v1(RAW, Multihash::wrap(IDENTITY, b"").unwrap_or_default())
 }
 
-/// What a comparison of bytes with their CID found.
+/// The result of verifying data against a CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The bytes are the block that the CID names.
+    /// The data matches the CID.
     Match,
-    /// The bytes are something else.
+    /// The data does not match the CID.
     Mismatch,
-    /// The hash function is not one that Cairn computes.
+    /// The CID uses an unsupported hash function.
     UnknownHash,
 }
 
-/// Appends a CID's bytes; into room that is there already, unlike `Cid::to_bytes`,
-/// which grows a vector three times.
+/// Appends the binary form of `cid` to `out`. Avoids `Cid::to_bytes`, which grows its vector three
+/// times.
 pub fn append(cid: &Cid, out: &mut Vec<u8>) {
     let written = cid.write_bytes(out);
     debug_assert!(written.is_ok(), "a vector takes all");
 }
 
-/// As `Cid::to_bytes`, by one allocation.
+/// Like `Cid::to_bytes`, but with a single allocation.
 #[must_use]
 pub fn bytes(cid: &Cid) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(40);
@@ -86,8 +87,8 @@ pub fn bytes(cid: &Cid) -> Vec<u8> {
     bytes
 }
 
-/// As `Cid::to_string`, which makes six strings and vectors on its way (multibase: a `b`, then
-/// RFC 4648's base32 in lower case without padding).
+/// Like `Cid::to_string`, but avoids its six allocations. The multibase form is `b` followed by
+/// lower-case, unpadded RFC 4648 base32.
 #[must_use]
 pub fn text(cid: &Cid) -> String {
     if cid.version() == ::cid::Version::V0 {
@@ -100,7 +101,7 @@ pub fn text(cid: &Cid) -> String {
     text
 }
 
-/// As `str::parse`, and without allocations for the usual 59 characters.
+/// Like `str::parse`, but does not allocate for the common 59-character form.
 #[must_use]
 pub fn parse(text: &str) -> Option<Cid> {
     let usual = text.strip_prefix('b').and_then(|rest| <[u8; 58]>::try_from(rest.as_bytes()).ok());

@@ -7,13 +7,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use smol_str::SmolStr;
 use uuid::Uuid;
 
-/// Names one volume for ever; a recovered volume keeps it.
+/// The permanent identifier of a volume. Recovery preserves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct VolumeId(Uuid);
 
 impl VolumeId {
-    /// A new random id.
+    /// Generates a random id.
     #[must_use]
     pub fn random() -> Self {
         Self(Uuid::new_v4())
@@ -34,14 +34,14 @@ impl FromStr for VolumeId {
     }
 }
 
-/// Names one writer of checkpoints: a new one for each life of a volume
-/// directory (made by init or recover), so that two are told apart.
+/// Identifies a checkpoint writer. Each volume directory created by init or recover gets a new id,
+/// so that two writers can be distinguished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WriterId(Uuid);
 
 impl WriterId {
-    /// A new random id.
+    /// Generates a random id.
     #[must_use]
     pub fn random() -> Self {
         Self(Uuid::new_v4())
@@ -54,13 +54,13 @@ impl fmt::Display for WriterId {
     }
 }
 
-/// Names a backend inside a volume: `local`, or what the user chose.
-/// 1 to 64 bytes of `a-z`, `0-9`, `-`, `_` and `.`, not starting with `.` or `-`.
+/// Identifies a backend within a volume: `local`, or a name chosen by the user. It has 1 to 64
+/// bytes from `a-z`, `0-9`, `-`, `_` and `.`, and starts with a letter or digit.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-// Every copy in every record names one: short ones cost no allocation.
+// Every replica record holds an id, so short ids are stored inline.
 pub struct BackendId(SmolStr);
 
-/// A backend id has a character or a length that is not allowed.
+/// The error for a backend id with an invalid character or length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a backend id: use 1 to 64 of a-z, 0-9, `-`, `_`, `.`, starting with a letter or digit"
@@ -68,19 +68,19 @@ pub struct BackendId(SmolStr);
 pub struct InvalidBackendId(pub String);
 
 impl BackendId {
-    /// The local store of every volume.
+    /// Returns the id of the local store, which is the same in every volume.
     #[must_use]
     pub fn local() -> Self {
         Self(SmolStr::new_static("local"))
     }
 
-    /// Whether this names the local store.
+    /// Returns whether this is the id of the local store.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.0 == "local"
     }
 
-    /// The id as text.
+    /// Returns the id as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -133,7 +133,7 @@ impl fmt::Display for BackendId {
     }
 }
 
-/// Names one segment file (flat or pack) of the local store. Never reused.
+/// Identifies a segment file (flat or pack) in the local store. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SegmentId(pub u64);

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Bits of a number that the living tree uses. Each recovery passes 2^32 numbers over:
-/// enough for 4,096 of them, one after another, and for 500,000 snapshots.
+/// Low bits of an inode number used by the live tree; the rest identify a snapshot. Each recovery
+/// skips 2^32 numbers, so this allows 4,096 successive recoveries and 500,000 snapshots.
 const SNAPSHOT_BITS: u32 = 44;
 
 /// An inode number. Persistent, and never reused within a volume.
@@ -16,23 +16,24 @@ pub struct Ino(pub u64);
 impl Ino {
     /// The root directory, as FUSE numbers it.
     pub const ROOT: Self = Self(1);
-    /// The directory that has the snapshots.
+    /// The directory that contains the snapshots.
     pub const SNAPSHOTS: Self = Self(1 << SNAPSHOT_BITS);
 
-    /// What a snapshot has of an inode of the living tree. `metadata::namespace`
-    /// has the numbers of snapshots.
+    /// Returns the number of this inode within `snapshot`. Snapshot numbers are defined in
+    /// `metadata::namespace`.
     #[must_use]
     pub const fn in_snapshot(self, snapshot: u64) -> Self {
         Self((snapshot << SNAPSHOT_BITS) | (self.0 & (Self::SNAPSHOTS.0 - 1)))
     }
 
-    /// Whether it is a snapshot's, or the directory of them: nothing changes it.
+    /// Returns whether the inode is immutable: it belongs to a snapshot or is the snapshots
+    /// directory.
     #[must_use]
     pub const fn is_frozen(self) -> bool {
         self.0 >= Self::SNAPSHOTS.0
     }
 
-    /// Whether one snapshot has both (or the living tree).
+    /// Returns whether both inodes belong to the same snapshot, or both to the live tree.
     #[must_use]
     pub const fn is_same_snapshot(self, other: Self) -> bool {
         self.0 >> SNAPSHOT_BITS == other.0 >> SNAPSHOT_BITS
@@ -45,20 +46,20 @@ impl fmt::Display for Ino {
     }
 }
 
-/// Of what a read moves the time of access.
+/// Selects the inodes whose access time is updated by reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AccessTimes {
-    /// Of everything.
+    /// All inodes.
     #[default]
     All,
-    /// Not of directories (`nodiratime`).
+    /// All except directories (`nodiratime`).
     NotDirectories,
-    /// Of nothing (`noatime`, `ro`).
+    /// No inodes (`noatime`, `ro`).
     None,
 }
 
-/// What an inode is. The discriminants are on disk: never renumber.
+/// The type of an inode. The discriminants are stored on disk and must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
@@ -79,7 +80,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// The name used in Parquet and JSON.
+    /// Returns the name used in Parquet and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -93,7 +94,7 @@ impl FileKind {
         }
     }
 
-    /// The reverse of [`FileKind::as_str`].
+    /// The inverse of [`FileKind::as_str`].
     #[must_use]
     pub fn from_name(text: &str) -> Option<Self> {
         [

@@ -1,8 +1,7 @@
-//! The words that every layer shares: CIDs, blocks, inode numbers, names, ids,
-//! times and sizes.
+//! Basic types shared by all layers: CIDs, blocks, inode numbers, names, ids, times and sizes.
 //!
-//! A value of these types is already valid: input is checked where it enters,
-//! and the proof travels in the type. Nothing here does I/O.
+//! Input is validated when it is converted to one of these types, so code that receives a value can
+//! rely on it. This module performs no I/O.
 
 pub mod acl;
 mod block;

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Name(Vec<u8>);
 
-/// Why bytes are not a name.
+/// The reason why a byte string is not a valid [`Name`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
     /// Over 255 bytes (ENAMETOOLONG).
     #[error("a name has at most 255 bytes")]
     TooLong,
-    /// Empty, `.`, `..`, or with `/` or NUL in it (EINVAL).
+    /// Empty, `.`, `..`, or containing `/` or NUL (EINVAL).
     #[error("a name is not empty, `.` or `..`, and has no `/` and no NUL")]
     Malformed,
 }
@@ -25,10 +25,10 @@ impl Name {
     /// The longest name, in bytes (Linux `NAME_MAX`).
     pub const MAX_LEN: usize = 255;
 
-    /// Checks and takes `bytes`.
+    /// Validates `bytes` as a name.
     ///
     /// # Errors
-    /// [`InvalidName`] says which rule is broken.
+    /// Returns the [`InvalidName`] rule that was violated.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, InvalidName> {
         let bytes = bytes.into();
         if bytes.len() > Self::MAX_LEN {
@@ -41,13 +41,13 @@ impl Name {
         Ok(Self(bytes))
     }
 
-    /// The bytes.
+    /// Returns the name as a byte slice.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The bytes, taken out.
+    /// Converts the name into its bytes.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
         self.0

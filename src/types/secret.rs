@@ -2,18 +2,18 @@
 
 use std::fmt;
 
-/// A value that never prints itself.
+/// A sensitive string whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes a secret in.
+    /// Wraps `value` as a secret.
     #[must_use]
     pub fn new(value: String) -> Self {
         Self(value)
     }
 
-    /// The value, for the one place that sends it.
+    /// Returns the plaintext. Call this only where the secret is transmitted.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0

@@ -1,13 +1,13 @@
-//! Text that people read.
+//! Formatting and escaping of text for display.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-/// As they are in a path.
+/// The bytes to percent-encode in a path: all except `/` and unreserved characters.
 const PLAIN: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// Text for a terminal: control characters, and what else `str::escape_debug` escapes,
-/// as there; quotes stay as they are.
+/// Makes `text` safe for a terminal. Escapes as `str::escape_debug` does, including control
+/// characters, but leaves quotes unchanged.
 #[must_use]
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
@@ -22,19 +22,19 @@ pub fn printable(text: &str) -> String {
     shown
 }
 
-/// The same of a path, whose bytes may be no UTF-8.
+/// Like [`printable`], for a path that may not be valid UTF-8.
 #[must_use]
 pub fn printable_path(path: &[u8]) -> String {
     printable(&String::from_utf8_lossy(path))
 }
 
-/// A path as it stands in a URL, also in a query.
+/// Percent-encodes a path for use in the path or query of a URL.
 #[must_use]
 pub fn path_in_url(path: &[u8]) -> String {
     percent_encode(path, PLAIN).to_string()
 }
 
-/// Bytes as lower-case hexadecimal digits.
+/// Encodes `bytes` as lower-case hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -42,7 +42,7 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-/// A number as people read it: `41,203`.
+/// Formats a number with thousands separators: `41,203`.
 #[must_use]
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
@@ -56,7 +56,7 @@ pub fn grouped(number: u64) -> String {
     shown
 }
 
-/// A number with its noun: `1 file`, `1,200 files`.
+/// Formats a count with its singular or plural noun: `1 file`, `1,200 files`.
 pub(crate) fn counted(number: u64, one: &str, many: &str) -> String {
     format!("{} {}", grouped(number), if number == 1 { one } else { many })
 }

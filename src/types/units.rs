@@ -6,20 +6,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// A point in time as POSIX has it: seconds since 1970 (may be negative) and
-/// nanoseconds in `0..1_000_000_000` that count forward from them.
+/// A POSIX timestamp: seconds since the Unix epoch, possibly negative, plus a forward offset of
+/// `0..1_000_000_000` nanoseconds.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]
 pub struct Timestamp {
     /// Seconds since the epoch.
     pub seconds: i64,
-    /// 0 to 999,999,999.
+    /// Nanoseconds after `seconds`, from 0 to 999,999,999.
     pub nanoseconds: u32,
 }
 
 impl Timestamp {
-    /// From the system's representation.
+    /// Converts from a `SystemTime`.
     #[must_use]
     pub fn from_system(time: SystemTime) -> Self {
         match time.duration_since(UNIX_EPOCH) {
@@ -38,7 +38,7 @@ impl Timestamp {
         }
     }
 
-    /// To the system's representation (64-bit seconds, so nothing is cut).
+    /// Converts to a `SystemTime`, which is lossless because both use 64-bit seconds.
     #[must_use]
     pub fn to_system(self) -> SystemTime {
         let nanos = Duration::from_nanos(u64::from(self.nanoseconds));
@@ -49,13 +49,13 @@ impl Timestamp {
         }
     }
 
-    /// Nanoseconds since the epoch, saturating; for ages and Parquet.
+    /// Returns nanoseconds since the epoch, saturating on overflow. Used for ages and in Parquet.
     #[must_use]
     pub fn as_nanos(self) -> i64 {
         self.seconds.saturating_mul(1_000_000_000).saturating_add(i64::from(self.nanoseconds))
     }
 
-    /// The reverse of [`Timestamp::as_nanos`].
+    /// The inverse of [`Timestamp::as_nanos`].
     #[must_use]
     pub fn from_nanos(nanos: i64) -> Self {
         Self {
@@ -65,8 +65,8 @@ impl Timestamp {
     }
 }
 
-/// A number of bytes that reads and prints as people write it:
-/// `4096`, `512MiB`, `10GB` (powers of 1024 with `i`, of 1000 without).
+/// A byte count that is parsed and displayed in human-readable form: `4096`, `512MiB`, `10GB`.
+/// `KiB`, `MiB` and so on are powers of 1024; `KB`, `MB` and so on are powers of 1000.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "SizeText", into = "u64")]
 pub struct ByteSize(pub u64);
@@ -78,7 +78,7 @@ enum SizeText {
     Text(String),
 }
 
-/// Text that is not a size.
+/// The error for text that does not parse as a [`ByteSize`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a size: write a number with B, KB, KiB, MB, MiB, GB, GiB, TB or TiB")]
 pub struct InvalidByteSize(pub String);

@@ -1,18 +1,18 @@
-//! Files that are replaced as a whole.
+//! Atomic file replacement.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Writes a file beside the old one, and puts it in its place: whoever reads sees one of them,
-/// also after a loss of power. When it returns, that is the new one.
+/// Replaces `path` by writing a temporary file and renaming it. Readers see either the old or the
+/// new content, even after a power loss. The new content is durable on return.
 ///
 /// # Errors
-/// Of the disk; the old one is as it was.
+/// Fails on an I/O error. The old file is unchanged unless only the final directory sync failed.
 pub fn replace_file(path: &Path, data: &[u8], mode: u32) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    // What an earlier try left may have another mode.
+    // A leftover from an earlier attempt may have a different mode.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}

@@ -1,18 +1,18 @@
-//! The process's limit of file descriptors, and who may take how many of them.
+//! The process's file descriptor limit, and its division among subsystems.
 //!
-//! | who | part |
+//! | user | share of the limit |
 //! |---|---|
-//! | files that are being written (`store`) | a quarter, 16 to 4096 |
-//! | segments and packs that are read (`store`) | an eighth, 16 to 256 |
-//! | tables of the metadata engine | an eighth, 16 to 128 |
-//! | a batch that a directory backend writes | a thirty-second, 16 to 128 |
+//! | files being written (`store`) | 1/4, 16 to 4096 |
+//! | segments and packs being read (`store`) | 1/8, 16 to 256 |
+//! | tables of the metadata engine | 1/8, 16 to 128 |
+//! | a write batch of a directory backend | 1/32, 16 to 128 |
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The least of a share: with fewer nothing works.
+/// The smallest share that a subsystem can work with.
 const MIN_SHARE: usize = 16;
 
-/// A part of the limit, between a least number and `most`.
+/// Returns the descriptor limit divided by `part`, clamped to between 16 and `most`.
 #[must_use]
 pub fn descriptor_share(part: usize, most: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current;
@@ -20,8 +20,7 @@ pub fn descriptor_share(part: usize, most: usize) -> usize {
     (limit / part).clamp(MIN_SHARE, most)
 }
 
-/// Raises the limit as far as an ordinary process may. Where it may not, the
-/// shares are smaller.
+/// Raises the soft limit to the hard limit. If that fails, the shares are smaller.
 pub fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current == limit.maximum {
@@ -29,7 +28,7 @@ pub fn raise_descriptor_limit() {
     }
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::debug!(%error, "the limit of descriptors stays as it is");
+        tracing::debug!(%error, "cannot raise the file descriptor limit");
     }
 }
 

@@ -1,33 +1,33 @@
-//! What a disk holds for those who have no privileges on it.
+//! Disk space as seen by an unprivileged user.
 
 use std::os::fd::AsFd;
 use std::path::Path;
 
 use rustix::fs::StatVfs;
 
-/// Bytes, as `df` counts them for its `Use%`.
+/// Capacity and free space in bytes, counted as `df` does for `Use%`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// What is used and what is left, without what is kept back for root (statvfs(3):
-    /// `f_bfree - f_bavail`): a disk is full for us before those blocks are touched.
+    /// Used plus available space. Excludes the blocks reserved for root (statvfs(3):
+    /// `f_bfree - f_bavail`), which an unprivileged process cannot use.
     pub capacity: u64,
-    /// What is left.
+    /// Space available to an unprivileged user.
     pub available: u64,
 }
 
 impl Room {
-    /// The room at a path.
+    /// Returns the space of the filesystem that contains `path`.
     ///
     /// # Errors
-    /// Those of statvfs(3).
+    /// Fails if statvfs(3) fails.
     pub fn at(path: &Path) -> rustix::io::Result<Self> {
         Ok(Self::of(&rustix::fs::statvfs(path)?))
     }
 
-    /// The room at an open file or directory.
+    /// Returns the space of the filesystem that contains an open file or directory.
     ///
     /// # Errors
-    /// Those of fstatvfs(3).
+    /// Fails if fstatvfs(3) fails.
     pub fn under(file: impl AsFd) -> rustix::io::Result<Self> {
         Ok(Self::of(&rustix::fs::fstatvfs(file)?))
     }

@@ -8,25 +8,25 @@ use std::time::{Duration, Instant};
 use nix::unistd::{Gid, Uid, User as Entry, getgrouplist};
 use parking_lot::Mutex;
 
-/// So long a user is taken for what it was: who leaves a group is soon out of it.
+/// Lifetime of a cache entry. It is short so that changes in group membership apply quickly.
 const CACHE_TTL: Duration = Duration::from_mins(1);
-/// Users that are remembered.
+/// Maximum number of cached users.
 const CACHE_ENTRIES: usize = 128;
 
-/// A user of this machine, as files know one.
+/// A local user, as needed for file permission checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// The user's number.
+    /// The numeric user id.
     pub uid: u32,
-    /// Of its groups; its own comes first.
+    /// Group ids, starting with the primary group.
     pub groups: Vec<u32>,
 }
 
 impl User {
-    /// By name, or by number. Asks the machine's databases, which may take its time.
+    /// Looks up a user by name or numeric id. Queries the system's user database, which may block.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the user does not exist or the lookup fails.
     pub fn find(name: &str) -> Result<Arc<Self>, String> {
         static CACHE: Mutex<Option<HashMap<String, (Instant, Arc<User>)>>> = Mutex::new(None);
         if let Some((since, user)) = CACHE.lock().get_or_insert_default().get(name)
