@@ -1,4 +1,4 @@
-//! Where blocks lie in an archive: about 64 bytes of memory a block.
+//! An in-memory index of the blocks in an archive, using about 64 bytes per block.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -6,7 +6,7 @@ use hashbrown::HashTable;
 
 use crate::types::{Cid, cid};
 
-/// A CID of a sha2-256 hash, in half the space of [`Cid`].
+/// A sha2-256 CID, stored in half the space of [`Cid`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     codec: u64,
@@ -15,14 +15,14 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// `None` when the hash is not sha2-256.
+    /// Converts a CID, or returns `None` if its hash is not sha2-256.
     pub fn of(id: &Cid) -> Option<Self> {
         let digest = <[u8; 32]>::try_from(id.hash().digest()).ok()?;
         let version = id.version() as u64 as u8;
         (id.hash().code() == cid::SHA2_256).then_some(Self { codec: id.codec(), version, digest })
     }
 
-    /// The CID again.
+    /// Converts the key back to a CID.
     pub fn cid(&self) -> Cid {
         match self.version {
             0 => cid::v0(&self.digest),
@@ -35,20 +35,20 @@ impl Key {
     }
 }
 
-/// Where a block lies, and what is known of it.
+/// The location and scan state of a block.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BlockEntry {
-    // The fields of its key, apart: a nested struct would add eight bytes of padding.
+    // The key's fields are inlined, because a nested struct would add eight bytes of padding.
     codec: u64,
     version: u8,
     digest: [u8; 32],
-    /// Of its section, in the archive.
+    /// Offset of the block's section in the archive.
     pub offset: u64,
-    /// Of its data.
+    /// Length of the block's data.
     pub len: u32,
-    /// A root leads to it.
+    /// The block is reachable from a root.
     pub reached: bool,
-    /// The index leads to it.
+    /// The `CARv2` index has a row for the block.
     pub indexed: bool,
 }
 
@@ -61,7 +61,7 @@ impl BlockEntry {
 /// The blocks of an archive.
 #[derive(Debug, Default)]
 pub(super) struct BlockTable {
-    /// In the archive's order.
+    /// Entries in archive order.
     rows: Vec<BlockEntry>,
     /// Row numbers by key. The block limit keeps them within 32 bits.
     table: HashTable<u32>,
@@ -69,7 +69,7 @@ pub(super) struct BlockTable {
 }
 
 impl BlockTable {
-    /// Notes a block; false when it was noted before.
+    /// Adds a block. Returns false if it is already present.
     pub fn insert(&mut self, key: Key, offset: u64, len: u32) -> bool {
         if self.row_of(&key).is_some() {
             return false;
@@ -102,19 +102,19 @@ impl BlockTable {
         self.rows.get(self.row_of(&Key::of(id)?)?)
     }
 
-    /// A block with its row number.
+    /// Returns a block's row number and entry.
     pub fn find_mut(&mut self, id: &Cid) -> Option<(usize, &mut BlockEntry)> {
         let row = self.row_of(&Key::of(id)?)?;
         Some((row, &mut self.rows[row]))
     }
 
-    /// All blocks, in the archive's order.
+    /// Iterates over all blocks in archive order.
     pub fn iter(&self) -> impl Iterator<Item = &BlockEntry> {
         self.rows.iter()
     }
 
-    /// A block that the index does not lead to, under its own CID or another of
-    /// the same hash.
+    /// Returns a block that the `CARv2` index omits, both under its own CID and under any other
+    /// with the same hash.
     pub fn not_indexed(&self) -> Option<Cid> {
         let sibling = |key: &Key, codec, version| {
             self.row_of(&Key { codec, version, ..*key }).is_some_and(|row| self.rows[row].indexed)

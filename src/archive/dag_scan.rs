@@ -12,17 +12,17 @@ use super::report::Report;
 use crate::content::{Node, inline_block, parse_node};
 use crate::types::{Cid, cid};
 
-/// Bad blocks that are remembered so as to be reported once. Later ones may be counted twice.
+/// Maximum bad blocks tracked for deduplicating reports. Further ones may be counted twice.
 const MAX_REPORTED: usize = 1 << 16;
-/// The memory of a frame, in pending links.
+/// Memory cost of a frame, in units of pending links.
 const FRAME_COST: u64 = 4;
 
 /// A node whose children are being walked.
 struct Frame {
     cid: Cid,
-    /// Its row in the index; an identity block has none.
+    /// The node's row in the block table. An identity block has none.
     row: Option<usize>,
-    /// Of the section that holds it.
+    /// Offset of the section that contains the node.
     offset: u64,
     /// How its parent links to it.
     edge: Edge,
@@ -37,7 +37,7 @@ pub(super) struct DagScan<'a> {
     report: &'a mut Report,
     load: &'a dyn Fn(&Cid, &BlockEntry) -> std::io::Result<Bytes>,
     reported: HashSet<Cid>,
-    /// Of finished nodes, by row.
+    /// Totals of completed nodes, indexed by row.
     totals: Vec<Totals>,
     stack: Vec<Frame>,
     /// The sum of the costs on the stack.
@@ -51,7 +51,7 @@ impl<'a> DagScan<'a> {
         report: &'a mut Report,
         load: &'a dyn Fn(&Cid, &BlockEntry) -> std::io::Result<Bytes>,
     ) -> Self {
-        // What is damaged is not missing as well.
+        // Do not also report a damaged block as missing.
         let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
         let totals = vec![Totals::default(); block_table.len() as usize];
         let (stack, dag_stats) = (Vec::new(), DagStats::default());
@@ -76,7 +76,7 @@ impl<'a> DagScan<'a> {
         let (block, row, offset) = if let Some(inline) = inline_block(&id) {
             (inline, None, parent.map_or(0, |(_, offset)| offset))
         } else if let Some((row, stored)) = self.block_table.find_mut(&id) {
-            // A block cannot link to itself, so one that was reached before is finished.
+            // A DAG has no cycles, so a block that was reached before is complete.
             if !std::mem::replace(&mut stored.reached, true) && id.codec() != cid::RAW {
                 ((self.load)(&id, stored)?, Some(row), stored.offset)
             } else {
@@ -132,7 +132,7 @@ impl<'a> DagScan<'a> {
         self.finish(frame.row, frame.edge, frame.totals);
     }
 
-    /// Remembers a block's totals and adds them to its parent's.
+    /// Records a block's totals and adds them to its parent's.
     fn finish(&mut self, row: Option<usize>, edge: Edge, totals: Totals) {
         if let Some(row) = row {
             self.totals[row] = totals;
@@ -151,7 +151,7 @@ impl<'a> DagScan<'a> {
     }
 }
 
-/// The children in stored order.
+/// Returns a node's children and their edge kinds, in stored order.
 fn edges(node: &Node) -> Vec<(Cid, Edge)> {
     let children = node.children().into_iter();
     match node {

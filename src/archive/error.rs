@@ -6,25 +6,25 @@ use crate::content::car::CarError;
 use crate::metadata::MetadataError;
 use crate::types::Cid;
 
-/// What can be wrong with an archive.
+/// An error in reading, importing or exporting an archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// It cannot be read as a CAR.
+    /// The input cannot be decoded as a CAR.
     #[error(transparent)]
     Car(CarError),
-    /// Read to its end and not whole: damaged or missing blocks, a wrong index.
+    /// The archive was scanned and has damaged or missing blocks, or an incorrect index.
     #[error("{0}")]
     Faulty(Box<Report>),
-    /// A block is asked for that the archive does not have.
+    /// The archive does not contain the requested block.
     #[error("block {0} is not in the archive")]
     Missing(Cid),
-    /// The tree cannot be taken in or written out.
+    /// The tree cannot be imported or exported.
     #[error("the archive is not usable: {0}")]
     Unusable(String),
     /// A block does not decode.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The metadata part does not decode.
+    /// The metadata tables cannot be decoded.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// Reading or writing failed.
@@ -42,7 +42,7 @@ impl From<CarError> for ArchiveError {
 }
 
 impl ArchiveError {
-    /// Whether the archive itself is damaged.
+    /// Returns whether the error means that the archive is damaged.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -53,7 +53,7 @@ impl ArchiveError {
     }
 }
 
-/// Carries a foreign error through a content callback.
+/// Wraps any error in a [`ContentError`], to return it from a `content` callback.
 pub fn io_error(error: &impl std::fmt::Display) -> ContentError {
     ContentError::Io(std::io::Error::other(error.to_string()))
 }

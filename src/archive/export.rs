@@ -1,4 +1,5 @@
-//! Writing: depth first, each block once, the root first (as `ipfs dag export`).
+//! Exports a DAG as a CAR. Like `ipfs dag export`, it writes each block once, depth first, starting
+//! with the root.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -11,27 +12,26 @@ use crate::content::car::{
 use crate::content::{Load, Node, inline_block, parse_node};
 use crate::types::{Block, Cid, cid};
 
-/// What was written.
+/// Statistics of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExportReport {
-    /// Blocks.
+    /// Number of blocks written.
     pub blocks: u64,
-    /// Bytes of the whole archive.
+    /// Size of the archive in bytes.
     pub bytes: u64,
 }
 
-/// A block that is written, and its length if that had to be learnt.
+/// A block to write, and its length if known.
 type ListedBlock = (Key, Option<u32>);
 
-/// Told of a block that will be loaded soon, with its length where that is known.
+/// A prefetch callback. It receives each block that will be loaded soon, with its length if known.
 pub type Soon<'a> = dyn FnMut(&Cid, Option<u64>) + 'a;
 
-/// So many blocks before it is.
+/// Prefetch distance, in blocks.
 const LOOKAHEAD_BLOCKS: usize = 16;
 
-/// The blocks below `roots`, in order; identity CIDs have no section. Leaves
-/// that a file's node gives the length of are not loaded; any other leaf is only
-/// when `lengths` are needed.
+/// Lists the blocks under `roots` in export order, omitting identity CIDs. A raw leaf is loaded
+/// only if `lengths` is set and its parent does not declare its length.
 fn list(
     roots: &[Cid],
     lengths: bool,
@@ -85,19 +85,21 @@ fn push_children(node: &Node, stack: &mut Vec<(Cid, Option<u64>)>) {
         Node::File { links, .. } => {
             stack.extend(links.iter().rev().map(|link| (link.cid, Some(link.size))));
         }
-        // The sizes in a directory are hints that nobody checks.
+        // Sizes in directory links are unverified hints.
         other => stack.extend(other.children().into_iter().rev().map(|id| (id, None))),
     }
 }
 
-/// Writes everything below `roots` into a CAR of `version` 1 or 2 (with a
-/// `MultihashIndexSorted`). Two passes: the first learns the order, from the
-/// inner nodes alone where it can, so that a damaged tree fails before anything
-/// is written and a `CARv2` can go to a pipe. `load` gives verified blocks.
-/// `progress` gets blocks written and in all. Memory: about 130 bytes a block.
+/// Writes everything under `roots` as a CAR of `version` 1, or 2 with a `MultihashIndexSorted`.
+///
+/// A first pass determines the block order, from interior nodes alone where possible. A damaged
+/// tree therefore fails before anything is written, and a `CARv2` can be streamed to a pipe. `load`
+/// must return verified blocks. `progress` receives the blocks written and the total. Uses about
+/// 130 bytes of memory per block.
 ///
 /// # Errors
-/// Of `load` and `out`; `Unusable` when a block changes meanwhile or is over 2 MiB.
+/// Returns the error from `load` or `out`, or `Unusable` if a block changes during the export or
+/// exceeds 2 MiB.
 pub fn export(
     out: &mut dyn Write,
     version: u8,
@@ -108,11 +110,10 @@ pub fn export(
     export_telling(out, version, roots, (load, &mut |_, _| {}), progress)
 }
 
-/// As [`export`], telling which blocks it will load soon, so that those that are far
-/// away can be on their way.
+/// Like [`export`], but announces upcoming blocks to `soon`, so that remote ones can be prefetched.
 ///
 /// # Errors
-/// As [`export`].
+/// Same as [`export`].
 pub fn export_telling(
     out: &mut dyn Write,
     version: u8,

@@ -1,4 +1,4 @@
-//! The archives of a folder, as a source of blocks that are read where they lie.
+//! A block source that reads in place from a directory of CAR files.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -12,12 +12,12 @@ use super::error::ArchiveError;
 use crate::content::car::{CarReader, ReadSection, varint_len};
 use crate::types::{Cid, cid};
 
-/// Blocks that are remembered, some 80 bytes of memory each: 2 TiB of 1 MiB leaves.
+/// Maximum blocks indexed, at about 80 bytes of memory each. Covers 2 TiB of 1 MiB leaves.
 const MAX_BLOCKS: usize = 1 << 21;
-/// Damaged archives that are named.
+/// Maximum number of damaged archives reported.
 const MAX_DAMAGED_REPORTED: usize = 16;
 
-/// Where a block's data lies.
+/// The archive and byte range that hold a block's data.
 #[derive(Debug, Clone, Copy)]
 struct BlockLocation {
     archive: u32,
@@ -25,7 +25,7 @@ struct BlockLocation {
     len: u32,
 }
 
-/// All archives (`*.car`) right in a folder.
+/// An index of all `*.car` files directly in a directory.
 #[derive(Debug, Default)]
 pub struct Shelf {
     files: Vec<PathBuf>,
@@ -34,11 +34,12 @@ pub struct Shelf {
 }
 
 impl Shelf {
-    /// Reads and hashes all of them once. What does not match its hash is passed over;
-    /// one that is cut off or no archive is named, and what it has before that is used.
+    /// Reads and hashes every archive once, skipping blocks that do not match their hash. A
+    /// truncated or invalid archive is reported as damaged, and the blocks before the damage are
+    /// used.
     ///
     /// # Errors
-    /// `Io`; `Unusable` when they have more than 2,097,152 blocks.
+    /// `Io`, or `Unusable` if the archives hold more than 2,097,152 blocks.
     pub fn open(folder: &Path, progress: &mut dyn FnMut(u64)) -> Result<Self, ArchiveError> {
         let mut shelf = Self::default();
         let mut names = Vec::new();
@@ -84,22 +85,22 @@ impl Shelf {
         Ok(())
     }
 
-    /// Archives that were read, also those that are damaged.
+    /// Returns the number of archives read, including damaged ones.
     #[must_use]
     pub fn archives(&self) -> usize {
         self.files.len()
     }
 
-    /// What is wrong with some of them, at most 16 lines.
+    /// Returns descriptions of up to 16 damaged archives.
     #[must_use]
     pub fn damaged(&self) -> &[String] {
         &self.damaged
     }
 
-    /// The bytes of a block, as they are now; `None` when none of them has it.
+    /// Reads a block without verifying it again. Returns `None` if no archive contains it.
     ///
     /// # Errors
-    /// Of the disk; `UnexpectedEof` when an archive was cut off meanwhile.
+    /// Fails on an I/O error, including `UnexpectedEof` if the archive has since been truncated.
     pub fn block(&self, id: &Cid) -> std::io::Result<Option<Bytes>> {
         let Some(at) = Key::of(id).and_then(|key| self.blocks.get(&key)) else { return Ok(None) };
         let Some(path) = self.files.get(at.archive as usize) else { return Ok(None) };

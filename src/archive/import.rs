@@ -1,4 +1,4 @@
-//! Reading whole archives: everything is checked before anything is used.
+//! Reads and validates a whole archive before any of it is used.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -22,7 +22,7 @@ use crate::content::{ContentError, inline_block};
 use crate::runtime::buffers;
 use crate::types::{Cid, cid};
 
-/// An archive that was read whole: blocks hashed, DAG complete.
+/// A validated archive: all blocks match their hashes and the DAG is complete.
 pub struct Archive {
     header: CarHeader,
     spool: Spool,
@@ -31,21 +31,21 @@ pub struct Archive {
     report: Report,
     dag_stats: DagStats,
     allowance: Allowance,
-    /// Sections with a block that came before.
+    /// Number of sections that repeat an earlier block.
     pub duplicates: u64,
-    /// Blocks that no root leads to (the first 1,000).
+    /// The first 1,000 blocks that are unreachable from the roots.
     pub extra: Vec<Cid>,
-    /// Whether an index was there; it fits then.
+    /// Whether the archive has an index, which has then been validated.
     pub indexed: bool,
 }
 
-/// The sections as they came, in a file without a name: a crash leaves nothing. Or the archive
-/// itself, where that is a file.
+/// Random access to the sections. This is the archive itself if it is a regular file, and otherwise
+/// a copy in an unlinked file, which a crash cannot leave behind.
 struct Spool {
     file: File,
     /// Offset in the archive of the file's first byte.
     first: u64,
-    /// Others may change it: what is read again is hashed again.
+    /// Other processes may modify the file, so blocks are verified again on each read.
     shared: bool,
 }
 
@@ -72,7 +72,7 @@ impl Spool {
         Ok(bytes)
     }
 
-    /// The CID of the section that begins at `offset`, if one does.
+    /// Parses the CID of the section at `offset`, or returns `None` if none can be parsed.
     fn cid_at(&self, offset: u64) -> Option<Cid> {
         let mut head = [0; 192];
         let at = offset.checked_sub(self.first)?;
@@ -82,8 +82,7 @@ impl Spool {
     }
 }
 
-/// An input that ends with an error when the caller withdraws, even while a non-blocking pipe
-/// is idle.
+/// A reader that fails once the caller cancels, even while a non-blocking pipe is idle.
 struct Interruptible<'a> {
     file: File,
     allowance: &'a Allowance,
@@ -104,12 +103,12 @@ impl Read for Interruptible<'_> {
     }
 }
 
-/// Reads an archive to its end and reports all that is wrong with it; damaged
-/// and missing blocks do not stop it. `progress` gets sections so far.
+/// Reads a whole archive and reports all its defects, continuing past damaged and missing blocks.
+/// `progress` receives the number of sections read.
 ///
 /// # Errors
-/// `Car` of the header; `Unusable` without a root, or past the block or path limit; `Io`. All
-/// later damage is in the report.
+/// `Car` for an invalid header, `Unusable` if there is no root or the block or path limit is
+/// exceeded, or `Io`. Damage after the header is returned in the report.
 pub fn verify(
     input: &mut dyn Read,
     spool_dir: &Path,
@@ -119,10 +118,10 @@ pub fn verify(
 }
 
 impl Archive {
-    /// Reads, checks and spools an archive. `progress` gets sections so far.
+    /// Reads, validates and spools an archive. `progress` receives the number of sections read.
     ///
     /// # Errors
-    /// `Faulty` when anything is damaged or missing; those of [`verify`].
+    /// `Faulty` if anything is damaged or missing; otherwise the same as [`verify`].
     pub fn read(
         input: &mut dyn Read,
         spool_dir: &Path,
@@ -131,10 +130,10 @@ impl Archive {
         Self::scan(input, None, spool_dir, &Allowance::default(), progress)?.require_complete()
     }
 
-    /// As [`Archive::read`]; a regular file is not copied, but read a second time.
+    /// Like [`Archive::read`], but rereads a regular file in place instead of spooling it.
     ///
     /// # Errors
-    /// As there.
+    /// Same as [`Archive::read`].
     pub fn read_file(
         input: File,
         spool_dir: &Path,
@@ -143,7 +142,8 @@ impl Archive {
         Self::read_within(input, spool_dir, &Allowance::default(), progress)
     }
 
-    /// As [`Archive::read_file`]. `allowance` also applies to all later use of the archive.
+    /// Like [`Archive::read_file`], with an `allowance` that also applies to all later use of the
+    /// archive.
     pub(crate) fn read_within(
         mut file: File,
         spool_dir: &Path,
@@ -181,7 +181,7 @@ impl Archive {
         let mut spool = BufWriter::with_capacity(1 << 20, file);
         let mut block_table = BlockTable::default();
         let mut report = Report::default();
-        // Offsets of sections whose blocks came before: an index may have them.
+        // Offsets of duplicate sections, which an index may refer to.
         let mut repeated = HashSet::new();
         loop {
             let ReadSection { section, verdict, body } = match reader.next_unchecked() {
@@ -214,7 +214,7 @@ impl Archive {
                         repeated.extend((header.index_offset != 0).then_some(section.offset));
                     }
                 }
-                // An identity CID is its own block.
+                // An identity CID contains its own block.
                 (cid::Verdict::Match, None) => {}
                 (cid::Verdict::Mismatch, _) => {
                     report.damaged.push(id, at, "does not match its hash");
@@ -242,8 +242,7 @@ impl Archive {
             spool.block(id, stored)
         };
         let dag_stats = DagScan::new(&mut block_table, &mut report, &load).run(&header.roots)?;
-        // Where a section is damaged or the end is missing, nobody can say what
-        // its links would have led to.
+        // Reachability is unknown if a section is damaged or the archive is truncated.
         if report.is_whole() {
             for stored in block_table.iter().filter(|stored| !stored.reached) {
                 report.extra.push(stored.key().cid(), Some(stored.offset), "");
@@ -263,7 +262,7 @@ impl Archive {
         })
     }
 
-    /// Fails when the archive stands for more than an import accepts.
+    /// Fails if the archive expands beyond the import limits.
     pub(crate) fn check_limits(&self) -> Result<(), ArchiveError> {
         self.dag_stats.check()
     }
@@ -276,46 +275,46 @@ impl Archive {
         &self.allowance
     }
 
-    /// What the archive says of itself.
+    /// Returns the archive's header.
     #[must_use]
     pub fn header(&self) -> &CarHeader {
         &self.header
     }
 
-    /// What reading it has found.
+    /// Returns the findings of the validation.
     #[must_use]
     pub fn report(&self) -> &Report {
         &self.report
     }
 
-    /// Its roots.
+    /// Returns the root CIDs.
     #[must_use]
     pub fn roots(&self) -> &[Cid] {
         &self.header.roots
     }
 
-    /// Number of different blocks.
+    /// Returns the number of distinct blocks.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.block_table.len()
     }
 
-    /// The blocks that the roots lead to, in the archive's order. Identity
-    /// blocks, which need no storing, are left out.
+    /// Returns the blocks reachable from the roots, in archive order. Identity blocks are omitted,
+    /// because they need no storage.
     #[must_use]
     pub fn cids(&self) -> Vec<Cid> {
         self.reached().collect()
     }
 
-    /// [`Archive::cids`] without the list.
+    /// Like [`Archive::cids`], but returns an iterator.
     pub(crate) fn reached(&self) -> impl Iterator<Item = Cid> {
         self.block_table.iter().filter(|stored| stored.reached).map(|stored| stored.key().cid())
     }
 
-    /// A block, from the spool.
+    /// Reads a block from the spool.
     ///
     /// # Errors
-    /// `Missing` when the archive lacks it; `Io`.
+    /// `Missing` if the archive does not contain it; `Io`.
     pub fn load(&self, id: &Cid) -> Result<Bytes, ArchiveError> {
         self.allowance.proceed()?;
         if let Some(inline) = inline_block(id) {
@@ -325,7 +324,7 @@ impl Archive {
         Ok(self.spool.block(id, stored)?)
     }
 
-    /// [`Archive::load`] for the callbacks of `content`.
+    /// Adapts [`Archive::load`] to the callbacks of `content`.
     pub(super) fn load_node(&self, id: &Cid) -> Result<Bytes, ContentError> {
         self.load(id).map_err(|error| match error {
             ArchiveError::Missing(id) => ContentError::Missing(id),
@@ -334,20 +333,20 @@ impl Archive {
         })
     }
 
-    /// Length of a block that is not loaded.
+    /// Returns a block's length without loading it.
     pub(super) fn block_len(&self, id: &Cid) -> Result<u64, ContentError> {
         let stored = self.block_table.get(id).ok_or(ContentError::Missing(*id))?;
         Ok(u64::from(stored.len))
     }
 
-    /// A directory for temporary files, the one given to [`Archive::read`].
+    /// Returns the temporary directory that was passed to [`Archive::read`].
     pub(super) fn spool_dir(&self) -> &Path {
         &self.spool_dir
     }
 }
 
-/// Compares the index with the sections: every row leads to a block of its
-/// hash, and every block has a row.
+/// Validates the index: every row must point to a block with its hash, and every block must have a
+/// row.
 fn check_index(
     header: &CarHeader,
     reader: &mut CarReader<&mut dyn Read>,
@@ -364,7 +363,7 @@ fn check_index(
         {
             return Err(nothing());
         }
-        // The bytes at an offset inside a block could look like a section.
+        // Data inside a block could be mistaken for a section.
         match block_table.find_mut(&id) {
             Some((_, stored)) if stored.offset == offset || repeated.contains(&offset) => {
                 stored.indexed = true;

@@ -1,43 +1,43 @@
-//! Limits on what an archive may stand for; `docs/format.md` lists them.
+//! Limits on how far an imported archive may expand; `docs/format.md` lists them.
 //!
-//! A DAG may link to one block many times, so a few kilobytes can stand for more files than any
-//! disk holds. [`Totals`] are added up from the leaves, once per distinct block. The cost of
-//! checking the limits therefore depends on the size of the archive, not on what it expands to.
+//! A DAG may link to one block many times, so a few kilobytes can expand to more files than any
+//! disk holds. [`Totals`] are summed from the leaves up, once per distinct block. The cost of
+//! checking the limits therefore depends on the size of the archive, not on its expanded size.
 
 use std::sync::Arc;
 
 use super::error::ArchiveError;
 use crate::types::{ByteSize, grouped};
 
-/// Levels of directories below the root (4095 bytes of path, 2 per level).
+/// Maximum directory levels below the root (4095 bytes of path, 2 per level).
 pub(super) const MAX_DEPTH: u64 = 2048;
-/// Levels of nodes in one file.
+/// Maximum levels of nodes in one file.
 const MAX_FILE_DEPTH: u64 = 64;
 const MAX_FILE_SIZE: u64 = 1 << 50;
-/// Leaves room in the volume's 64-bit byte counters.
+/// Leaves headroom in the volume's 64-bit byte counters.
 const MAX_TOTAL_SIZE: u64 = 1 << 60;
 const MAX_ENTRIES: u64 = 1 << 28;
 /// Any archive may expand to this many entries, and to as many nodes and blocks of files...
 const BASE_EXPANSION: u64 = 1 << 22;
 /// ...plus this many for each link that it stores.
 const EXPANSION_PER_LINK: u64 = 256;
-/// The same for the blocks of one file.
+/// The corresponding base and per-link allowance for the blocks of one file.
 const BASE_FILE_BLOCKS: u64 = 1 << 20;
 const FILE_BLOCKS_PER_LINK: u64 = 16;
 /// Blocks of this average size never count as expansion, so sparse files pass.
 const TYPICAL_BLOCK_BYTES: u64 = 64 << 10;
-/// A larger node of a file counts as several.
+/// A file node with more links than this counts as several nodes.
 const TYPICAL_LINKS: usize = 1024;
-/// A directory block is decoded wherever it occurs, so these many bytes of it count as a node.
+/// Directory bytes that count as one node, because a directory is decoded at every occurrence.
 const DIRECTORY_UNIT: usize = 4096;
-/// Links that a walk has seen and not yet followed, about 100 bytes of memory each.
+/// Maximum links queued by a traversal, at about 100 bytes of memory each.
 pub(super) const MAX_PENDING: u64 = 1 << 20;
-/// Memory to allow for each block: its index row and its totals take about 100 bytes.
+/// Memory budgeted per block. Its index row and totals take about 100 bytes.
 const BUDGET_PER_BLOCK: u64 = 128;
-/// Blocks of an archive that is read without a memory budget.
+/// Upper block limit, which applies when there is no memory budget.
 const MAX_BLOCKS: u64 = 1 << 26;
 
-/// The block limit and the cancellation check for one reading of an archive.
+/// The block limit and cancellation check for reading one archive.
 #[derive(Clone)]
 pub(crate) struct Allowance {
     pub(super) blocks: u64,
@@ -51,7 +51,8 @@ impl Default for Allowance {
 }
 
 impl Allowance {
-    /// Within `memory` bytes. `proceed` is called very often; its error ends the work.
+    /// Creates an allowance for `memory` bytes. `proceed` is called very often, and an error from
+    /// it cancels the operation.
     pub fn new(
         memory: u64,
         proceed: impl Fn() -> std::io::Result<()> + Send + Sync + 'static,
@@ -85,7 +86,7 @@ pub(super) fn too_many_pending() -> ArchiveError {
 pub(super) enum Edge {
     /// A name in a directory, or a root of the archive.
     Entry,
-    /// A further shard of the same directory.
+    /// A child shard of the same directory.
     Shard,
     /// A part of a file.
     Part,
@@ -95,28 +96,28 @@ pub(super) enum Edge {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
     bytes: u64,
-    /// Blocks of files.
+    /// Number of file blocks.
     blocks: u64,
-    /// Names and shards.
+    /// Number of directory entries and shards.
     entries: u32,
-    /// Inner nodes of files, and large directory blocks.
+    /// Number of interior file nodes, plus the node count charged for large directory blocks.
     nodes: u32,
     depth: u32,
     file_depth: u32,
 }
 
 impl Totals {
-    /// Of a block without links.
+    /// Returns the totals of a block without links.
     pub fn leaf(len: u64) -> Self {
         Self { bytes: len, blocks: 1, ..Self::default() }
     }
 
-    /// Of an inner node of a file, before its parts are added.
+    /// Returns the totals of an interior file node, before its children are added.
     pub fn file(size: u64, links: usize) -> Self {
         Self { nodes: links.div_ceil(TYPICAL_LINKS) as u32, ..Self::leaf(size) }
     }
 
-    /// Of a directory or shard of `len` bytes, before its links are added.
+    /// Returns the totals of a directory or shard of `len` bytes, before its children are added.
     pub fn directory(len: usize) -> Self {
         Self { nodes: (len / DIRECTORY_UNIT) as u32, ..Self::default() }
     }
@@ -133,18 +134,18 @@ impl Totals {
         self.file_depth = self.file_depth.max(child.file_depth + u32::from(is_part));
     }
 
-    /// Blocks beyond those that the size explains.
+    /// Returns the number of blocks in excess of what typical blocks would need for this size.
     fn small_blocks(&self) -> u64 {
         self.blocks.saturating_sub(self.bytes / TYPICAL_BLOCK_BYTES)
     }
 }
 
-/// The figures of a whole archive.
+/// Expansion statistics of a whole archive.
 #[derive(Debug, Default)]
 pub(super) struct DagStats {
-    /// Of all roots, as the entries of one directory.
+    /// Totals of all roots, treated as the entries of one directory.
     pub all: Totals,
-    /// Links in the distinct blocks that the roots lead to.
+    /// Number of links in the distinct blocks reachable from the roots.
     pub links: u64,
     largest_file: u64,
     max_small_blocks: u64,
@@ -157,7 +158,7 @@ impl DagStats {
         self.max_small_blocks = self.max_small_blocks.max(file.small_blocks());
     }
 
-    /// The most entries that this archive may expand to.
+    /// Returns the maximum number of entries that this archive may expand to.
     pub fn max_entries(&self) -> u64 {
         (BASE_EXPANSION + EXPANSION_PER_LINK * self.links).min(MAX_ENTRIES)
     }

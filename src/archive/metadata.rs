@@ -1,6 +1,6 @@
-//! The second root of `cairn export --metadata`: a `UnixFS` directory with
-//! Parquet tables of the exported subtree, in the schema of checkpoints. The
-//! top inode is the one whose parent is itself.
+//! The second root written by `cairn export --metadata`: a `UnixFS` directory of Parquet tables
+//! that describe the exported subtree, in the checkpoint schema. The subtree's root inode is its
+//! own parent.
 
 use std::fs::File;
 use std::io::Write;
@@ -20,11 +20,12 @@ use crate::metadata::Change;
 use crate::metadata::checkpoint::BaseWriter;
 use crate::types::{Block, ByteSize, Cid};
 
-/// How much larger than the archive's blocks a table may be. Parquet hardly deduplicates.
+/// Bytes by which a table may exceed the total size of the archive's blocks. Parquet files barely
+/// deduplicate.
 const TABLE_SLACK: u64 = 64 << 20;
 
-/// Writes rows into Parquet files and these into `UnixFS`; gives the directory's
-/// CID and all blocks. The row of the exported inode has itself as its parent.
+/// Encodes `rows` as Parquet files in a `UnixFS` directory, and returns the directory's CID and all
+/// blocks. The exported inode's row must have itself as its parent.
 ///
 /// # Errors
 /// `Io`, `Metadata`.
@@ -54,7 +55,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
     Ok((root.cid, blocks))
 }
 
-/// A directory of table files, removed in the end.
+/// A temporary directory of table files, removed on drop.
 struct TableFiles(PathBuf);
 
 impl TableFiles {
@@ -68,7 +69,7 @@ impl TableFiles {
 impl Drop for TableFiles {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(%error, "temporary tables stay behind");
+            tracing::warn!(%error, "cannot remove temporary tables");
         }
     }
 }
@@ -79,7 +80,7 @@ pub(super) struct Metadata {
     _files: TableFiles,
 }
 
-/// Reads the tables below a root; `None` when it is no such directory.
+/// Reads the tables under `root`, or returns `None` if it is not a metadata directory.
 pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, ArchiveError> {
     if !matches!(parse_node(root, &archive.load(root)?)?, Node::Directory { .. }) {
         return Ok(None);

@@ -16,15 +16,15 @@ use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
 
 /// The tables that an archive carries.
 pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xattrs];
-/// Virtual attributes: computed, never stored.
+/// Prefix of virtual attributes, which are computed and never stored.
 const VIRTUAL_XATTR_PREFIX: &[u8] = b"user.cairn.";
-/// Bytes of all extended attributes of one inode.
+/// Maximum total size of one inode's extended attributes.
 const MAX_INODE_XATTRS: u64 = 16 << 20;
-/// Bytes of all extended attributes: this many, plus a full value for each stored link.
+/// Limit on all extended attributes: this base, plus one maximum-size value per stored link.
 const BASE_XATTRS: u64 = 1 << 30;
 const XATTRS_PER_LINK: u64 = 64 << 10;
 
-/// The file is thrown away after the import, so nothing is journaled, synced or committed.
+/// The file is discarded after the import, so nothing is journaled, synced or committed.
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
     CREATE TABLE inodes (ino INTEGER PRIMARY KEY, attributes BLOB);
@@ -45,7 +45,7 @@ fn spool_error(error: impl std::fmt::Display) -> ArchiveError {
     std::io::Error::other(format!("the archive's metadata cannot be spooled: {error}")).into()
 }
 
-/// `SQLite` has signed integers only.
+/// Reinterprets an inode number as signed, because `SQLite` has no unsigned integers.
 fn key(ino: Ino) -> i64 {
     ino.0.cast_signed()
 }
@@ -62,18 +62,18 @@ struct Attributes {
     uid: u32,
     gid: u32,
     rdev: u32,
-    /// Access, modification, change and birth.
+    /// Access, modification, change and birth times, in that order.
     times: [Timestamp; 4],
 }
 
 pub(super) struct MetadataDb {
     db: Connection,
-    /// The exported inode.
+    /// The root inode of the exported subtree.
     pub top: Ino,
 }
 
 impl MetadataDb {
-    /// Reads the Parquet files in `dir`, and keeps the database there.
+    /// Loads the Parquet files in `dir` into a new database in the same directory.
     pub fn read(
         dir: &Path,
         dag_stats: &DagStats,
@@ -85,7 +85,7 @@ impl MetadataDb {
         Ok(Self { db, top })
     }
 
-    /// Begins a walk of the tree: no name is taken and no node is made.
+    /// Starts a traversal, clearing the matched names and created nodes of any earlier one.
     pub fn lookup(&self) -> Result<Lookup<'_>, ArchiveError> {
         let reset = "DELETE FROM made; UPDATE names SET taken = 0 WHERE taken";
         self.db.execute_batch(reset).map_err(spool_error)?;
@@ -106,7 +106,7 @@ impl MetadataDb {
     }
 }
 
-/// Returns the top inode.
+/// Loads the tables into `db` and returns the root inode.
 fn fill(
     db: &Connection,
     dir: &Path,
@@ -125,7 +125,7 @@ fn fill(
         let batch = rows_per_batch(&path, max_rows)?;
         for (count, change) in (0..).zip(read_table_in_batches(&path, table, batch)?) {
             allowance.proceed()?;
-            // The pages may hold more rows than the footer says.
+            // The pages may hold more rows than the footer declares.
             if count >= max_rows {
                 return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
             }
@@ -165,14 +165,14 @@ fn fill(
     top.ok_or_else(|| unusable("no inode is the top"))
 }
 
-/// The node that was made for an inode.
+/// The node that the import created for an inode.
 pub(super) struct CreatedNode {
     pub node: u64,
-    /// Its source; `None` for a directory or a special file.
+    /// The CID it was created from, or `None` for a directory or special file.
     pub cid: Option<Cid>,
 }
 
-/// Queries of one walk of the tree.
+/// Prepared statements for one traversal.
 pub(super) struct Lookup<'t> {
     take: Statement<'t>,
     untaken: Statement<'t>,
@@ -183,13 +183,13 @@ pub(super) struct Lookup<'t> {
 }
 
 impl Lookup<'_> {
-    /// The inode of a name, which is marked as found in the tree.
+    /// Returns the inode of a directory entry, and marks the entry as present in the tree.
     pub fn take(&mut self, directory: Ino, name: &Name) -> Result<Option<Ino>, ArchiveError> {
         let found = self.take.query_row(params![key(directory), name.as_bytes()], |row| row.get(0));
         Ok(found.optional().map_err(spool_error)?.map(ino_of))
     }
 
-    /// The first name after `after` that the tree does not have.
+    /// Returns the first entry after `after` that was not found in the tree.
     pub fn untaken(
         &mut self,
         directory: Ino,
@@ -226,8 +226,8 @@ impl Lookup<'_> {
         found.map(|bytes| postcard::from_bytes(&bytes)).transpose().map_err(spool_error)
     }
 
-    /// Gives a node the attributes of a row; false when the row is about a node
-    /// of another kind.
+    /// Copies the attributes of `ino` to `node`. Returns false if the row is missing or has a
+    /// different file type.
     pub fn describe(&mut self, ino: Ino, node: &mut ImportNode) -> Result<bool, ArchiveError> {
         let Some(row) = self.attributes(ino)?.filter(|row| row.kind == node.kind) else {
             return Ok(false);
@@ -248,7 +248,7 @@ impl Lookup<'_> {
         Ok(true)
     }
 
-    /// A node that `UnixFS` cannot express: a FIFO, socket or device.
+    /// Returns the node for `ino` if it is a FIFO, socket or device, which `UnixFS` cannot express.
     pub fn special(&mut self, ino: Ino) -> Result<Option<ImportNode>, ArchiveError> {
         let Some(row) = self.attributes(ino)? else { return Ok(None) };
         let known = matches!(

@@ -1,11 +1,11 @@
-//! CAR archives: writing, strict reading, export of a tree, import into one.
+//! Export and import of directory trees as CAR archives.
 //!
-//! An export is plain `UnixFS` that any IPFS tool opens; with metadata a second
-//! root holds Parquet tables, so that modes, owners, times, xattrs and hard
-//! links come back. An import trusts nothing: lengths, varints and hashes are
-//! checked, and the DAG is held against the `limits` before anything is stored.
-//! Nothing here writes into a volume: an [`ImportPlan`] says what to make, and
-//! [`Archive::load`] gives the blocks.
+//! An export is plain `UnixFS` that any IPFS tool can open. An optional second root holds Parquet
+//! tables that preserve modes, owners, times, xattrs and hard links.
+//!
+//! An import treats the archive as untrusted: lengths, varints and hashes are validated, and the
+//! DAG is checked against the `limits`, before anything is stored. This module does not write to a
+//! volume. An [`ImportPlan`] describes what to create, and [`Archive::load`] supplies the blocks.
 mod block_index;
 mod dag_scan;
 mod error;

@@ -3,29 +3,29 @@
 use crate::content::Link;
 use crate::types::{FileKind, Timestamp};
 
-/// A content of a plan.
+/// The content of a file to import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportContent {
-    /// Its root.
+    /// The root of the file's DAG.
     pub link: Link,
-    /// Blocks of its DAG, duplicates counted.
+    /// Number of blocks in the DAG, including duplicates.
     pub blocks: u64,
-    /// Name of the profile that makes this tree, so that a rebuild can go on from
-    /// it; empty when that is the profile that was planned for; `foreign` when
-    /// none does (change such a file by importing it anew).
+    /// Name of the profile that produces this tree, which allows incremental rebuilds. It is empty
+    /// for the profile that the plan targets, and `foreign` if no profile matches. Modifying a
+    /// foreign file requires importing it again in full.
     pub profile: String,
 }
 
-/// A file, directory or other node to make.
+/// A file, directory or special file to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportNode {
-    /// Its kind.
+    /// The file type.
     pub kind: FileKind,
-    /// Permission bits, where the archive has them.
+    /// Permission bits, if the archive records them.
     pub mode: Option<u32>,
-    /// Owner, where the archive has it.
+    /// Owner id, if the archive records it.
     pub uid: Option<u32>,
-    /// Group, where the archive has it.
+    /// Group id, if the archive records it.
     pub gid: Option<u32>,
     /// Device number.
     pub rdev: u32,
@@ -41,7 +41,7 @@ pub struct ImportNode {
     pub target: Vec<u8>,
     /// Extended attributes.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Content of a file; `None` is empty.
+    /// Content of a regular file, or `None` if it is empty.
     pub content: Option<ImportContent>,
 }
 

@@ -1,7 +1,7 @@
-//! Checks the sizes that a foreign Parquet file declares, before the decoder allocates them.
+//! Checks the sizes that an untrusted Parquet file declares, before the decoder allocates them.
 //!
-//! A compressed page of a few kilobytes may declare gigabytes, and the footer need not agree
-//! with the pages. So every page header (Thrift, compact protocol) is read here first.
+//! A compressed page of a few kilobytes may declare gigabytes, and the footer need not agree with
+//! the pages. Every page header (Thrift compact protocol) is therefore parsed here first.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use super::error::ArchiveError;
 use crate::metadata::MetadataError;
 use crate::types::{ByteSize, grouped};
 
-/// Memory for the decoded pages of all columns, and again for a batch of rows.
+/// Memory limit for the decoded pages of all columns, and separately for a batch of rows.
 const MAX_DECODED: u64 = 96 << 20;
 const MAX_FOOTER: u64 = 16 << 20;
 /// A decoder keeps about this many bytes for each value of a page.
@@ -72,7 +72,7 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
     Ok((MAX_DECODED / largest).min(1024) as usize)
 }
 
-/// The decoded size of the largest page of a column chunk; `None` when a header is malformed.
+/// Returns the decoded size of a column chunk's largest page, or `None` if a header is malformed.
 fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u64>> {
     let (mut largest, mut buffer) = (0, vec![0; MAX_HEADER]);
     while at < end {
@@ -88,7 +88,7 @@ fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u6
     Ok(Some(largest))
 }
 
-/// A `PageHeader` that is being read.
+/// A parser for one `PageHeader`.
 struct Header<'b> {
     rest: &'b [u8],
     decoded: u64,
@@ -103,7 +103,7 @@ impl Header<'_> {
         Some(value)
     }
 
-    /// A zigzag number; sizes and field ids are never negative.
+    /// Reads a zigzag integer. Rejects negative values, which are never valid sizes or field ids.
     fn number(&mut self) -> Option<u64> {
         self.varint().filter(|value| value & 1 == 0 && value >> 32 == 0).map(|value| value >> 1)
     }
@@ -119,7 +119,7 @@ impl Header<'_> {
             match (byte & 0xf, depth, field) {
                 (5, 0, 2) => self.decoded = self.decoded.max(self.number()?),
                 (5, 0, 3) => self.stored = self.number()?,
-                // The first field of every kind of page.
+                // The value count is the first field of every page type's header.
                 (5, 1, 1) => self.values = self.values.max(self.number()?),
                 (_, 0, 2 | 3) | (_, 1, 1) => return None,
                 // Booleans, then integers, binary and structs.

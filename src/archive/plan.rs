@@ -1,4 +1,4 @@
-//! What an import makes: nodes and names, to be grafted into a volume.
+//! The import plan: the nodes and directory entries to create in a volume.
 
 use super::error::ArchiveError;
 use super::import::Archive;
@@ -7,46 +7,47 @@ use super::tree::{Step, Tree};
 use crate::content::Profile;
 use crate::types::Name;
 
-/// A name of a plan; a node with several is hard-linked.
+/// A directory entry to create. Several entries for one node are hard links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportEntry {
-    /// Index of the directory.
+    /// Index of the parent directory in [`ImportPlan::nodes`].
     pub parent: usize,
-    /// The name.
+    /// The entry's name within its directory.
     pub name: Name,
-    /// Index of the node.
+    /// Index of the target in [`ImportPlan::nodes`].
     pub node: usize,
 }
 
-/// What an import makes. A directory's entries come after its own.
+/// Everything that an import creates. A directory's own entry precedes those of its children.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ImportPlan {
-    /// All nodes.
+    /// The files, directories and special files to create.
     pub nodes: Vec<ImportNode>,
-    /// All names.
+    /// The directory entries to create.
     pub entries: Vec<ImportEntry>,
-    /// Index of the top.
+    /// Index of the root in `nodes`.
     pub root: usize,
-    /// Where metadata and tree of the archive disagree, for people (the first
-    /// 100). The tree is right: it is what the root CID names.
+    /// User-facing notes on the first 100 disagreements between the metadata and the tree. The tree
+    /// takes precedence, because the root CID identifies it.
     pub notes: Vec<String>,
 }
 
 impl Archive {
-    /// Says what to make. Every content's profile is named. The plan holds every entry in memory.
+    /// Builds the import plan, with an explicit profile name for every file's content. The plan
+    /// holds all entries in memory.
     ///
     /// # Errors
-    /// `Content` when a part is no valid `UnixFS`; `Unusable` when the archive exceeds
-    /// a limit, or has a name or link target that no filesystem accepts.
+    /// `Content` if a block is not valid `UnixFS`. `Unusable` if the archive exceeds a limit, or
+    /// has a name or link target that no filesystem accepts.
     pub fn plan(&self) -> Result<ImportPlan, ArchiveError> {
         self.plan_with(None)
     }
 
-    /// [`Archive::plan`] for a volume: contents of its own profile have an empty
-    /// profile name, as in [`crate::metadata::InodeRecord`].
+    /// Like [`Archive::plan`], for a volume that uses `profile`. Content with that profile gets an
+    /// empty profile name, as in [`crate::metadata::InodeRecord`].
     ///
     /// # Errors
-    /// Those of [`Archive::plan`].
+    /// Same as [`Archive::plan`].
     pub fn plan_for(&self, profile: &Profile) -> Result<ImportPlan, ArchiveError> {
         self.plan_with(Some(profile))
     }

@@ -1,19 +1,19 @@
-//! What reading an archive to its end has found.
+//! The results of validating an archive.
 
 use std::fmt;
 
 use super::error::ArchiveError;
 use crate::types::Cid;
 
-/// One thing found.
+/// A finding about one block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The block.
+    /// The affected block.
     pub cid: Cid,
-    /// Of its section; of a missing block: of the section that links to it
-    /// (`None`: a root).
+    /// Offset of the block's section. For a missing block, this is the section that links to it, or
+    /// `None` if it is a root.
     pub offset: Option<u64>,
-    /// What is wrong, or who links to it; empty where the list says all.
+    /// The defect or the referring block. Empty if the category is explanation enough.
     pub note: String,
 }
 
@@ -30,17 +30,17 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Things found, of which the first 1,000 are listed.
+/// The findings of one category. Only the first 1,000 are listed.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Findings {
-    /// All of them.
+    /// Total number of findings.
     pub count: u64,
-    /// The first.
+    /// The earliest findings, in order.
     pub listed: Vec<Finding>,
 }
 
 impl Findings {
-    /// A damaged archive of any size has a report of this size.
+    /// Bounds the size of a report, however damaged the archive is.
     const MAX_LISTED: usize = 1000;
 
     pub(super) fn push(&mut self, cid: Cid, offset: Option<u64>, note: impl Into<String>) {
@@ -50,53 +50,53 @@ impl Findings {
         }
     }
 
-    /// Whether nothing was found.
+    /// Returns whether there are no findings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 }
 
-/// The index of a `CARv2`.
+/// The result of validating a `CARv2` index.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum IndexState {
-    /// There is none, or it was not looked at because the data is damaged.
+    /// There is no index, or it was not checked because the data is damaged.
     #[default]
     Absent,
-    /// It leads to every block.
+    /// The index is valid and covers every block.
     Good,
-    /// What is wrong with it.
+    /// The index is invalid for the given reason.
     Bad(String),
 }
 
-/// What an archive consists of, and what is wrong with it.
+/// Statistics and defects of an archive.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Sections, all of them.
+    /// Total number of sections.
     pub sections: u64,
-    /// Different blocks that are intact.
+    /// Number of distinct intact blocks.
     pub blocks: u64,
-    /// Bytes of these.
+    /// Total size of those blocks, in bytes.
     pub bytes: u64,
     /// Blocks that do not match their hash, or do not decode.
     pub damaged: Findings,
-    /// Blocks that a root leads to and that are not there, nor damaged.
+    /// Blocks that are reachable from a root but absent. Damaged blocks are not included.
     pub missing: Findings,
-    /// Blocks that no root leads to. Harmless.
+    /// Blocks that are unreachable from the roots. These are harmless.
     pub extra: Findings,
-    /// Sections with a block that came before. Harmless.
+    /// Sections that repeat an earlier block. These are harmless.
     pub duplicates: Findings,
-    /// The index.
+    /// The state of the `CARv2` index.
     pub index: IndexState,
-    /// Bytes after the data of a `CARv2` without an index. Harmless.
+    /// Bytes after the data of a `CARv2` that has no index. These are harmless.
     pub trailing_bytes: u64,
-    /// Why reading ended before the end.
+    /// The error that stopped reading early, if any.
     pub fault: Option<Box<ArchiveError>>,
 }
 
 impl Report {
-    /// Whether every block that the roots lead to is there and intact, and the
-    /// archive is well formed to its end.
+    /// Returns whether every reachable block is present and intact, and the whole archive is well
+    /// formed.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.damaged.is_empty()
@@ -108,7 +108,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Findings of a kind that one message spells out.
+        /// Maximum findings of each category shown in a message.
         const MAX_SHOWN: usize = 8;
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));

@@ -1,5 +1,5 @@
-//! Archives are built by hand here, byte by byte, so that the reader is not
-//! tested against the writer alone.
+//! Archive tests. Many archives are assembled byte by byte, so that the reader is not tested only
+//! against the writer.
 
 mod build;
 mod damage;

@@ -1,5 +1,5 @@
-//! Walks the tree that an archive stands for, entry by entry. Entries are handed to the caller
-//! as they are found, so memory does not grow with their number.
+//! Walks the directory tree in an archive. Entries are streamed to the caller, so memory does not
+//! grow with their number.
 
 use std::collections::{HashMap, HashSet};
 
@@ -17,23 +17,23 @@ use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
 const MAX_TARGET: usize = 4095;
-/// Decoded nodes that are remembered, for trees that repeat them.
+/// Maximum decoded nodes cached, for trees that repeat them.
 const CACHED_NODES: usize = 4096;
-/// Notes that are kept.
+/// Maximum notes collected.
 const MAX_NOTES: usize = 100;
 
-/// One step of making a tree. Nodes go by the numbers that the visitor returned for them.
+/// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 #[expect(clippy::large_enum_variant, reason = "steps are passed on, never stored")]
 pub(crate) enum Step {
-    /// A new node, with its directory and name unless it is the root.
+    /// Creates a node, with its parent directory and name unless it is the root.
     Make { place: Option<(u64, Name)>, node: ImportNode },
-    /// A further name of a node.
+    /// Adds a hard link to an existing node.
     Link { parent: u64, name: Name, node: u64 },
     /// A directory has all of its entries, so its times can be set.
     Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
 }
 
-/// Carries out a step. The number that it returns matters for [`Step::Make`] only.
+/// Executes a step. The returned id is used only for [`Step::Make`].
 pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 
 /// The tree of an archive that is within the limits.
@@ -53,8 +53,8 @@ impl<'a> Tree<'a> {
         Ok(Self { archive, metadata })
     }
 
-    /// Visits every step, a directory before its entries. Contents of the profile `own` get an
-    /// empty profile name. Returns notes on where metadata and tree disagree.
+    /// Visits every step, each directory before its entries. Content with the profile `own` gets an
+    /// empty profile name. Returns notes on disagreements between the metadata and the tree.
     pub fn walk(
         &self,
         own: Option<&Profile>,
@@ -81,11 +81,11 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// A directory whose entries are still to be made.
+/// A directory whose entries have not been created yet.
 struct PendingDirectory {
     node: u64,
     cid: Cid,
-    /// The row that describes it.
+    /// The directory's inode in the metadata tables.
     ino: Option<Ino>,
     atime: Option<Timestamp>,
     mtime: Option<Timestamp>,
@@ -102,7 +102,7 @@ struct Walk<'a, 'v> {
 }
 
 impl Walk<'_, '_> {
-    /// Several roots become a directory of them, each named by its CID.
+    /// Creates a directory that contains each of several roots, named by its CID.
     fn forest(&mut self, roots: &[Cid]) -> Result<(), ArchiveError> {
         let top =
             self.step(Step::Make { place: None, node: ImportNode::of(FileKind::Directory) })?;
@@ -131,7 +131,7 @@ impl Walk<'_, '_> {
         (self.visit)(step)
     }
 
-    /// Makes a node of the DAG; `ino` is the row that describes it.
+    /// Creates a node from the DAG. `ino` is its inode in the metadata tables.
     fn make(
         &mut self,
         place: Option<(u64, Name)>,
@@ -143,7 +143,7 @@ impl Walk<'_, '_> {
             (node.kind == FileKind::Directory, node.atime, node.mtime);
         let node = self.step(Step::Make { place, node })?;
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
-            // A directory has one name; no CID equals `None`.
+            // Directories cannot be hard-linked, so store `None`, which matches no CID.
             rows.set_made(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
         }
         if is_directory {
@@ -161,13 +161,13 @@ impl Walk<'_, '_> {
         }
     }
 
-    /// Makes the entries of a directory. What is in the tree is made as the tree has it; rows
-    /// add attributes, hard links and the nodes that `UnixFS` cannot express.
+    /// Creates the entries of a directory. The tree is authoritative; metadata rows add attributes,
+    /// hard links and the nodes that `UnixFS` cannot express.
     fn fill(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
         let (archive, mut names, mut failure) = (self.archive, HashSet::new(), None);
         let read = read_directory(&open.cid, &mut |id| archive.load_node(id), &mut |entry| {
             self.entry(open, &entry, &mut names).map_err(|error| {
-                // Only ends the reading; `failure` is what is reported.
+                // This error only stops the traversal; `failure` is the one reported.
                 failure = Some(error);
                 ContentError::Missing(open.cid)
             })
@@ -178,7 +178,7 @@ impl Walk<'_, '_> {
         self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
     }
 
-    /// `names` holds hashes of the directory's names so far.
+    /// Creates one entry. `names` holds the hashes of the directory's earlier names.
     fn entry(
         &mut self,
         open: &PendingDirectory,
@@ -190,7 +190,7 @@ impl Walk<'_, '_> {
             ArchiveError::Unusable(format!("the name `{}`: {e}", printable(&shown)))
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
-        // Beyond its share of the memory the set stops growing: making a name twice fails anyway.
+        // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
         let has_room = (names.len() as u64) < self.archive.allowance().blocks / 4;
         let is_repeated = if has_room { !names.insert(hash) } else { names.contains(&hash) };
         if is_repeated {
@@ -221,7 +221,7 @@ impl Walk<'_, '_> {
         self.make(Some((open.node, name)), node, cid, ino)
     }
 
-    /// Makes the entries that only the metadata has.
+    /// Creates the entries that exist only in the metadata.
     fn create_special_files(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
         let (parent, mut last) = (open.node, None);
         while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
@@ -243,10 +243,10 @@ impl Walk<'_, '_> {
         Ok(())
     }
 
-    /// The node that a CID stands for.
+    /// Decodes the node that `id` refers to.
     fn node(&mut self, id: &Cid) -> Result<ImportNode, ArchiveError> {
         if id.codec() == cid::RAW {
-            // Its bytes are not needed to know what it is.
+            // A raw block is always a file, so it need not be loaded.
             let content = self.content(id)?;
             return Ok(ImportNode { content, ..ImportNode::of(FileKind::File) });
         }

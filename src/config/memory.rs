@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | dirty | 1/8, `mount.dirty_bytes` | files being written spill to disk |
 //! | commits | 1/16 | smaller batches |
-//! | requests | 1/16 | 1 MiB per thread; 8 streamed leaves; blocked writes get 1/4, then spill to disk |
+//! | requests | 1/16 | 1 MiB per thread; 8 streamed leaves; blocked writes spill beyond 1/4 |
 //! | rows | 1/16 | eviction of cached inode rows and directory CIDs |
 //! | `node_cache` | 1/16, `store.node_cache_bytes` | cache eviction |
 //! | verified | 1/32 | eviction of verified block locations |

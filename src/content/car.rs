@@ -1,7 +1,7 @@
-//! `CARv1` and `CARv2` on the wire (<https://ipld.io/specs/transport/car>).
+//! The `CARv1` and `CARv2` formats (<https://ipld.io/specs/transport/car>).
 //!
-//! The written spec of the v2 index is not what go-car writes: `index` follows
-//! go-car, whose files are the ones that exist.
+//! The specification of the v2 index differs from what go-car writes. `index` follows go-car,
+//! because existing files come from it.
 
 mod error;
 mod index;
@@ -19,14 +19,14 @@ use ipld_core::cid::Cid as IpldCid;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// The 11 bytes that a `CARv2` begins with: a header of version 2.
+/// The first 11 bytes of a `CARv2`: a header that declares version 2.
 const PRAGMA: &[u8] = &[0x0a, 0xa1, 0x67, b'v', b'e', b'r', b's', b'i', b'o', b'n', 0x02];
-/// Bytes of the `CARv2` header behind the pragma.
+/// Length of the `CARv2` header that follows the pragma.
 const V2_HEADER: u64 = 40;
-/// Where the data of a `CARv2` begins at the earliest, and where we put it.
+/// The smallest valid data offset in a `CARv2`, which is the one the writer uses.
 pub const V2_DATA_OFFSET: u64 = PRAGMA.len() as u64 + V2_HEADER;
 
-/// Roots in a header. A root can take 8 bytes there and takes 96 in memory.
+/// Maximum roots in a header. A root can take as little as 8 bytes encoded, but 96 in memory.
 const MAX_ROOTS: usize = 1 << 18;
 
 /// The dag-cbor map of a `CARv1` header, in its canonical order.

@@ -11,8 +11,8 @@ use super::link::{Link, Sink};
 use super::profile::Profile;
 use crate::types::cid;
 
-/// Encodes one leaf of `data` (at most `chunk_size` bytes). The block is `data`
-/// itself under raw leaves; otherwise the encoded node is in the second field.
+/// Encodes `data`, at most `chunk_size` bytes, as a leaf. Returns its link and its encoded node.
+/// The node is `None` for a raw leaf, whose block is `data` itself.
 #[must_use]
 pub fn leaf(profile: &Profile, data: &[u8]) -> (Link, Option<Bytes>) {
     let size = data.len() as u64;
@@ -30,7 +30,7 @@ pub fn leaf(profile: &Profile, data: &[u8]) -> (Link, Option<Bytes>) {
     (link, Some(Bytes::from(block)))
 }
 
-/// Encodes an inner node over `children`, sends it, and links to it.
+/// Encodes an interior node over `children`, passes it to `sink` and returns its link.
 pub(super) fn inner(
     profile: &Profile,
     children: &[Link],
@@ -41,7 +41,7 @@ pub(super) fn inner(
     Ok(link)
 }
 
-/// An inner node over `children`, and the link to it.
+/// Encodes an interior node over `children` and returns its link and block.
 pub(super) fn encode_inner(profile: &Profile, children: &[Link]) -> (Link, Bytes) {
     let links: Vec<PbLink> =
         children.iter().map(|c| PbLink { cid: c.cid, name: Vec::new(), tsize: c.tsize }).collect();
@@ -57,33 +57,32 @@ pub(super) fn encode_inner(profile: &Profile, children: &[Link]) -> (Link, Bytes
     (Link { cid: node_cid(profile, &block), size, tsize }, Bytes::from(block))
 }
 
-/// The empty file: one leaf of no bytes.
+/// Builds the empty file, which is a single zero-length leaf.
 pub(super) fn empty(profile: &Profile, sink: &mut Sink<'_>) -> Result<Link, ContentError> {
     let (link, block) = leaf(profile, &[]);
     sink(link.cid, block.unwrap_or_default())?;
     Ok(link)
 }
 
-/// Builds a balanced file DAG from its leaves, in order, holding at most one
-/// node a level.
+/// Builds a balanced file DAG from leaves pushed in order, buffering at most one node per level.
 pub struct FileBuilder {
     pub(super) profile: Profile,
-    /// Unwritten links of each level, leaves first; none is over `max_links`.
+    /// Pending links of each level, leaves first. No level exceeds `max_links`.
     levels: Vec<Vec<Link>>,
     pub(super) blocks: u64,
 }
 
 impl FileBuilder {
-    /// A builder that has no leaf yet.
+    /// Creates a builder with no leaves.
     #[must_use]
     pub fn new(profile: Profile) -> Self {
         Self { profile, levels: vec![Vec::new()], blocks: 0 }
     }
 
-    /// Adds the next leaf; inner nodes that become full go to `sink`.
+    /// Adds the next leaf and passes any completed interior nodes to `sink`.
     ///
     /// # Errors
-    /// What `sink` returns.
+    /// Returns the error from `sink`.
     pub fn push(&mut self, leaf: Link, sink: &mut Sink<'_>) -> Result<(), ContentError> {
         self.blocks += 1;
         self.push_at(0, leaf, sink)
@@ -112,25 +111,25 @@ impl FileBuilder {
         self.push_at(level + 1, node, sink)
     }
 
-    /// Blocks of the tree so far, duplicates counted each time; complete after
+    /// Returns the number of blocks so far, including duplicates. For the final count, use
     /// [`FileBuilder::finish_counted`].
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.blocks
     }
 
-    /// Finishes the tree; a file without leaves is the empty file.
+    /// Completes the tree and returns its root. With no leaves, the result is the empty file.
     ///
     /// # Errors
-    /// What `sink` returns.
+    /// Returns the error from `sink`.
     pub fn finish(self, sink: &mut Sink<'_>) -> Result<Link, ContentError> {
         self.finish_counted(sink).map(|(link, _)| link)
     }
 
-    /// Like [`FileBuilder::finish`], with the number of blocks in the DAG.
+    /// Like [`FileBuilder::finish`], but also returns the number of blocks in the DAG.
     ///
     /// # Errors
-    /// What `sink` returns.
+    /// Returns the error from `sink`.
     pub fn finish_counted(mut self, sink: &mut Sink<'_>) -> Result<(Link, u64), ContentError> {
         let mut level = 0;
         loop {
@@ -146,11 +145,11 @@ impl FileBuilder {
     }
 }
 
-/// Chunks all of `reader` and sends every block, leaves too, to `sink`.
-/// Memory: one chunk and one node a level.
+/// Chunks all of `reader` and passes every block, including leaves, to `sink`. Buffers one chunk,
+/// plus one node per level.
 ///
 /// # Errors
-/// What `reader` or `sink` return.
+/// Returns the error from `reader` or `sink`.
 pub fn import_file(
     profile: &Profile,
     reader: &mut dyn Read,

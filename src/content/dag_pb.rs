@@ -1,21 +1,21 @@
-//! dag-pb and `UnixFS` protobuf, byte for byte.
+//! Byte-exact protobuf encoding and decoding of dag-pb and `UnixFS`.
 //!
-//! Rules: ipfs/specs `src/unixfs.md`, "dag-pb Node" and "Data Field"; IPLD
-//! dag-pb spec. We write what Kubo writes: links first, then data; each link
-//! has hash, name (also when empty) and size.
+//! Follows ipfs/specs `src/unixfs.md` ("dag-pb Node" and "Data Field") and the IPLD dag-pb
+//! specification. The output matches Kubo's: links precede the data, and every link has a hash, a
+//! name (even if empty) and a size.
 
 use bytes::Bytes;
 
 use crate::types::Cid;
 
-/// `UnixFS` `Data.Type`.
+/// Values of the `UnixFS` `Data.Type` field.
 pub(super) const TYPE_RAW: u64 = 0;
 pub(super) const TYPE_DIRECTORY: u64 = 1;
 pub(super) const TYPE_FILE: u64 = 2;
 pub(super) const TYPE_SYMLINK: u64 = 4;
 pub(super) const TYPE_HAMT: u64 = 5;
 
-/// A link as dag-pb has it.
+/// A dag-pb `PBLink` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PbLink {
     pub cid: Cid,
@@ -23,7 +23,7 @@ pub(super) struct PbLink {
     pub tsize: u64,
 }
 
-/// A node as dag-pb has it.
+/// A dag-pb `PBNode` message.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct PbNode {
     pub links: Vec<PbLink>,
@@ -51,7 +51,7 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Bytes that `value` takes as a varint.
+/// Returns the length of `value` encoded as a varint.
 pub(super) fn varint_len(value: u64) -> u64 {
     u64::from((70 - (value | 1).leading_zeros()) / 7)
 }
@@ -78,7 +78,7 @@ fn link_body_len(cid: u64, name: u64, tsize: u64) -> u64 {
     1 + varint_len(cid) + cid + 1 + varint_len(name) + name + 1 + varint_len(tsize)
 }
 
-/// Length of a whole link field, tag included.
+/// Returns the encoded length of a link field, including its tag.
 pub(super) fn link_field_len(cid: u64, name: u64, tsize: u64) -> u64 {
     let body = link_body_len(cid, name, tsize);
     1 + varint_len(body) + body
@@ -135,7 +135,7 @@ fn encode_unixfs(message: &UnixFs) -> Vec<u8> {
     out
 }
 
-/// Reads protobuf fields one after the other.
+/// A sequential reader of protobuf fields.
 struct Fields {
     rest: Bytes,
 }
@@ -192,8 +192,8 @@ impl Fields {
     }
 }
 
-/// Decodes a dag-pb node. Strict as the spec asks: no unknown field, no field
-/// twice, links next to each other (before or after the data).
+/// Decodes a dag-pb node as strictly as the specification requires: no unknown or duplicate fields,
+/// and all links contiguous (before or after the data).
 pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
     let mut fields = Fields { rest: bytes.clone() };
     let mut node = PbNode::default();
@@ -213,7 +213,7 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode, String> {
     Ok(node)
 }
 
-/// The fields of a link come in the order hash, name, size, each at most once.
+/// Decodes a link. Its fields must be in the order hash, name, size, each at most once.
 fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
     let mut fields = Fields { rest: bytes };
     let (mut cid, mut name, mut tsize) = (None, Vec::new(), 0);
@@ -226,7 +226,7 @@ fn decode_link(bytes: Bytes) -> Result<PbLink, String> {
         match (field, value) {
             (1, Value::Bytes(bytes)) => {
                 let id = Cid::try_from(&bytes[..]).map_err(|e| format!("link CID: {e}"))?;
-                // The parser stops at the CID's end; the field must too.
+                // The CID parser ignores trailing bytes, so reject them here.
                 if id.encoded_len() != bytes.len() {
                     return Err("a link CID with bytes after it".into());
                 }
@@ -258,7 +258,7 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs, String> {
             (2, Value::Bytes(data)) => once(&mut message.data, data, "the data")?,
             (3, Value::Varint(size)) => once(&mut message.file_size, size, "the file size")?,
             (4, Value::Varint(size)) => message.block_sizes.push(size),
-            // Packed form: readers of proto2 repeated fields accept both.
+            // A proto2 reader must accept the packed encoding of a repeated field too.
             (4, Value::Bytes(packed)) => {
                 let mut sizes = Fields { rest: packed };
                 while !sizes.rest.is_empty() {

@@ -1,3 +1,5 @@
+//! Tests of building, rebuilding and traversing file DAGs.
+
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
 use std::slice::from_ref;
@@ -41,7 +43,7 @@ fn read_back(root: &Link, blocks: &Blocks) -> Vec<u8> {
     out
 }
 
-/// Changes `old` into `new` the way a committer does: only leaves that differ.
+/// Rebuilds `old` into `new` as a commit does, supplying only the leaves that differ.
 fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
     let chunk = profile.chunk_size as usize;
     let root = import(profile, old, blocks);
@@ -119,7 +121,7 @@ proptest! {
         let blocks = Blocks::default();
         let root = import(&profile, &bytes, &blocks);
         let zeros = Zeros::new(&profile);
-        // A last leaf that is not full is known for zeros only when it is raw.
+        // A short last leaf is recognized as zeros only if it is raw.
         let known = |leaf: &[u8]| raw || leaf.len() as u64 == chunk;
         let is_hole: Vec<bool> = bytes
             .chunks(chunk as usize)
@@ -150,7 +152,7 @@ proptest! {
     }
 }
 
-/// 16 TiB of zeros with one leaf in the middle: what a sparse file is.
+/// Models a sparse file: 16 TiB of zeros with one data leaf in the middle.
 #[test]
 fn a_tree_of_16_tib_of_zeros_is_built_read_and_counted_by_its_paths() {
     let profile = Profile::UNIXFS_V1_2025;
@@ -189,7 +191,7 @@ fn a_tree_of_16_tib_of_zeros_is_built_read_and_counted_by_its_paths() {
     let counted = holes(&root, from_ref(&(0..1 << 44)), &zeros, &mut load).unwrap();
     assert_eq!(counted, (1 << 44) - (1 << 20));
     assert!(loads.get() < 16, "{} nodes were loaded", loads.get());
-    // A hole is punched over all of it, and it shrinks.
+    // Truncate the file and punch a hole over all of the remainder.
     let changed =
         Changed { leaves: BTreeMap::new(), zeros: std::iter::once(0..leaves / 4).collect() };
     let size = 1 << 42;
@@ -257,7 +259,7 @@ fn appending_to_a_gibibyte_hashes_only_the_nodes_above_the_new_leaf() {
     let size = (2 << 30) + 4096;
     let rebuilt =
         rebuild(&profile, Some(&root), size, (&tail, &known), &mut loader(&blocks), sink).unwrap();
-    // The new third node of level 1 and the root; the two full nodes are kept.
+    // Only the new third node of level 1 and the root are hashed; the two full nodes are reused.
     assert_eq!((rebuilt.nodes_hashed, rebuilt.nodes_loaded), (2, 1));
     let middle = changed(5, &vec![7u8; 1 << 20]);
     let (old, changes) = (Some(&rebuilt.root), (&middle, &known));

@@ -12,11 +12,11 @@ use super::node::{Node, inline_block, parse_node};
 use super::profile::{DirectoryEstimate, Profile};
 use crate::types::Cid;
 
-/// Builds a directory, flat or sharded as the profile says; a pure function of
-/// the set of entries. Entries may come in any order. `Link::size` is 0.
+/// Builds a directory, flat or sharded according to the profile. The result depends only on the set
+/// of entries, not on their order. The returned `Link::size` is 0.
 ///
 /// # Errors
-/// [`ContentError::DuplicateName`]; what `sink` returns.
+/// [`ContentError::DuplicateName`], or the error from `sink`.
 pub fn build_directory(
     profile: &Profile,
     mut entries: Vec<DirectoryEntry>,
@@ -42,17 +42,18 @@ fn estimate(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
         .iter()
         .map(|e| (e.link.cid.encoded_len() as u64, e.name.len() as u64, e.link.tsize));
     match profile.estimate {
-        // 4 bytes: the data field of a directory without metadata.
+        // The data field of a directory without metadata takes 4 bytes.
         DirectoryEstimate::Block => 4 + lens.map(|(c, n, t)| link_field_len(c, n, t)).sum::<u64>(),
         DirectoryEstimate::Links => lens.map(|(c, n, _)| c + n).sum(),
     }
 }
 
-/// Reads a directory, flat or sharded, entry by entry in stored order.
+/// Visits the entries of a flat or sharded directory in stored order.
 ///
 /// # Errors
-/// Of `load` and `visit`; `Malformed` when `root` is no directory, or has a shard with links
-/// twice: a few such shards would stand for any number of entries.
+/// Returns the error from `load` or `visit`. Returns `Malformed` if `root` is not a directory or a
+/// non-empty shard occurs twice, because a few repeated shards could expand to any number of
+/// entries.
 pub fn read_directory(
     root: &Cid,
     load: &mut Load<'_>,
@@ -91,8 +92,7 @@ pub fn read_directory(
     Ok(())
 }
 
-/// Encodes a symbolic link (`UnixFS` type 4; always dag-pb). The target's bytes
-/// are stored as they are.
+/// Encodes a symbolic link (`UnixFS` type 4, always dag-pb). The target is stored verbatim.
 #[must_use]
 pub fn symlink(profile: &Profile, target: &[u8]) -> (Link, Bytes) {
     let unixfs = UnixFs {

@@ -2,40 +2,40 @@
 
 use crate::types::Cid;
 
-/// What can be wrong with content.
+/// An error in building or reading a DAG.
 #[derive(Debug, thiserror::Error)]
 pub enum ContentError {
-    /// A block's bytes are not what a decoder of its codec accepts.
+    /// A block is not valid for its codec.
     #[error("block {cid} is not valid {codec}: {reason}")]
     Malformed {
-        /// The block.
+        /// The invalid block.
         cid: Cid,
         /// `dag-pb`, `unixfs` or `hamt`.
         codec: &'static str,
-        /// What is wrong with it.
+        /// A description of the problem.
         reason: String,
     },
     /// The codec is neither raw nor dag-pb.
     #[error("block {cid} has codec 0x{codec:x}; only raw (0x55) and dag-pb (0x70) hold files")]
     UnsupportedCodec {
-        /// The block.
+        /// The rejected block.
         cid: Cid,
-        /// Its multicodec.
+        /// The multicodec code in its CID.
         codec: u64,
     },
     /// The loader has no such block.
     #[error("block {0} is missing")]
     Missing(Cid),
-    /// The bytes are not those that the CID names.
+    /// A block does not match its CID.
     #[error("block {0} does not match its hash")]
     Mismatch(Cid),
-    /// A directory was given two entries of one name.
+    /// A directory has two entries with the same name.
     #[error("a directory has two entries named `{0}`")]
     DuplicateName(String),
-    /// The DAG is deeper than any builder makes it.
+    /// The DAG exceeds a depth or traversal limit.
     #[error("the DAG below {0} is too deep")]
     TooDeep(Cid),
-    /// A sink, loader or reader failed for its own reasons.
+    /// A sink, loader or reader failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }

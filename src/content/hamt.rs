@@ -12,17 +12,17 @@ use crate::types::{Cid, cid};
 
 /// Multicodec of murmur3-x64-64.
 pub(super) const MURMUR3_X64_64: u64 = 0x22;
-/// Levels that a 64-bit hash has at 8 bits a level.
+/// A 64-bit hash provides 8 levels at 8 bits per level.
 const MAX_DEPTH: usize = 8;
 
-/// The first 64 bits of murmur3 x64 128 (seed 0), as big-endian bytes.
+/// Returns the first 64 bits of murmur3 x64 128 (seed 0), as big-endian bytes.
 fn hash(name: &str) -> Result<[u8; 8], ContentError> {
     let full = murmur3::murmur3_x64_128(&mut Cursor::new(name.as_bytes()), 0)?;
     Ok((full as u64).to_be_bytes())
 }
 
-/// The bucket of a name in a shard with so many (a power of two) that is so many levels below
-/// the first; `None` where the hash has no more bits.
+/// Returns the bucket of `name` in a shard `level` levels below the root, or `None` if the hash has
+/// no bits left. `fanout` must be a power of two.
 #[must_use]
 pub fn bucket_of(name: &str, fanout: u64, level: u32) -> Option<usize> {
     let bits = fanout.trailing_zeros();
@@ -31,7 +31,7 @@ pub fn bucket_of(name: &str, fanout: u64, level: u32) -> Option<usize> {
     usize::try_from((hash >> rest) & (fanout - 1)).ok()
 }
 
-/// Builds the shards below a sorted or unsorted set of entries.
+/// Builds a sharded directory from entries in any order.
 pub(super) fn build(
     profile: &Profile,
     entries: Vec<DirectoryEntry>,
@@ -62,7 +62,7 @@ fn shard(
         let count = rest.iter().take_while(|(h, _)| h[level] == bucket).count();
         let (group, tail) = rest.split_at(count);
         rest = tail;
-        // A big-endian integer: bit 0 is the last byte's lowest.
+        // The bitmap is big-endian: bit 0 is the lowest bit of the last byte.
         let place = bitmap.len() - 1 - usize::from(bucket) / 8;
         bitmap[place] |= 1 << (bucket % 8);
         links.push(if let [(_, only)] = group {
@@ -88,7 +88,7 @@ fn shard(
     emit(profile, &links, &unixfs, sink)
 }
 
-/// Encodes a directory node or shard, sends it, and links to it.
+/// Encodes a directory node or shard, passes it to `sink` and returns its link.
 pub(super) fn emit(
     profile: &Profile,
     links: &[PbLink],
@@ -98,14 +98,14 @@ pub(super) fn emit(
     let block = encode(links, unixfs);
     let id = node_cid(profile, &block);
     let own = block.len() as u64;
-    // Sizes of foreign parts are only claims; what is too much stays too much.
+    // Sizes in imported links are untrusted, so saturate instead of overflowing.
     let tsize = links.iter().fold(own, |sum, link| sum.saturating_add(link.tsize));
     let link = Link { cid: id, size: 0, tsize };
     sink(id, Bytes::from(block))?;
     Ok(link)
 }
 
-/// The CID of a dag-pb block under a profile.
+/// Returns the CID of a dag-pb block under `profile`.
 pub(super) fn node_cid(profile: &Profile, block: &[u8]) -> Cid {
     let digest = cid::sha256(block);
     if profile.cid_version == 0 { cid::v0(&digest) } else { cid::v1(cid::DAG_PB, &digest) }

@@ -10,15 +10,17 @@ use super::walk::{MAX_FILE_DEPTH, Run, file_node, runs};
 use super::zeros::Zeros;
 use crate::types::{Cid, cid};
 
-/// Nodes that one question may load: a file of 64 TiB has fewer.
+/// Maximum nodes loaded per query, which is enough for a 64 TiB file.
 const MAX_NODES: u64 = 65_536;
 
-/// Bytes of a file within `ranges` (in order, apart) that are leaves of zeros.
-/// Only nodes that overlap a range are loaded, and a repeated subtree is counted once.
-/// At most too low: a tree of more distinct nodes than any file has is not walked to its end.
+/// Counts the bytes within `ranges` (sorted and disjoint) that belong to all-zero leaves.
+///
+/// Only nodes that overlap a range are loaded, and a repeated subtree is traversed once. The result
+/// is an undercount if the tree has more distinct nodes than any real file, because the traversal
+/// then stops early.
 ///
 /// # Errors
-/// Of `load`; `Malformed` when `root` is not a file.
+/// Returns the error from `load`, or `Malformed` if `root` is not a file.
 pub fn holes(
     root: &Link,
     ranges: &[Range<u64>],
@@ -28,13 +30,13 @@ pub fn holes(
     Holes { ranges, zeros, load, loaded: 0, known: HashMap::new() }.below(root, 0, 0)
 }
 
-/// One count of [`holes`].
+/// The state of one call to [`holes`].
 struct Holes<'a, 'l> {
     ranges: &'a [Range<u64>],
     pub(super) zeros: &'a Zeros,
     load: &'a mut Load<'l>,
     loaded: u64,
-    /// The holes of whole subtrees, by CID and size.
+    /// Memoized hole sizes of whole subtrees, keyed by CID and size.
     pub(super) known: HashMap<(Cid, u64), u64>,
 }
 
@@ -54,7 +56,8 @@ impl Holes<'_, '_> {
         if wanted == 0 {
             return Ok(0);
         }
-        // Telling whether a short raw leaf is zeros takes a hash; a full one takes nothing.
+        // Recognizing a short raw leaf as zeros requires a hash; a full leaf needs only a
+        // comparison.
         let is_raw = link.cid.codec() == cid::RAW;
         let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
         let key = (wanted == link.size && !is_cheap).then_some((link.cid, link.size));
@@ -83,11 +86,11 @@ impl Holes<'_, '_> {
     }
 }
 
-/// The next data, or hole, at or after `offset`; `None` when no data follows.
-/// The end of the file is a hole.
+/// Returns the offset of the next data or hole at or after `offset`, or `None` if no data follows.
+/// The end of the file counts as a hole.
 ///
 /// # Errors
-/// Of `load`; `Malformed` when `root` is not a file.
+/// Returns the error from `load`, or `Malformed` if `root` is not a file.
 pub fn seek(
     root: &Link,
     offset: u64,
@@ -117,7 +120,7 @@ pub fn seek(
         Ok(ControlFlow::Continue(()))
     });
     match walked {
-        // What was not looked at counts as data.
+        // The node limit was reached, so treat the rest as data.
         Err(_) if loaded > MAX_NODES => Ok(Some(if hole { root.size } else { reached })),
         Err(error) => Err(error),
         Ok(()) => Ok(found.or(hole.then_some(root.size))),

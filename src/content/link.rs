@@ -5,30 +5,28 @@ use bytes::Bytes;
 use super::error::ContentError;
 use crate::types::Cid;
 
-/// A finished sub-DAG, as its parent links to it.
+/// A link from a parent node to a complete sub-DAG.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
     /// The root block of the sub-DAG.
     pub cid: Cid,
-    /// Bytes of content below: what a reader gets.
+    /// Size of the sub-DAG's file content, in bytes.
     pub size: u64,
-    /// Cumulative bytes of all blocks below, duplicates counted each time
-    /// (dag-pb `Tsize`).
+    /// Total size of all blocks in the sub-DAG, including duplicates (dag-pb `Tsize`).
     pub tsize: u64,
 }
 
-/// Takes each block that a builder finishes. Children come before parents.
+/// A callback that receives each block a builder completes, children before parents.
 pub type Sink<'a> = dyn FnMut(Cid, Bytes) -> Result<(), ContentError> + 'a;
 
-/// Gives the bytes of a block, already verified, or an error.
+/// A callback that returns the verified data of a block.
 pub type Load<'a> = dyn FnMut(&Cid) -> Result<Bytes, ContentError> + 'a;
 
 /// One entry of a `UnixFS` directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectoryEntry {
-    /// The `UnixFS` name: UTF-8, escaped by [`super::escape_name`] where the
-    /// file's name is not.
+    /// The `UnixFS` name, in UTF-8. Other names are escaped by [`super::escape_name`].
     pub name: String,
-    /// What it names. `size` is not used in a directory.
+    /// The entry's target. Directories do not use its `size`.
     pub link: Link,
 }

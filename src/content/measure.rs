@@ -1,4 +1,4 @@
-//! Takes stock of a file's DAG that somebody else built.
+//! Validates and measures a file DAG built by another tool.
 
 use std::collections::HashMap;
 
@@ -8,27 +8,26 @@ use super::node::{Node, inline_block, parse_node};
 use super::profile::Profile;
 use crate::types::{Cid, cid};
 
-/// No builder makes a deeper file.
+/// Depth limit, above that of any real builder's output.
 const MAX_DEPTH: u32 = 64;
 
-/// What [`measure_file`] found.
+/// The result of [`measure_file`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Measured {
-    /// The root with its true sizes.
+    /// The root link, with verified sizes.
     pub link: Link,
-    /// Blocks in the DAG, duplicates counted each time.
+    /// Number of blocks in the DAG, including duplicates.
     pub blocks: u64,
-    /// The profile that makes this very tree, so that [`super::rebuild`] can go
-    /// on from it; `None` for any other shape.
+    /// The profile that produces exactly this tree, which [`super::rebuild`] can then update
+    /// incrementally. `None` for any other shape.
     pub profile: Option<Profile>,
 }
 
-/// Checks every length in a file's DAG (what a node says of a child against
-/// what the child has) and adds them up. Each distinct node is loaded once, and
-/// raw leaves not at all: `raw_len` gives the length of their blocks.
+/// Checks each declared child size in a file's DAG against the actual size, and sums them. Each
+/// distinct node is loaded once. Raw leaves are not loaded; `raw_len` supplies their lengths.
 ///
 /// # Errors
-/// Of the callbacks; `Malformed` when a length is wrong or a part is no file;
+/// Returns a callback's error, `Malformed` if a length is wrong or a child is not a file node, or
 /// `TooDeep`.
 pub fn measure_file(
     root: &Cid,
@@ -40,8 +39,7 @@ pub fn measure_file(
     let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
     let profile = profiles.into_iter().zip(part.fits).find_map(|(profile, fit)| {
         let Fit { depth, leaves, .. } = fit?;
-        // Neither a taller tree than needed nor an empty last leaf is what the
-        // profile makes.
+        // A profile never produces a tree taller than necessary, or an empty last leaf.
         let needed = depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
         let filled = leaves == part.size.div_ceil(u64::from(profile.chunk_size)).max(1);
         (needed && filled).then_some(profile)
@@ -56,7 +54,7 @@ struct Fit {
     /// Levels above the leaves.
     depth: u32,
     leaves: u64,
-    /// No leaf could be added without another level, nor any byte to a leaf.
+    /// All leaves are full, and adding another would need a new level.
     full: bool,
 }
 
@@ -65,7 +63,7 @@ struct Part {
     size: u64,
     tsize: u64,
     blocks: u64,
-    /// Under the v1 and the v0 profile.
+    /// The fit under the v1 and the v0 profile, in that order.
     fits: [Option<Fit>; 2],
 }
 

@@ -1,9 +1,9 @@
-//! Bytes to DAGs and back: chunking, `UnixFS` over dag-pb, directories with HAMT
-//! sharding, walks and verification.
+//! Conversion between bytes and DAGs: chunking, `UnixFS` over dag-pb, HAMT-sharded directories,
+//! traversal and verification.
 //!
-//! Pure: no file, no network, no clock. Blocks leave through a sink and enter
-//! through a loader. A CID made here is the CID that `ipfs add` makes under the
-//! same profile (IPIP-499); `tests/` holds it against published vectors.
+//! This layer uses no files, network or clock. Blocks are written to a [`Sink`] and read through a
+//! [`Load`] callback. Its CIDs equal those of `ipfs add` under the same profile (IPIP-499), which
+//! `tests/` checks against published vectors.
 
 pub mod car;
 mod dag;

@@ -1,9 +1,8 @@
-//! Names in the `UnixFS` view, which knows only UTF-8.
+//! Reversible escaping of file names for `UnixFS`, which allows only UTF-8.
 //!
-//! A byte that is not part of valid UTF-8 becomes U+FFFD followed by two
-//! upper-case hexadecimal digits. A U+FFFD that is in the name itself is escaped
-//! byte by byte in the same way (`\u{FFFD}EF\u{FFFD}BF\u{FFFD}BD`), so every name has one form and
-//! the form leads back to it. Every other name is unchanged.
+//! Each byte that is not valid UTF-8 becomes U+FFFD followed by two upper-case hexadecimal digits.
+//! A literal U+FFFD is escaped byte by byte in the same way (`\u{FFFD}EF\u{FFFD}BF\u{FFFD}BD`), so
+//! every name has exactly one encoding and can be recovered from it. All other names are unchanged.
 
 const MARK: char = '\u{FFFD}';
 
@@ -16,7 +15,7 @@ fn push_escaped(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// The `UnixFS` form of a file name; see `src/docs/format.md`, "Names in `UnixFS`".
+/// Returns the `UnixFS` form of a file name. See `src/docs/format.md`, "Names in `UnixFS`".
 #[must_use]
 pub fn escape_name(name: &[u8]) -> String {
     let mut out = String::with_capacity(name.len());
@@ -32,8 +31,8 @@ pub fn escape_name(name: &[u8]) -> String {
     out
 }
 
-/// The reverse of [`escape_name`]. A name that `escape_name` never makes (a
-/// foreign archive may have a bare mark, or an escaped letter) stands for itself.
+/// The inverse of [`escape_name`]. A name that `escape_name` cannot produce is returned unchanged;
+/// another tool's archive may contain a bare U+FFFD or an escaped letter.
 #[must_use]
 pub fn unescape_name(name: &str) -> Vec<u8> {
     if !name.contains(MARK) {
@@ -45,7 +44,7 @@ pub fn unescape_name(name: &str) -> Vec<u8> {
     }
 }
 
-/// Turns each mark with two digits into its byte; `None` when one has none.
+/// Decodes each escape sequence. Returns `None` if a marker lacks its two digits.
 fn decode(name: &str) -> Option<Vec<u8>> {
     let mut parts = name.split(MARK);
     let mut out = parts.next()?.as_bytes().to_vec();
@@ -77,7 +76,8 @@ mod tests {
 
     #[test]
     fn names_that_are_no_escapes_stand_for_themselves() {
-        // A bare mark, a letter, a slash, lower-case digits: never made here.
+        // `escape_name` never produces a bare marker, an escaped letter or slash, or lower-case
+        // digits.
         for name in ["\u{FFFD}", "a\u{FFFD}41", "\u{FFFD}2F", "\u{FFFD}ff", "\u{FFFD}F"] {
             assert_eq!(unescape_name(name), name.as_bytes());
         }

@@ -7,16 +7,16 @@ use super::error::ContentError;
 use super::link::{DirectoryEntry, Link};
 use crate::types::{Cid, Timestamp, cid};
 
-/// Longest digest of an identity CID that readers accept (ipfs/specs,
-/// CVE-2023-25568). `Cid` holds 64 bytes, so longer ones fail to decode before.
+/// Maximum digest length of an identity CID (ipfs/specs, CVE-2023-25568). `Cid` holds only 64
+/// bytes, so longer digests already fail to decode.
 const MAX_IDENTITY: usize = 128;
-/// Largest HAMT fanout that is read (CVE-2023-23625).
+/// Maximum HAMT fanout accepted (CVE-2023-23625).
 const MAX_FANOUT: u64 = 1024;
 
 /// Optional POSIX metadata of `UnixFS` 1.5.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct UnixFsMetadata {
-    /// Permission bits (and unknown high bits, kept).
+    /// Permission bits. Unknown high bits are preserved.
     pub mode: Option<u32>,
     /// Modification time.
     pub mtime: Option<Timestamp>,
@@ -29,7 +29,7 @@ pub enum Node {
     Raw(Bytes),
     /// A file: inline bytes (a leaf) or links to children with their sizes.
     File {
-        /// Content bytes held in the node itself (before its children's).
+        /// Content stored inline, which precedes that of the children.
         data: Bytes,
         /// Children in order; `Link::size` is the child's content size.
         links: Vec<Link>,
@@ -40,29 +40,29 @@ pub enum Node {
     },
     /// A flat directory.
     Directory {
-        /// In stored order.
+        /// The entries, in stored order.
         entries: Vec<DirectoryEntry>,
         /// `UnixFS` 1.5 metadata.
         metadata: UnixFsMetadata,
     },
     /// One shard of a sharded directory.
     Shard {
-        /// Entries of buckets with one entry.
+        /// Entries stored directly in this shard, one per bucket.
         entries: Vec<DirectoryEntry>,
-        /// Deeper shards.
+        /// Links to child shards.
         shards: Vec<Link>,
-        /// The bucket of each of them.
+        /// The bucket of each element of `shards`.
         buckets: Vec<usize>,
-        /// Buckets of a shard.
+        /// Number of buckets per shard.
         fanout: u64,
-        /// The CIDs of both, in stored order.
+        /// The CIDs of all entries and child shards, in stored order.
         order: Vec<Cid>,
         /// `UnixFS` 1.5 metadata (root shard only).
         metadata: UnixFsMetadata,
     },
     /// A symbolic link.
     Symlink {
-        /// The target's bytes.
+        /// The link target, as raw bytes.
         target: Bytes,
         /// `UnixFS` 1.5 metadata.
         metadata: UnixFsMetadata,
@@ -70,7 +70,7 @@ pub enum Node {
 }
 
 impl Node {
-    /// The CIDs of all children, in stored order.
+    /// Returns the CIDs of all children, in stored order.
     #[must_use]
     pub fn children(&self) -> Vec<Cid> {
         match self {
@@ -81,7 +81,7 @@ impl Node {
         }
     }
 
-    /// `UnixFS` 1.5 metadata; a raw block has none.
+    /// Returns the `UnixFS` 1.5 metadata, which is empty for a raw block.
     #[must_use]
     pub fn metadata(&self) -> UnixFsMetadata {
         match self {
@@ -94,17 +94,17 @@ impl Node {
     }
 }
 
-/// The block of an identity CID; `None` for any other CID.
+/// Returns the block embedded in an identity CID, or `None` for any other CID.
 #[must_use]
 pub fn inline_block(id: &Cid) -> Option<Bytes> {
     (id.hash().code() == cid::IDENTITY).then(|| Bytes::copy_from_slice(id.hash().digest()))
 }
 
-/// Decodes a block whose hash is already checked.
+/// Decodes a block whose hash has already been verified.
 ///
 /// # Errors
-/// `Malformed` when the bytes break dag-pb, `UnixFS` or HAMT rules
-/// (block sizes not matching links, fanout over 1024, ...); `UnsupportedCodec`.
+/// `Malformed` if the block violates a dag-pb, `UnixFS` or HAMT rule, such as block sizes that do
+/// not match the links or a fanout over 1024. `UnsupportedCodec` for other codecs.
 pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
     let malformed = |codec, reason: String| ContentError::Malformed { cid: *id, codec, reason };
     if id.hash().code() == cid::IDENTITY && data.len() > MAX_IDENTITY {
@@ -209,7 +209,7 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
     Ok(Node::Shard { entries, shards, buckets, fanout, order, metadata })
 }
 
-/// The bucket that a shard link's name begins with: upper-case hexadecimal.
+/// Parses the bucket from the upper-case hexadecimal prefix of a shard link's name.
 fn bucket(name: &[u8], digits: usize) -> Option<usize> {
     let digits = std::str::from_utf8(name.get(..digits)?).ok()?;
     if !digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'A'..=b'F')) {

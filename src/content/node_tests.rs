@@ -1,5 +1,4 @@
-//! What a decoder must refuse, what a walk must not do, and what other tools
-//! made that has to be read.
+//! Tests of node validation, traversal limits, and compatibility with other tools' output.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -144,7 +143,7 @@ fn mode_and_mtime_of_unixfs_1_5_are_read_and_encoded_as_others_do() {
         (None, Some((-1, 0)), "bafybeia5nonn3m476to2u3uctvzkluebcypvrkxcpganodamujkfxs6yiu"),
     ];
     for (mode, mtime, expected) in agreed {
-        // Where implementations agree: one leaf, wrapped into the node.
+        // Implementations agree on the encoding of a single leaf wrapped in a node.
         let text = Bytes::from_static(b"hello world");
         let message = |data, sizes: Vec<u64>| UnixFs {
             data,
@@ -246,7 +245,7 @@ fn identity_children_are_read_but_not_visited() {
     assert_eq!((measured.link.size, measured.blocks, measured.profile), (6, 2, None));
 }
 
-/// A node whose children are `width` times the same child.
+/// Builds a node that links to `child` `width` times.
 fn fan(blocks: &Blocks, child: &Link, width: usize) -> Link {
     let links = vec![PbLink { cid: child.cid, name: Vec::new(), tsize: child.tsize }; width];
     let message = UnixFs {
@@ -306,7 +305,7 @@ fn a_tree_of_another_shape_has_no_profile_and_is_not_continued() {
     let chunk = 1 << 20;
     let (long, short) =
         (leaf(&profile, &vec![1; chunk + chunk / 2]).0, leaf(&profile, &vec![2; chunk / 2]).0);
-    // Two leaves of 1.5 and 0.5 MiB: as many as for 2 MiB, but cut elsewhere.
+    // Leaves of 1.5 and 0.5 MiB: the right count for 2 MiB, but the wrong boundary.
     let links = [long, short].map(|l| PbLink { cid: l.cid, name: Vec::new(), tsize: l.tsize });
     let message = UnixFs {
         file_size: Some(2 << 20),
@@ -324,7 +323,7 @@ fn a_tree_of_another_shape_has_no_profile_and_is_not_continued() {
     let error =
         rebuild(&profile, Some(&root), 2 << 20, changes, &mut loader(&blocks), &mut |_, _| Ok(()));
     assert!(matches!(error, Err(ContentError::Malformed { .. })));
-    // A lie about a leaf's length is found.
+    // An incorrect leaf length is detected.
     let error = measure_file(&root.cid, &mut loader(&blocks), &mut |_| Ok(7)).unwrap_err();
     assert!(error.to_string().contains("which has 7"), "{error}");
 }
@@ -359,7 +358,7 @@ proptest! {
 
     #[test]
     fn no_bytes_make_the_decoder_panic(data in proptest::collection::vec(any::<u8>(), 0..200)) {
-        // Whatever it says: it answers.
+        // Any result is acceptable, as long as there is no panic.
         drop(parse(&data));
     }
 

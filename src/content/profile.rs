@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// How a directory's size is estimated before it is sharded (IPIP-499).
+/// The method of estimating a directory's size to decide on sharding (IPIP-499).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DirectoryEstimate {
     /// The exact length of the flat directory's block.
@@ -12,28 +12,28 @@ pub enum DirectoryEstimate {
     Links,
 }
 
-/// The parameters that decide a CID (IPIP-499, "`UnixFS` CID profiles").
+/// The parameters that determine a CID (IPIP-499, "`UnixFS` CID profiles").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Profile {
-    /// As users and Parquet name it.
+    /// The name shown to users and stored in Parquet.
     pub name: &'static str,
-    /// 0 or 1.
+    /// The CID version: 0 or 1.
     pub cid_version: u8,
     /// Leaves are raw blocks, not dag-pb nodes.
     pub raw_leaves: bool,
-    /// Bytes of content in a leaf.
+    /// Bytes of content per leaf.
     pub chunk_size: u32,
-    /// Links in an inner node of a file.
+    /// Maximum links per interior node of a file.
     pub max_links: usize,
-    /// Buckets of a HAMT shard.
+    /// Number of buckets per HAMT shard.
     pub hamt_fanout: usize,
     /// A directory whose estimate is above this many bytes is sharded.
     pub hamt_threshold: u64,
-    /// What is estimated.
+    /// How a directory's size is estimated.
     pub estimate: DirectoryEstimate,
 }
 
-/// A profile name that is not known.
+/// The error for an unknown profile name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a profile: use unixfs-v1-2025 or unixfs-v0-2015")]
 pub struct UnknownProfile(pub String);
@@ -50,7 +50,7 @@ impl Profile {
         hamt_threshold: 256 * 1024,
         estimate: DirectoryEstimate::Block,
     };
-    /// What `ipfs add` does by default up to Kubo 0.44.
+    /// The defaults of `ipfs add` up to Kubo 0.44.
     pub const UNIXFS_V0_2015: Self = Self {
         name: "unixfs-v0-2015",
         cid_version: 0,

@@ -11,13 +11,12 @@ use super::profile::Profile;
 use super::zeros::Zeros;
 use crate::types::{Cid, cid};
 
-/// The leaves of a file that differ from its former state.
+/// The leaves that differ from a file's previous version.
 #[derive(Debug, Clone, Default)]
 pub struct Changed {
-    /// By index (offset / `chunk_size`).
+    /// New leaves, keyed by index (offset / `chunk_size`).
     pub leaves: BTreeMap<u64, Link>,
-    /// Runs of full leaves of zeros, by index, in order and apart; none of them
-    /// is in `leaves`.
+    /// Sorted, disjoint index ranges of full all-zero leaves. None of them is in `leaves`.
     pub zeros: Vec<Range<u64>>,
 }
 
@@ -27,42 +26,42 @@ impl Changed {
             || self.run_at(start).is_some_and(|run| run.start < end)
     }
 
-    /// Whether a run of zeros has all of these leaves.
+    /// Returns whether a single run of zeros covers leaves `start..end`.
     fn is_zeros(&self, start: u64, end: u64) -> bool {
         self.run_at(start).is_some_and(|run| run.start <= start && end <= run.end)
     }
 
-    /// The first run that ends after `leaf`.
+    /// Returns the first run that ends after `leaf`.
     fn run_at(&self, leaf: u64) -> Option<&Range<u64>> {
         self.zeros.get(self.zeros.partition_point(|run| run.end <= leaf))
     }
 }
 
-/// What [`rebuild`] made.
+/// The result of [`rebuild`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rebuilt {
     /// The new root.
     pub root: Link,
-    /// Inner nodes that were encoded and hashed.
+    /// Number of interior nodes encoded and hashed.
     pub nodes_hashed: u64,
-    /// Inner nodes of the old tree that were loaded.
+    /// Number of interior nodes loaded from the old tree.
     pub nodes_loaded: u64,
-    /// Blocks in the new DAG, leaves included, duplicates counted each time.
+    /// Number of blocks in the new DAG, including leaves and duplicates.
     pub blocks: u64,
 }
 
-/// Makes the DAG of a changed file from the DAG of its former state: only the
-/// paths from changed leaves to the root are loaded, encoded and hashed.
+/// Builds the DAG of a changed file from that of its previous version. Only the paths from changed
+/// leaves to the root are loaded, encoded and hashed.
 ///
-/// `old` is the former root with its size (`None`: there was no content), built
-/// under the same profile, as `zeros` is; `new_size` is the size now; `changed`
-/// has each leaf whose bytes differ. The caller must include: every leaf beyond the old size, and the old last leaf when its length
-/// changes (growth over a partial leaf, or truncation into a leaf).
+/// `old` is the previous root, or `None` if there was no content. It and `zeros` must have been
+/// built under `profile`. `changed` must contain every leaf whose data differs, including all
+/// leaves beyond the old size, and the old last leaf if its length changes (by growth past a
+/// partial leaf or truncation within a leaf).
 ///
 /// # Errors
-/// [`ContentError::Missing`] and the like from `load`; what `sink` returns;
-/// `Malformed` when the old tree is not a balanced one of this profile (import
-/// such a file anew).
+/// Returns the error from `load`, such as [`ContentError::Missing`], or from `sink`. Returns
+/// `Malformed` if the old tree is not balanced under this profile; such a file must be imported
+/// again in full.
 pub fn rebuild(
     profile: &Profile,
     old: Option<&Link>,
@@ -100,7 +99,7 @@ fn not_balanced(id: &Cid, reason: &str) -> ContentError {
     ContentError::Malformed { cid: *id, codec: "unixfs", reason: reason.to_owned() }
 }
 
-/// The shape of a balanced tree: all that follows from the number of leaves.
+/// The shape of a balanced tree, which is determined by the number of leaves.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     pub(super) size: u64,
@@ -124,12 +123,12 @@ impl Shape {
         Self { size, chunk, raw_leaves: profile.raw_leaves, leaves, width, depth }
     }
 
-    /// Where leaf `index` begins, or the end of the file.
+    /// Returns the byte offset of leaf `index`, capped at the file size.
     fn offset(&self, index: u64) -> u64 {
         index.saturating_mul(self.chunk).min(self.size)
     }
 
-    /// Leaves below node `index` of `level`, as a half-open range.
+    /// Returns the half-open range of leaves under node `index` of `level`.
     fn covered(&self, level: u32, index: u64) -> (u64, u64) {
         let span = self.width.saturating_pow(level);
         let start = index.saturating_mul(span).min(self.leaves);
@@ -141,7 +140,7 @@ impl Shape {
     }
 }
 
-/// The former tree, of which one node a level is held.
+/// The previous tree, with one cached node per level.
 struct OldNode {
     root: Link,
     shape: Shape,
@@ -155,7 +154,7 @@ struct Rebuild<'r, 'l, 's> {
     old: Option<OldNode>,
     changed: &'r Changed,
     pub(super) zeros: &'r Zeros,
-    /// Levels of zeros whose nodes were sent.
+    /// Number of all-zero levels whose nodes were already passed to the sink.
     emitted_levels: u32,
     load: &'r mut Load<'l>,
     pub(super) sink: &'r mut Sink<'s>,
@@ -194,7 +193,7 @@ impl Rebuild<'_, '_, '_> {
         inner(self.profile, &links, self.sink)
     }
 
-    /// Sends the nodes of a full tree of zeros, once.
+    /// Emits the nodes of a full all-zero subtree, each at most once.
     fn emit_zeros(&mut self, level: u32) -> Result<(), ContentError> {
         while self.emitted_levels < level {
             self.emitted_levels += 1;
@@ -226,8 +225,8 @@ fn old_link(
         let (start, end) = old.shape.covered(level + 1, parent);
         let span = old.shape.width.saturating_pow(level);
         let expected = (end - start).div_ceil(span);
-        // Leaves of other lengths can add up to the same size; only a tree whose
-        // every part has the length that its place asks for may be continued.
+        // Leaves of different lengths can sum to the same size, so the tree is reusable only if
+        // every child has the length expected at its position.
         let fits = |(at, link): (u64, &Link)| {
             let first = start + at * span;
             let bytes = old.shape.offset(first + span) - old.shape.offset(first);

@@ -11,36 +11,37 @@ use super::node::{Node, inline_block, parse_node};
 use super::zeros::Zeros;
 use crate::types::{Cid, cid};
 
-/// No builder makes deeper trees: 64 levels of files, shards and directories.
+/// Depth limit for file DAGs, above that of any real builder's output.
 pub(super) const MAX_FILE_DEPTH: usize = 64;
 
-/// A leaf and where its content lies in the file.
+/// A leaf and the position of its content in the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeafSpan {
-    /// The leaf's block.
+    /// CID of the leaf's block.
     pub cid: Cid,
     /// Offset of its first content byte in the file.
     pub offset: u64,
-    /// Content bytes.
+    /// Length of its content in bytes.
     pub len: u64,
 }
 
-/// A part of a file.
+/// A contiguous part of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Run {
-    /// A leaf.
+    /// A single leaf.
     Leaf(LeafSpan),
-    /// Bytes that are zeros: one leaf, or a whole subtree of them.
+    /// The byte range of an all-zero leaf or subtree.
     Hole(Range<u64>),
 }
 
-/// Visits, in order, the leaves of a file that overlap `range`; loads inner
-/// nodes only (a leaf that is the root is not loaded when it is raw; a dag-pb
-/// leaf must be loaded to be known as one). The length of a raw leaf is what its
-/// parent says: compare it with the block's when that is read.
+/// Visits, in order, the leaves of a file that overlap `range`.
+///
+/// Raw leaves are never loaded, even as the root. A dag-pb leaf has to be loaded to be recognized
+/// as a leaf. The length of a raw leaf comes from its parent, so check it against the block when
+/// reading it.
 ///
 /// # Errors
-/// Of `load` and `visit`; `Malformed` when `root` is not a file.
+/// Returns the error from `load` or `visit`, or `Malformed` if `root` is not a file.
 pub fn leaves(
     root: &Link,
     range: Range<u64>,
@@ -53,12 +54,11 @@ pub fn leaves(
     })
 }
 
-/// Like [`leaves`], of the parts that overlap one of `ranges` (in order, apart);
-/// what `zeros` knows is given as holes, and not entered. Ends when `visit`
-/// breaks.
+/// Like [`leaves`], for several sorted, disjoint `ranges`. Subtrees that `zeros` recognizes are
+/// reported as holes without being entered. Stops when `visit` breaks.
 ///
 /// # Errors
-/// As [`leaves`].
+/// Same as [`leaves`].
 pub fn runs(
     root: &Link,
     ranges: &[Range<u64>],
@@ -73,8 +73,8 @@ pub fn runs(
     let mut stack = vec![(*root, 0u64, 0usize)];
     while let Some((link, offset, depth)) = stack.pop() {
         let end = offset.saturating_add(link.size);
-        // Nothing is in an empty child: visiting it would let a small DAG with
-        // shared children ask for endless work.
+        // Skip empty children. Otherwise a small DAG with shared children could cause unbounded
+        // work.
         let empty = link.size == 0 && depth > 0;
         if empty || !wanted(offset, end) {
             continue;
@@ -111,7 +111,7 @@ pub fn runs(
     Ok(())
 }
 
-/// Loads a dag-pb node of a file: the length of its own data, and its children.
+/// Loads a dag-pb file node and returns the length of its inline data and its children.
 pub(super) fn file_node(
     link: &Link,
     load: &mut Load<'_>,
@@ -128,21 +128,22 @@ pub(super) fn file_node(
     Ok((data.len() as u64, links))
 }
 
-/// Visits every block below `root`, each once, children before parents.
-/// `enter` says whether to go into a node at all (false prunes it and all that
-/// is below it: its holder has it). Identity CIDs are not visited.
-/// Memory: the nodes on the path, and a set of the CIDs that were seen.
+/// Visits every block under `root` once, children before parents. Identity CIDs are not visited.
+///
+/// If `enter` returns false, the node and its subtree are skipped, typically because the
+/// destination already has them. Memory use is the nodes on the current path plus the set of CIDs
+/// seen.
 ///
 /// # Errors
-/// Of the callbacks; `Malformed`; `TooDeep` past 4096 levels, or when the nodes
-/// on one path have more than 256 MiB.
+/// Returns a callback's error, `Malformed`, or `TooDeep` if a path exceeds 4096 levels or its nodes
+/// exceed 256 MiB.
 pub fn walk_post_order(
     root: &Cid,
     enter: &mut dyn FnMut(&Cid) -> Result<bool, ContentError>,
     load: &mut Load<'_>,
     visit: &mut dyn FnMut(&Cid, &Bytes) -> Result<(), ContentError>,
 ) -> Result<(), ContentError> {
-    // Directories nest as deep as paths allow (4095 bytes, 2 a level).
+    // Directories can nest as deeply as paths allow (4095 bytes, at 2 bytes per level).
     const MAX_DEPTH: usize = 4096;
     const MAX_PATH_BYTES: usize = 256 << 20;
     struct Frame {

@@ -1,6 +1,7 @@
-//! Zeros in a file's DAG. A leaf of zeros has a CID that is known, and so has a
-//! node whose children are full subtrees of them: both are told from the link,
-//! and nothing below is loaded, read or visited.
+//! Recognition of all-zero regions in a file's DAG.
+//!
+//! A full leaf of zeros has a known CID, as does a full subtree of such leaves. Both can be
+//! identified from the link alone, without loading or visiting anything below it.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -10,25 +11,25 @@ use super::link::Link;
 use super::profile::Profile;
 use crate::types::cid;
 
-/// Levels above the leaves that are known: more than 64-bit sizes have.
+/// Maximum levels precomputed above the leaves.
 const LEVELS: u32 = 6;
 
-/// The full subtrees of zeros of a profile.
+/// The precomputed all-zero subtrees of a profile.
 #[derive(Debug)]
 pub struct Zeros {
     pub(super) profile: Profile,
-    /// By level, leaves first.
+    /// Links by level, starting with the leaf.
     full: Vec<Link>,
-    /// The nodes of the levels above the leaves.
+    /// Encoded nodes of the levels above the leaves.
     nodes: Vec<Bytes>,
-    /// The leaf's own block.
+    /// The encoded all-zero leaf.
     leaf: Bytes,
-    /// A leaf that is not full, of the length that was asked for last.
+    /// Cached link of a short all-zero leaf, for the most recently queried length.
     last: Mutex<Option<Link>>,
 }
 
 impl Zeros {
-    /// Hashes one leaf and one node a level.
+    /// Precomputes the subtrees by hashing one leaf and one node per level.
     #[must_use]
     pub fn new(profile: &Profile) -> Self {
         let zeros = vec![0; profile.chunk_size as usize];
@@ -52,25 +53,25 @@ impl Zeros {
         }
     }
 
-    /// The link to a full subtree of zeros; level 0 is a leaf.
+    /// Returns the link to a full all-zero subtree. Level 0 is a leaf.
     #[must_use]
     pub fn full(&self, level: u32) -> Option<Link> {
         self.full.get(level as usize).copied()
     }
 
-    /// The node of [`Zeros::full`]; `None` for a leaf.
+    /// Returns the encoded root node of [`Zeros::full`], or `None` for a leaf.
     pub(super) fn node(&self, level: u32) -> Option<&Bytes> {
         self.nodes.get((level as usize).checked_sub(1)?)
     }
 
-    /// The leaf as it is stored.
+    /// Returns the encoded block of the all-zero leaf.
     #[must_use]
     pub fn leaf_block(&self) -> Bytes {
         self.leaf.clone()
     }
 
-    /// Whether everything below a link is zeros, as far as can be told without
-    /// loading it: it is a full subtree of this profile, or a file's last leaf.
+    /// Returns whether `link` is known to be all zeros without loading it: either a full subtree of
+    /// this profile or a short raw leaf.
     #[must_use]
     pub fn covers(&self, link: &Link) -> bool {
         if let Some(full) = self.full.iter().find(|full| full.size == link.size) {

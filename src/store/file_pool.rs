@@ -104,7 +104,7 @@ impl Slot {
         *self.cached_stat.lock() = file.stat().ok();
         if state.dirty {
             if let Err(error) = file.sync_data() {
-                tracing::error!(%error, path = %state.path.display(), "cannot sync a file before closing it");
+                tracing::error!(%error, path = %state.path.display(), "cannot sync a file");
                 state.failed = true;
             }
             state.dirty = false;

@@ -51,7 +51,7 @@ pub(super) fn recover(
         let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
         let len = file.stat().map_err(io)?.len;
         if len > mark.len {
-            tracing::info!(pack = %mark.segment, from = len, to = mark.len, "truncating unindexed tail");
+            tracing::info!(pack = %mark.segment, from = len, to = mark.len, "truncating pack tail");
             file.set_len(mark.len).map_err(io)?;
             failpoint::reach("store.recover.cut");
         } else if len < mark.len {

@@ -115,7 +115,7 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
         Ok(())
     });
     if let Err(error) = read {
-        tracing::warn!(%error, path = %path.display(), "cannot read the rest of a pack; skipping it");
+        tracing::warn!(%error, path = %path.display(), "skipping the unreadable end of a pack");
     }
     // The mark covers the whole file, so that opening the store truncates nothing.
     changes.push(IndexChange::Mark(segment, size));

@@ -1,3 +1,5 @@
+//! Helpers that build DAGs and archives for tests.
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -9,7 +11,7 @@ use crate::content::{
 };
 use crate::types::{Cid, cid};
 
-/// Blocks by CID.
+/// An in-memory block store.
 #[derive(Default)]
 pub struct Blocks(pub RefCell<BTreeMap<Cid, Bytes>>);
 
@@ -60,8 +62,8 @@ impl Blocks {
     }
 }
 
-/// A tree with every kind that `UnixFS` has, a file of several blocks, contents
-/// and a directory that occur twice.
+/// Builds a tree with every `UnixFS` node kind, a multi-block file, and repeated files and
+/// directories.
 pub fn tree(blocks: &Blocks, profile: &Profile) -> Link {
     let large: Vec<u8> = (0..2_500_000u32).map(|i| (i % 251) as u8).collect();
     let large = blocks.file(profile, &large);
@@ -99,7 +101,7 @@ pub fn with_length(body: &[u8]) -> Vec<u8> {
     [varint(body.len() as u64), body.to_vec()].concat()
 }
 
-/// The dag-cbor of a header, of any version.
+/// Encodes a dag-cbor header with an arbitrary version.
 pub fn header(roots: &[Cid], version: u8) -> Vec<u8> {
     let mut out = vec![0xa2, 0x65];
     out.extend_from_slice(b"roots");
@@ -125,7 +127,7 @@ pub fn section(id: &Cid, data: &[u8]) -> Vec<u8> {
     with_length(&[&id.to_bytes(), data].concat())
 }
 
-/// A `CARv1` by hand.
+/// Assembles a `CARv1` without using the writer.
 pub fn car_v1(roots: &[Cid], sections: &[(Cid, &[u8])]) -> Vec<u8> {
     let mut out = header(roots, 1);
     for (id, data) in sections {
@@ -134,7 +136,7 @@ pub fn car_v1(roots: &[Cid], sections: &[(Cid, &[u8])]) -> Vec<u8> {
     out
 }
 
-/// A `CARv2` by hand: padding before the data and before the index.
+/// Assembles a `CARv2`, with `padding` before the data and before the index.
 pub fn car_v2(data: &[u8], index: &[u8], padding: (usize, usize)) -> Vec<u8> {
     let data_offset = 51 + padding.0 as u64;
     let index_offset = match index {
@@ -165,7 +167,7 @@ pub fn read(car: &[u8]) -> Result<Archive, ArchiveError> {
     archive
 }
 
-/// Like [`read`], in a directory that stays for a plan with metadata.
+/// Like [`read`], but the spool directory outlives the call, as planning with metadata requires.
 pub fn read_in(spool: &tempfile::TempDir, car: &[u8]) -> Archive {
     Archive::read(&mut &car[..], spool.path(), &mut |_| {}).unwrap()
 }
@@ -175,7 +177,7 @@ pub fn report(car: &[u8]) -> Report {
     verify(&mut &car[..], spool.path(), &mut |_| {}).unwrap()
 }
 
-/// Reading fails with this word in the message.
+/// Asserts that reading fails with `word` in the message.
 #[track_caller]
 pub fn refused(car: &[u8], word: &str) -> ArchiveError {
     match read(car) {

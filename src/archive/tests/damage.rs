@@ -1,4 +1,4 @@
-//! Every way in which an archive can be wrong.
+//! Tests that each kind of archive damage is detected.
 
 use proptest::prelude::*;
 
@@ -25,7 +25,7 @@ fn what_is_no_archive_is_said_to_be_none() {
     refused(&header(&[id], 3), "version 3 is not known");
     refused(&header(&[id], 2), "version 2 is not known");
     refused(&header(&[], 1), "no root");
-    // 63 GiB of header, of which nothing is there.
+    // Declares a 63 GiB header that is absent.
     refused(&varint(63 << 30), "a header of");
     refused(&[varint(32 << 20), vec![0xa2]].concat(), "cut off");
 }
@@ -120,11 +120,11 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
     assert_eq!(found.damaged.listed[1].offset, Some(first as u64 + 2 * 40));
     let error = refused(&car, &format!("block {} at offset {first} does not match", files[0].cid));
     assert!(matches!(error, ArchiveError::Faulty(_)) && error.is_damage());
-    // A cut as well: both are said.
+    // With truncation too, both defects are reported.
     car.pop();
     let text = report(&car).to_string();
     assert!(text.contains("cut off") && text.contains("does not match its hash"), "{text}");
-    // Block by block the first is the end.
+    // The streaming reader stops at the first mismatch.
     let mut reader = CarReader::new(&car[..]).unwrap();
     assert_eq!(reader.next_section().unwrap().unwrap().cid, root.cid);
     assert!(
@@ -144,7 +144,7 @@ fn blocks_that_cannot_be_checked_or_read_are_damage() {
     let mut wrong = header(&[id], 1);
     wrong.extend(with_length(&[9; 40]));
     refused(&wrong, "a CID that does not decode");
-    // An identity CID over other bytes.
+    // An identity CID whose section holds different data.
     refused(&car_v1(&[id], &[(identity(b"abc"), b"abd"), (id, b"hello world")]), "does not match");
 }
 
@@ -159,7 +159,7 @@ fn harmless_oddities_are_taken_and_reported() {
     let archive = read(&[&car[..], &section(&other, b"other")].concat()).unwrap();
     assert_eq!((archive.extra.clone(), archive.cids()), (vec![other], vec![id]));
     assert_eq!(archive.report().extra.listed[0].offset, Some(car.len() as u64));
-    // Identity: as a root without a block, and with one.
+    // An identity root, without and with a section.
     let inline = identity(b"abc");
     for car in [car_v1(&[inline], &[]), car_v1(&[inline], &[(inline, b"abc")])] {
         let archive = read(&car).unwrap();
@@ -174,7 +174,7 @@ fn harmless_oddities_are_taken_and_reported() {
     assert_eq!(read(&v0.car(1, &[root])).unwrap().cids(), [root]);
 }
 
-/// An index of sha2-256 rows as go-car lays it out, by hand.
+/// Assembles a sha2-256 index in go-car's layout.
 fn index(rows: &[(Cid, u64)]) -> Vec<u8> {
     let mut rows: Vec<(Vec<u8>, u64)> =
         rows.iter().map(|(id, offset)| (id.hash().digest().to_vec(), *offset)).collect();
@@ -223,7 +223,7 @@ fn a_version_2_archive_is_checked_in_all_its_parts() {
     beyond[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
     refused(&beyond, "cut off");
     refused(&car[..40], "the CARv2 header");
-    // A version 2 inside a version 2, and a pragma in other words.
+    // A `CARv2` nested in another, and a non-canonical pragma.
     refused(&car_v2(&car, &[], (0, 0)), "version 2 is not known");
     let mut long = b"\x0b\xa1\x67version\x18\x02".to_vec();
     long.extend_from_slice(&car[11..]);
@@ -253,7 +253,7 @@ fn a_wrong_index_is_found() {
     let mut width = index(&[(id, at)]);
     width[18] = 39;
     wrong(&width, "rows of 39");
-    // Rows out of order: a reader that searches by halves would miss blocks.
+    // Unsorted rows would make a binary search miss blocks.
     let (a, b) = (cid::of_raw(b"a"), cid::of_raw(b"b"));
     let pair = car_v1(&[a], &[(a, b"a"), (b, b"b")]);
     let second = at + section(&a, b"a").len() as u64;
@@ -263,7 +263,7 @@ fn a_wrong_index_is_found() {
     swapped.extend_from_slice(&rows[40..]);
     swapped.extend_from_slice(&rows[..40]);
     refused(&car_v2(&pair, &swapped, (0, 0)), "not sorted");
-    // A row that leads to bytes inside a block which look like a section.
+    // A row points into a block, at data that resembles a section.
     let fake = [&b"...."[..], &section(&b, b"b")].concat();
     let outer = cid::of_raw(&fake);
     let car = car_v1(&[outer], &[(outer, &fake), (b, b"b")]);
@@ -313,7 +313,7 @@ fn sample() -> (Blocks, Cid) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// Whatever happens to one byte: it is found, or it did no harm.
+    /// Any single-byte change is either detected or harmless.
     #[test]
     fn a_changed_byte_is_found_or_changes_nothing(v2: bool, at in 0usize..2000, flip in 1u8..) {
         let (blocks, root) = sample();

@@ -1,3 +1,5 @@
+//! Tests of reading blocks from a directory of archives.
+
 use super::build::Blocks;
 use crate::archive::Shelf;
 use crate::content::Profile;
@@ -16,7 +18,7 @@ fn the_blocks_of_a_folder_of_archives_are_found_and_damage_hides_no_other() {
         let car = blocks.car(version, &[roots[n].cid]);
         std::fs::write(dir.path().join(format!("{n}.car")), car).unwrap();
     }
-    // The last block is cut off.
+    // Truncate the last block.
     let car = blocks.car(1, &[roots[2].cid]);
     std::fs::write(dir.path().join("2.car"), &car[..car.len() - 1]).unwrap();
     std::fs::write(dir.path().join("3.car"), "no archive").unwrap();
@@ -33,7 +35,7 @@ fn the_blocks_of_a_folder_of_archives_are_found_and_damage_hides_no_other() {
     }
     assert_eq!(lacking, 1, "that of the archive that was cut off");
     assert_eq!(shelf.block(&cid::of_raw(b"other")).unwrap(), None);
-    // What a file says later is for whoever hashes it.
+    // Blocks are read from the files on demand, so later changes are visible.
     std::fs::remove_file(dir.path().join("0.car")).unwrap();
     assert!(shelf.block(&roots[0].cid).is_err());
 }

@@ -1,4 +1,4 @@
-//! The boundaries of the limits, and those that no whole program reaches cheaply.
+//! Tests of limit boundaries, and of limits too expensive to reach in end-to-end tests.
 
 use std::io::{Seek, Write};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn read_within(car: &[u8], allowance: &Allowance) -> Result<Archive, ArchiveErro
     Archive::read_within(file, spool.path(), allowance, &mut |_| {})
 }
 
-/// A dag-pb node of links (child, name) and a `UnixFS` message.
+/// Builds a dag-pb node from (child, name) links and a `UnixFS` message.
 fn node(blocks: &Blocks, links: &[(Cid, &str)], unixfs: &[u8]) -> Cid {
     let field = |tag: u8, bytes: &[u8]| [vec![tag], with_length(bytes)].concat();
     let link = |(id, name): &(Cid, &str)| {

@@ -1,4 +1,4 @@
-//! Archives with the tables of a checkpoint as their second root.
+//! Tests of archives whose second root holds checkpoint tables.
 
 use super::build::*;
 use super::plan::paths;
@@ -75,8 +75,8 @@ impl Sample {
     }
 }
 
-/// 1: top, 2: file with two names, 3: dir, 4: symlink, 5: fifo with two names,
-/// 6: char device, 7: file with a name that is not UTF-8.
+/// Builds a sample with these inodes: 1 root, 2 file with two names, 3 directory, 4 symlink, 5 FIFO
+/// with two names, 6 character device, 7 file with a non-UTF-8 name.
 fn sample() -> Sample {
     use FileKind::{CharDevice, Directory, Fifo, File, Symlink};
     let blocks = Blocks::default();

@@ -1,4 +1,4 @@
-//! What an import would make.
+//! Tests of import planning.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ fn plan(blocks: &Blocks, root: Cid) -> Result<ImportPlan, ArchiveError> {
     read(&blocks.car(1, &[root])).unwrap().plan()
 }
 
-/// Paths to nodes, as a walker of the made tree would see them.
+/// Maps each path in the planned tree to its node index.
 pub fn paths(plan: &ImportPlan) -> BTreeMap<String, usize> {
     let mut names = BTreeMap::from([(plan.root, String::new())]);
     let mut found = BTreeMap::from([(String::new(), plan.root)]);
@@ -58,12 +58,12 @@ fn a_tree_becomes_nodes_and_names() {
         let large = node("/large").content.as_ref().unwrap();
         assert_eq!((large.link.size, large.profile.as_str()), (2_500_000, profile.name));
         assert_ne!(found["/sub/a"], found["/again/a"], "equal contents are no hard links");
-        // Repeated blocks count each time, so that the directory's CID comes out.
+        // Repeated blocks are counted each time, so that the directory's CID can be reproduced.
         let zeros = node("/sub/zeros").content.as_ref().unwrap();
         let leaf_count = (2 << 20) / u64::from(profile.chunk_size);
         assert_eq!(zeros.blocks, leaf_count + 1);
         assert_eq!(zeros.link, blocks.file(&profile, &vec![0; 2 << 20]));
-        // For a volume of this profile the name is left out.
+        // The profile name is omitted for a volume with the same profile.
         let own = archive.plan_for(&profile).unwrap();
         assert!(own.nodes.iter().flat_map(|n| &n.content).all(|c| c.profile.is_empty()));
     }
@@ -114,7 +114,7 @@ fn names_and_targets_that_no_filesystem_takes_are_refused() {
         let root = blocks.symlink(&V1, target);
         assert!(matches!(plan(&blocks, root.cid), Err(ArchiveError::Unusable(_))));
     }
-    // A directory with a name twice, which no builder makes.
+    // A directory with a duplicate name, which the builder cannot produce.
     let link =
         [0x0a, 36].iter().copied().chain(file.cid.to_bytes()).chain([0x12, 1, b'n', 0x18, 1]);
     let link = with_length(&link.collect::<Vec<u8>>());
@@ -155,7 +155,7 @@ fn a_lie_about_a_length_is_found() {
     let car = car_v1(&[root], &[(root, &block), (part, b"12345")]);
     let error = read(&car).unwrap().plan().unwrap_err().to_string();
     assert!(error.contains("which has 5"), "{error}");
-    // An export needs the lengths in files, and finds it too.
+    // An export relies on declared leaf lengths and detects the mismatch too.
     let mut out = Vec::new();
     let done = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
     assert!(matches!(done, Err(ArchiveError::Unusable(_))));

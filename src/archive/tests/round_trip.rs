@@ -1,4 +1,4 @@
-//! What we write, we and others read; what others write, we read.
+//! Round-trip tests, and interoperability tests with other CAR implementations.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -22,7 +22,7 @@ fn order(car: &[u8]) -> Vec<Cid> {
     order
 }
 
-/// Depth first, each block when it is first met, as `ipfs dag export` does.
+/// Lists blocks depth first, each at its first occurrence, as `ipfs dag export` does.
 fn depth_first(blocks: &Blocks, id: Cid, out: &mut Vec<Cid>) {
     if out.contains(&id) {
         return;

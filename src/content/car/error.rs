@@ -2,34 +2,34 @@
 
 use crate::types::Cid;
 
-/// What can be wrong with a CAR. Offsets are bytes from its start.
+/// An error in decoding a CAR. Offsets are in bytes from the start of the archive.
 #[derive(Debug, thiserror::Error)]
 pub enum CarError {
-    /// Not a CAR, or a version that does not exist.
+    /// The input is not a CAR, or has an unknown version.
     #[error("not a CAR archive: {0}")]
     NotACar(String),
-    /// The archive ends in the middle of something.
+    /// The archive ends unexpectedly.
     #[error("the archive is cut off at offset {offset}, inside {inside}")]
     Truncated {
-        /// Where it ends.
+        /// Offset at which the input ends.
         offset: u64,
-        /// Inside what.
+        /// The structure that was being read.
         inside: &'static str,
     },
     /// A length, varint or CID is not valid.
     #[error("damaged at offset {offset}: {reason}")]
     Malformed {
-        /// Where.
+        /// Offset of the invalid structure.
         offset: u64,
-        /// What is wrong.
+        /// A description of the problem.
         reason: String,
     },
-    /// A block's bytes are not those that its CID names.
+    /// A block does not match its CID.
     #[error("block {cid} at offset {offset} does not match its hash")]
     Mismatch {
-        /// The block.
+        /// The CID that the archive declares.
         cid: Cid,
-        /// Of its section.
+        /// Offset of the block's section.
         offset: u64,
     },
     /// Reading failed.

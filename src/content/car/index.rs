@@ -6,10 +6,10 @@
 //!   u64le code            (0x0401 only)
 //!   i32le buckets
 //!     u32le width         digest length + 8
-//!     u64le bytes         of the bucket (the written spec says: rows)
+//!     u64le bytes         size of the bucket (a row count in the specification)
 //!     rows                digest, u64le offset; sorted by digest
 //! ```
-//! An offset counts from the start of the data to the section's varint.
+//! Offsets are relative to the start of the data and point to a section's length varint.
 
 use std::io::{Read, Write};
 
@@ -19,13 +19,13 @@ use crate::types::cid::SHA2_256;
 const MULTIHASH_INDEX_SORTED: u64 = 0x0401;
 /// Multicodec of `IndexSorted`.
 const INDEX_SORTED: u64 = 0x0400;
-/// Widest row that is read: a digest of 128 bytes and its offset.
+/// Maximum row width accepted: a 128-byte digest plus its offset.
 const MAX_WIDTH: u32 = 136;
 
-/// Writes the index of sha2-256 blocks; gives its length.
+/// Writes an index of (sha2-256 digest, offset) rows and returns its length in bytes.
 ///
 /// # Errors
-/// Of `out`.
+/// Fails if writing to `out` fails.
 pub fn write_index(out: &mut dyn Write, mut rows: Vec<([u8; 32], u64)>) -> std::io::Result<u64> {
     const WIDTH: u32 = 40;
     rows.sort_unstable();
@@ -50,13 +50,13 @@ pub fn write_index(out: &mut dyn Write, mut rows: Vec<([u8; 32], u64)>) -> std::
     Ok(len)
 }
 
-/// A row that was read.
+/// One decoded row of an index.
 pub struct IndexRow<'r> {
-    /// Multihash code; an `IndexSorted` has none.
+    /// The multihash code, which `IndexSorted` does not store.
     pub code: Option<u64>,
-    /// The digest.
+    /// The block's hash digest.
     pub digest: &'r [u8],
-    /// Offset of the section in the data.
+    /// Offset of the section from the start of the data payload.
     pub offset: u64,
 }
 
@@ -85,10 +85,10 @@ fn varint(input: &mut dyn Read) -> Result<u64, String> {
     Err("a varint over 63 bits".into())
 }
 
-/// Reads an index to the end of `input`, row by row; nothing may follow it.
+/// Reads an index, calling `visit` for each row. The index must extend to the end of `input`.
 ///
 /// # Errors
-/// With what is wrong about it; of `visit`.
+/// Returns a description of the defect, or the error from `visit`.
 pub fn read_index(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(&IndexRow<'_>) -> Result<(), String>,
@@ -130,7 +130,7 @@ fn bucket(
         let Some((digest, offset)) = row.split_last_chunk::<8>() else {
             return Err("a row without an offset".into());
         };
-        // Readers search by halves: rows out of order would not be found.
+        // Readers use binary search, which would miss unsorted rows.
         if digest < &last[..] {
             return Err("its rows are not sorted".into());
         }

@@ -1,5 +1,5 @@
-//! Strict reading from a stream: every length and varint is checked before
-//! memory is taken for it, and every block is hashed.
+//! A strict streaming CAR reader. It validates every length and varint before allocating, and
+//! hashes every block.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read};
 
@@ -10,46 +10,46 @@ use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET, V2_HEADER};
 use crate::runtime::buffers;
 use crate::types::{Block, Cid, cid};
 
-/// Longest header that is read (go-car's limit).
+/// Maximum header length, matching go-car's limit.
 const MAX_HEADER: u64 = 32 << 20;
-/// Longest CID in a section: identity digests have up to 128 bytes.
+/// Maximum CID length in a section, which allows identity digests of up to 128 bytes.
 const MAX_CID: u64 = 160;
-/// Memory is taken in steps of this, as the bytes really come.
+/// Buffers grow in steps of this size as data arrives.
 const STEP: u64 = 1 << 20;
 
-/// What an archive says of itself.
+/// The decoded header of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CarHeader {
-    /// 1 or 2.
+    /// The CAR version: 1 or 2.
     pub version: u8,
-    /// The roots.
+    /// The root CIDs.
     pub roots: Vec<Cid>,
     /// Offset of the `CARv1` payload.
     pub data_offset: u64,
-    /// Its length, when the header says it (v2).
+    /// Length of the payload. Only a `CARv2` declares it.
     pub data_size: Option<u64>,
-    /// Offset of the index; 0 is none.
+    /// Offset of the index, or 0 if there is none.
     pub index_offset: u64,
 }
 
 /// One block of an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Section {
-    /// Its CID.
+    /// The block's CID.
     pub cid: Cid,
-    /// Offset of the section (its varint) from the start of the archive.
+    /// Offset of the section's length varint from the start of the archive.
     pub offset: u64,
-    /// Its bytes, hashed and found right.
+    /// The block's data. It is verified, except within a [`ReadSection`].
     pub data: Bytes,
 }
 
 /// A section whose hash may not match.
 pub struct ReadSection {
-    /// As it was read.
+    /// The section as read.
     pub section: Section,
-    /// Of its hash.
+    /// The result of verifying its hash.
     pub verdict: cid::Verdict,
-    /// CID and data, as they came.
+    /// The encoded CID followed by the data.
     pub body: Bytes,
 }
 
@@ -58,11 +58,11 @@ pub struct CarReader<R> {
     input: Counted<R>,
     header: CarHeader,
     first_section: u64,
-    /// Where the payload ends (v2).
+    /// Offset of the end of the payload (`CARv2` only).
     end: Option<u64>,
 }
 
-/// An input that knows its offset.
+/// A reader that tracks its offset.
 struct Counted<R> {
     input: BufReader<R>,
     offset: u64,
@@ -95,7 +95,7 @@ impl<R: Read> Counted<R> {
         }
     }
 
-    /// A minimal varint of at most 63 bits (the unsigned-varint spec).
+    /// Reads a minimally encoded varint of at most 63 bits (the unsigned-varint specification).
     fn varint(&mut self) -> Result<u64, CarError> {
         let start = self.offset;
         let bad = |reason: &str| CarError::Malformed { offset: start, reason: reason.to_owned() };
@@ -115,7 +115,7 @@ impl<R: Read> Counted<R> {
         Err(bad("a varint over 63 bits"))
     }
 
-    /// `len` bytes, in steps: a false length does not take memory.
+    /// Reads `len` bytes incrementally, so that a bogus length cannot force a large allocation.
     fn bytes(&mut self, len: u64, inside: &'static str) -> Result<Vec<u8>, CarError> {
         let mut out = Vec::new();
         while (out.len() as u64) < len {
@@ -142,7 +142,7 @@ impl<R: Read> Counted<R> {
         if len == 0 || len > MAX_HEADER {
             return Err(CarError::NotACar(format!("a header of {len} bytes at offset {start}")));
         }
-        // Before waiting for all of it: is it a map at all (dag-cbor, major type 5)?
+        // Check for a map (dag-cbor major type 5) before waiting for the rest of the header.
         let mut first = [0];
         self.exact(&mut first, "the header")?;
         if first[0] >> 5 != 5 {
@@ -227,12 +227,12 @@ impl<R: Read> CarReader<R> {
         Ok(Self { input, header, first_section, end: Some(end) })
     }
 
-    /// What the archive says of itself.
+    /// Returns the archive's header.
     pub fn header_of(&self) -> &CarHeader {
         &self.header
     }
 
-    /// The next block, hashed; `None` at the end.
+    /// Returns the next block after verifying it, or `None` at the end.
     ///
     /// # Errors
     /// `Truncated`, `Malformed`, `Mismatch`.
@@ -254,7 +254,7 @@ impl<R: Read> CarReader<R> {
         }
     }
 
-    /// The next section with the verdict on its hash; `None` at the end.
+    /// Returns the next section with its verification result, or `None` at the end.
     ///
     /// # Errors
     /// `Truncated`, `Malformed`, `Io`.
@@ -292,19 +292,19 @@ impl<R: Read> CarReader<R> {
         Ok(Some(ReadSection { section: Section { cid: id, offset: start, data }, verdict, body }))
     }
 
-    /// Offset of the first section.
+    /// Returns the offset of the first section.
     pub fn first_section(&self) -> u64 {
         self.first_section
     }
 
-    /// After the last section: what follows the padding before the index.
+    /// Skips the padding and returns a reader positioned at the index. Call after the last section.
     pub fn index(&mut self) -> Result<&mut dyn Read, CarError> {
         let padding = self.header.index_offset.saturating_sub(self.input.offset);
         self.input.skip(padding, "the padding before the index")?;
         Ok(&mut self.input.input)
     }
 
-    /// Reads what is left; gives its length.
+    /// Consumes the remaining input and returns its length.
     pub fn drain(&mut self) -> Result<u64, CarError> {
         Ok(std::io::copy(&mut self.input.input, &mut std::io::sink())?)
     }

@@ -6,16 +6,16 @@ use super::error::CarError;
 use super::{HeaderMap, PRAGMA, V2_DATA_OFFSET};
 use crate::types::Cid;
 
-/// Bytes that `value` takes as a varint.
+/// Returns the length of `value` encoded as a varint.
 #[must_use]
 pub fn varint_len(value: u64) -> u64 {
     u64::from((70 - (value | 1).leading_zeros()) / 7)
 }
 
-/// Encodes a `CARv1` header, its length included.
+/// Encodes a `CARv1` header, including its length prefix.
 ///
 /// # Errors
-/// None that is known: roots always encode.
+/// Not expected to fail, because any list of roots can be encoded.
 pub fn encode_header(roots: &[Cid]) -> Result<Vec<u8>, CarError> {
     let map = HeaderMap { roots: Some(roots.to_vec()), version: 1 };
     let body = serde_ipld_dagcbor::to_vec(&map).map_err(std::io::Error::other)?;
@@ -25,17 +25,17 @@ pub fn encode_header(roots: &[Cid]) -> Result<Vec<u8>, CarError> {
     Ok(out)
 }
 
-/// Bytes of a whole section.
+/// Returns the encoded length of a section, including its length prefix and CID.
 #[must_use]
 pub fn section_len(id: &Cid, data_len: u64) -> u64 {
     let body = id.encoded_len() as u64 + data_len;
     varint_len(body) + body
 }
 
-/// Writes what comes before a block's bytes: its section's length, its CID.
+/// Writes the length prefix and CID that precede a block's data.
 ///
 /// # Errors
-/// Of `out`.
+/// Fails if writing to `out` fails.
 pub fn put_section_head(out: &mut dyn Write, id: &Cid, data_len: u64) -> std::io::Result<()> {
     let id = id.to_bytes();
     let mut buffer = unsigned_varint::encode::u64_buffer();
@@ -46,17 +46,17 @@ pub fn put_section_head(out: &mut dyn Write, id: &Cid, data_len: u64) -> std::io
 /// Writes one section.
 ///
 /// # Errors
-/// Of `out`.
+/// Fails if writing to `out` fails.
 pub fn put_section(out: &mut dyn Write, id: &Cid, data: &[u8]) -> std::io::Result<()> {
     put_section_head(out, id, data.len() as u64)?;
     out.write_all(data)
 }
 
-/// Writes pragma and header of a `CARv2` whose index follows the data at once.
-/// No characteristic is set: identity CIDs are not in the index.
+/// Writes the pragma and header of a `CARv2` whose index directly follows the data. No
+/// characteristic bit is set, because identity CIDs are not indexed.
 ///
 /// # Errors
-/// Of `out`.
+/// Fails if writing to `out` fails.
 pub fn put_v2_header(out: &mut dyn Write, data_size: u64) -> std::io::Result<()> {
     out.write_all(PRAGMA)?;
     out.write_all(&[0; 16])?;

@@ -99,8 +99,8 @@ impl LocalStore {
     }
 
     /// Protects a commit from garbage collection. Hold the guard from before the first block until
-    /// the metadata row is written, and no longer: it retains the blocks of its own generation and
-    /// of the adjacent one.
+    /// the metadata row is written, and no longer: it also retains the blocks that other commits
+    /// used since its generation began.
     pub fn begin_commit(&self) -> CommitGuard<'_> {
         let recent = self.gate.read();
         let running = &self.commits[recent.generation() % 2];

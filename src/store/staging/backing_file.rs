@@ -191,7 +191,7 @@ impl Staging {
         let filled = file.set_len(self.len).and_then(|()| file.write_at(0, bytes));
         if let Err(error) = filled {
             if let Err(error) = self.disk.remove(&path) {
-                tracing::warn!(%error, path = %path.display(), "cannot remove a partial staging file");
+                tracing::warn!(%error, path = %path.display(), "cannot remove a staging file");
             }
             return Err(StoreError::io(&path, error));
         }
