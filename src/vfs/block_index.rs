@@ -1,4 +1,5 @@
-//! The store's index in the metadata engine: one log, one flush for both.
+//! The local store's block index, kept in the metadata engine so that both share one write-ahead
+//! log and one flush.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -7,13 +8,13 @@ use crate::metadata::{Engine, MetadataError, keys, transact};
 use crate::store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
 use crate::types::{Cid, SegmentId};
 
-/// Changes of one transaction.
+/// Maximum index changes per transaction.
 const PAGE: usize = 4096;
 
 /// A block index over an engine. Keys: `B` cid, `P` segment; see `metadata::keys`.
 /// A location is 20 bytes: segment, offset (u64 BE), length (u32 BE).
 pub struct EngineIndex {
-    /// Where the rows are.
+    /// The engine that stores the index rows.
     pub engine: Arc<dyn Engine>,
 }
 
@@ -53,8 +54,8 @@ impl BlockIndex for EngineIndex {
     }
 
     fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
-        // A crash between two pages leaves a prefix: blocks without a row that
-        // refers to them.
+        // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
+        // to them.
         for page in changes.chunks(PAGE) {
             transact(self.engine.as_ref(), |tx| {
                 for change in page {

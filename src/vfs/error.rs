@@ -8,32 +8,32 @@ use crate::replication::ReplicationError;
 use crate::store::StoreError;
 use crate::types::Ino;
 
-/// An errno of Linux.
+/// A Linux errno value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Errno(pub i32);
 
-/// What a filesystem operation can answer instead of a result.
+/// An error of a filesystem operation.
 #[derive(Debug, thiserror::Error)]
 pub enum VfsError {
-    /// A plain POSIX answer.
+    /// A plain POSIX error.
     #[error("{0}")]
     Posix(Os),
-    /// The metadata's answer.
+    /// A metadata operation failed.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// The store's answer.
+    /// A local store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Content does not decode.
+    /// File content cannot be decoded.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// Copies could not be made or read.
+    /// Replicas could not be written or read.
     #[error(transparent)]
     Replication(#[from] ReplicationError),
-    /// Text that is no policy here (EINVAL).
+    /// The text is not a valid policy for this volume (`EINVAL`).
     #[error("{0}")]
     InvalidPolicy(String),
-    /// An earlier write of this file failed in the background; told once.
+    /// An earlier write to this file failed in the background. Reported once per handle.
     #[error("an earlier write failed: {1}")]
     Latched(Errno, String),
 }
@@ -45,7 +45,8 @@ impl From<Os> for VfsError {
 }
 
 impl VfsError {
-    /// The one table from meanings to errno.
+    /// Returns the errno for this error. This is the only place where errors are mapped to errno
+    /// values.
     #[must_use]
     pub fn errno(&self) -> Errno {
         let os = match self {
@@ -54,7 +55,7 @@ impl VfsError {
             Self::InvalidPolicy(_) => Os::INVAL,
             Self::Metadata(error) => of_metadata(error),
             Self::Store(error) => of_store(error),
-            // Bytes that cannot be understood are damage.
+            // Content that cannot be decoded counts as corruption.
             Self::Content(
                 ContentError::Malformed { .. }
                 | ContentError::UnsupportedCodec { .. }
@@ -104,7 +105,7 @@ fn of_metadata(error: &MetadataError) -> Os {
         MetadataError::NoAttribute => Os::NODATA,
         MetadataError::NotPermitted(_) => Os::PERM,
         MetadataError::Contended => Os::AGAIN,
-        // The volume's own quota is as a disk of that size.
+        // The volume's own quota behaves like a disk of that size.
         MetadataError::QuotaExceeded(Ino::ROOT)
         | MetadataError::TooManyQuotas(_)
         | MetadataError::NoSpace => Os::NOSPC,

@@ -32,25 +32,25 @@ use crate::runtime::{Clock, Spool};
 use crate::store::LocalStore;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 
-/// Locks that directories share.
+/// Number of lock stripes that the directories share.
 const STRIPES: usize = 256;
 
-/// What `cairn info` shows.
+/// The details of a file or directory that `cairn info` shows.
 #[derive(Debug, Clone)]
 pub struct FileInfo {
-    /// Number.
+    /// The inode number.
     pub ino: Ino,
-    /// Row.
+    /// The inode record.
     pub inode: InodeRecord,
-    /// CID of what is written now.
+    /// The CID and size of the current content.
     pub link: Link,
-    /// Content record (regular files with content).
+    /// The content record, for a regular file that has content.
     pub content: Option<ContentRecord>,
-    /// The policy in force here.
+    /// The effective replication policy.
     pub policy: Policy,
 }
 
-/// The filesystem.
+/// A volume's filesystem: POSIX operations by inode number and file handle.
 pub struct Vfs {
     pub(super) namespace: Arc<Namespace>,
     pub(super) store: Arc<LocalStore>,
@@ -67,7 +67,7 @@ pub struct Vfs {
     pub(super) inodes: InodeCache,
     pub(super) pending_atimes: PendingAtimes,
     pub(super) pending_reads: PendingReads,
-    /// Files that are being committed or synced.
+    /// Number of files that are being committed or synced.
     pub(super) busy_nodes: AtomicUsize,
     pub(super) directory_cids: DirectoryCidCache,
     pub(super) references: References,
@@ -75,28 +75,30 @@ pub struct Vfs {
     pub(super) committer: Committer,
     pub(super) commit_timer: CommitTimer,
     pub(super) may_have_stranded_bytes: AtomicBool,
-    /// Changes when a commit is over.
+    /// Incremented whenever a commit ends.
     pub(super) commits_ended: tokio::sync::watch::Sender<u64>,
     pub(super) retries: RetrySchedule,
     pub(super) hash_queue: HashQueue,
     pub(super) memory_bytes: AtomicU64,
-    /// Changes of staged bytes so far.
+    /// Number of changes to staged data so far.
     pub(super) changes: AtomicU64,
     pub(super) owed_bytes: AtomicU64,
     pub(super) hashed_bytes: AtomicU64,
     kernel: RwLock<Option<Arc<dyn KernelCache>>>,
     pub(super) external_creates: ExternalCreates,
-    /// The turn to keep blocks that the store has no place for.
+    /// Lets one request at a time keep fetched blocks in memory when the store has no space for
+    /// them.
     pub(super) keep_blocks_permit: Arc<Semaphore>,
     pub(super) spool: Arc<Spool>,
     pub(super) blocked_commits: BlockedCommits,
 }
 
 impl Vfs {
-    /// Adopts staged files and reaps orphans that a crash left.
+    /// Opens the filesystem. Unless it is read-only, adopts the staged files and reaps the orphans
+    /// that a crash left.
     ///
     /// # Errors
-    /// Of metadata and store.
+    /// Fails if the metadata or the store cannot be accessed.
     pub fn open(parts: VfsParts) -> Result<Arc<Self>, VfsError> {
         let spool = Spool::new(parts.store.root(), parts.options.held_bytes);
         let vfs = Arc::new(Self {
@@ -153,12 +155,12 @@ impl Vfs {
         self.clock.now()
     }
 
-    /// Whether it was opened without changes.
+    /// Returns whether the filesystem was opened read-only.
     pub fn is_read_only(&self) -> bool {
         self.options.read_only
     }
 
-    /// Of a change at these inodes.
+    /// Fails with `EROFS` if the mount is read-only or fenced, or if any of `inos` is frozen.
     pub(super) fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());
@@ -175,7 +177,7 @@ impl Vfs {
         self.stripes[(directory.0 as usize) % STRIPES].lock()
     }
 
-    /// Two directories' stripes, in a fixed order.
+    /// Locks the stripes of two directories, in a fixed order to avoid deadlock.
     pub(super) fn two_stripes(
         &self,
         a: Ino,
@@ -192,34 +194,34 @@ impl Vfs {
         }
     }
 
-    /// Tells the kernel about changes from now on.
+    /// Registers the kernel cache that later changes invalidate.
     pub fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
         *self.kernel.write() = Some(cache);
     }
 
-    /// The kernel asks for the attributes again.
+    /// Invalidates the attributes that the kernel has cached for `ino`.
     pub fn changed_behind(&self, ino: Ino) {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_attributes(ino);
         }
     }
 
-    /// The kernel lists a directory anew.
+    /// Invalidates the listing that the kernel has cached for `directory`.
     pub fn names_changed_behind(&self, directory: Ino) {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_listing(directory);
         }
     }
 
-    /// The tree below.
+    /// Returns the underlying namespace.
     pub fn namespace(&self) -> &Arc<Namespace> {
         &self.namespace
     }
 
-    /// Walks a path of names from the root; follows no symlink.
+    /// Resolves a path from the root without following symlinks.
     ///
     /// # Errors
-    /// `NotFound`, `NotADirectory`.
+    /// `NotFound` or `NotADirectory` if a component cannot be resolved.
     pub fn resolve(&self, path: &[Name]) -> Result<Ino, VfsError> {
         let mut at = Ino::ROOT;
         for name in path {
@@ -228,10 +230,10 @@ impl Vfs {
         Ok(at)
     }
 
-    /// What is known of a file or directory.
+    /// Returns the record, CID and policy of a file or directory.
     ///
     /// # Errors
-    /// Of sealing and metadata.
+    /// Fails if pending changes cannot be committed or the metadata cannot be read.
     pub fn info(self: &Arc<Self>, ino: Ino) -> Result<FileInfo, VfsError> {
         let link = self.link_of(ino)?;
         let inode = self.record(ino)?;
@@ -242,11 +244,13 @@ impl Vfs {
         Ok(FileInfo { ino, inode, link, content, policy: self.policy_of(ino)? })
     }
 
-    /// Commits everything that is dirty and waits until all below `ino` has its
-    /// policy's level, names included. `progress` gets (done, known).
+    /// Commits all dirty files, then waits until the data and metadata under `ino` reach the
+    /// durability level of their policies. `progress` receives the numbers of inodes done and found
+    /// so far.
     ///
     /// # Errors
-    /// Of committing; `BelowLevel` when a policy says fail.
+    /// Fails if a commit fails, or with `BelowLevel` if a level is not reached and the policy says
+    /// to fail.
     pub fn sync(
         &self,
         ino: Ino,
@@ -277,44 +281,44 @@ impl Vfs {
         Ok(worst.max(self.checkpointer.acknowledge(&self.policy_of(ino)?)?))
     }
 
-    /// After an import has filled a directory: sets its times, and the kernel lists
-    /// it anew.
+    /// Sets the times of a directory that an import has filled, and invalidates the kernel's
+    /// listing of it.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the directory does not exist.
     pub fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<(), VfsError> {
         self.namespace.set_attributes(ino, times)?;
         self.names_changed_behind(ino);
         self.reload(&[ino])
     }
 
-    /// Open handles.
+    /// Returns the number of open file handles.
     pub fn open_handles(&self) -> u64 {
         self.handles.read().len() as u64
     }
 
-    /// Inodes in memory: open, or not committed. A lookup alone adds none.
+    /// Returns the number of inodes held in memory because they are open or uncommitted. A lookup
+    /// alone adds none.
     pub fn nodes_held(&self) -> u64 {
         self.nodes.count()
     }
 
-    /// Rows of inodes and CIDs of directories in the caches.
+    /// Returns the numbers of cached inode records and cached directory CIDs.
     pub fn cached(&self) -> (u64, u64) {
         (self.inodes.len() as u64, self.directory_cids.len() as u64)
     }
 
-    /// Rises with each change of bytes that wait for a commit.
+    /// Returns a counter that increases with each change to uncommitted data.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Bytes that are written and not committed, and how many of them are in
-    /// memory.
+    /// Returns the number of uncommitted bytes, and how many of them are in memory.
     pub fn dirty_bytes(&self) -> (u64, u64) {
         let leaf = u64::from(self.options.profile.chunk_size);
         let staged = |node: &Arc<Node>| {
-            // Who holds the lock is committing it.
+            // Skip a locked file: the lock holder is committing it.
             let state = node.state.try_read()?;
             let staging = state.staging.as_ref()?;
             let leaves: u64 = staging.dirty_runs().iter().map(|run| run.end - run.start).sum();
@@ -324,12 +328,12 @@ impl Vfs {
         (dirty, self.memory_bytes.load(Ordering::Relaxed))
     }
 
-    /// Files that wait to be committed.
+    /// Returns the number of files waiting to be committed.
     pub fn dirty_files(&self) -> u64 {
         self.nodes.dirty_count()
     }
 
-    /// Bytes of leaves and nodes hashed since the opening.
+    /// Returns the bytes of leaves and DAG nodes hashed since the filesystem was opened.
     pub fn hashed_bytes(&self) -> u64 {
         self.hashed_bytes.load(Ordering::Relaxed)
     }
@@ -339,10 +343,10 @@ impl Vfs {
         crate::telemetry::metrics().vfs_hashed_bytes.inc_by(bytes);
     }
 
-    /// Stops the committer's threads after a last commit.
+    /// Commits all dirty files and stops the background threads.
     ///
     /// # Errors
-    /// Of that commit.
+    /// Fails if the final commit or metadata flush fails.
     pub fn close(&self) -> Result<(), VfsError> {
         self.commit_timer.stop();
         self.forget_all();
@@ -351,13 +355,13 @@ impl Vfs {
         self.policy_walker.stop();
         let kept = if committed.is_err() { self.record_uncommitted() } else { Ok(()) };
         let result = committed.and(kept);
-        // More than can wait, so that none is left.
+        // No batch limit, so that every pending access time is written.
         let written = self.write_access_times(usize::MAX);
         result.and(written).and(self.write_reads())?;
         self.persist()
     }
 
-    /// Stops the threads and commits nothing, like a crash.
+    /// Simulates a crash: stops the threads without committing.
     #[cfg(test)]
     pub(crate) fn abandon(&self) {
         self.commit_timer.stop();
@@ -372,7 +376,7 @@ impl Vfs {
         loop {
             let seen = self.inodes.version(ino);
             let record = self.record(ino)?;
-            // Under the lock: nobody meets a row that is another by now.
+            // Insert under the version lock, so that a stale record is never published.
             let guard = self.inodes.lock(ino);
             if guard.version() == seen {
                 return self.nodes.get_or_load(ino, || Ok(record));
@@ -380,7 +384,7 @@ impl Vfs {
         }
     }
 
-    /// The row as readers see it: what is written counts.
+    /// Returns the inode record as readers see it, including uncommitted writes.
     pub(super) fn record(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node.row());
@@ -394,9 +398,9 @@ impl Vfs {
         Ok(record)
     }
 
-    /// The rows of these inodes changed in the engine: caches and open state
-    /// follow. The row is read under the state's lock: a commit that runs at the
-    /// same time is in it, or comes after it.
+    /// Refreshes the caches and in-memory state of inodes whose records changed in the engine. Each
+    /// record is read under the state lock, so a concurrent commit is either included in it or runs
+    /// afterwards.
     pub(super) fn reload(&self, inos: &[Ino]) -> Result<(), VfsError> {
         for ino in inos {
             self.inodes.invalidate(*ino);
@@ -417,13 +421,13 @@ impl Vfs {
         self.directory_cids.invalidate_path(directory, |at| Ok(self.record(at)?.parent))
     }
 
-    /// Directories' CIDs are worked out again when they are asked for, and
-    /// their nodes are put into the store again: no row keeps them there.
+    /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
+    /// nodes again, since no record keeps those in the store.
     pub fn forget_directory_cids(&self) {
         self.directory_cids.invalidate_all();
     }
 
-    /// A file's content changed: the directories with a name for it change too.
+    /// Invalidates the CIDs of all directories that contain a file whose content changed.
     pub(super) fn content_changed(&self, ino: Ino) -> Result<(), VfsError> {
         if self.directory_cids.note_change() {
             for parent in self.namespace.parents(ino)? {

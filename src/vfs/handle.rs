@@ -8,35 +8,35 @@ use super::error::VfsError;
 use super::node::Node;
 use super::read::readahead::Readahead;
 
-/// Names an open file.
+/// Identifies an open file handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct HandleId(pub u64);
 
-/// How a file is opened.
+/// The `open(2)` flags that the filesystem acts on.
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of open(2)")]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OpenOptions {
-    /// For writing.
+    /// Open for writing.
     pub write: bool,
-    /// Cut to nothing first.
+    /// Truncate the file to zero length (`O_TRUNC`).
     pub truncate: bool,
-    /// Every write goes to the end.
+    /// Write at the end of the file (`O_APPEND`).
     pub append: bool,
-    /// Reading moves no time (`O_NOATIME`).
+    /// Do not update the access time on reads (`O_NOATIME`).
     pub no_access_time: bool,
 }
 
 pub(crate) struct Handle {
     pub node: Arc<Node>,
     pub options: OpenOptions,
-    /// Changes that were made through it.
+    /// Number of changes made through this handle.
     changes: AtomicU64,
-    /// So many of them a close has seen through to its end. One that is under way counts for
-    /// nothing: a fork closes the same descriptor beside its parent, and both have to wait.
+    /// Number of changes covered by a completed flush. A flush in progress does not count: a forked
+    /// child and its parent can close the same descriptor concurrently, and both must wait.
     flushed: AtomicU64,
-    /// A wait on it was cut off by a signal.
+    /// Set when a signal interrupts a wait on this handle.
     pub interrupted: AtomicBool,
-    /// Failures of the file that this handle was told of.
+    /// Number of the file's failures already reported to this handle.
     pub failures_seen: AtomicU64,
     pub readahead: Readahead,
     pub read_throttle: ReadThrottle,
@@ -58,18 +58,19 @@ impl Handle {
         }
     }
 
-    /// What it changed is for its close.
+    /// Records a write for the next close to flush, and clears the interrupted flag.
     pub fn note_write(&self) {
         self.changed();
         self.interrupted.store(false, Ordering::Release);
     }
 
-    /// Its next close has something to do.
+    /// Records a change that the next close must flush.
     pub fn changed(&self) {
         self.changes.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// What a close that begins now tells [`Handle::mark_flushed`]; `None` when it has nothing to do.
+    /// Returns the change count to pass to [`Handle::mark_flushed`] after a flush, or `None` if
+    /// there is nothing to flush.
     pub fn unflushed(&self) -> Option<u64> {
         let changes = self.changes.load(Ordering::Acquire);
         (changes > self.flushed.load(Ordering::Acquire)).then_some(changes)
@@ -79,12 +80,12 @@ impl Handle {
         self.flushed.fetch_max(changes, Ordering::AcqRel);
     }
 
-    /// A failure of an earlier commit that this handle was not told of.
+    /// Returns the failure of an earlier commit if it has not been reported to this handle yet.
     pub fn deliver(&self) -> Result<(), VfsError> {
         self.node.failures.lock().deliver(Some(&self.failures_seen))
     }
 
-    /// It was told of all failures until now.
+    /// Marks all failures so far as reported to this handle.
     pub fn mark_reported(&self) {
         self.node.failures.lock().mark_reported(&self.failures_seen);
     }

@@ -1,17 +1,16 @@
-//! POSIX operations over namespace, store and replication, with no kernel in
-//! sight: tests drive this API directly.
+//! POSIX operations on top of the namespace, the local store and replication. This layer is
+//! independent of the kernel, so tests call it directly.
 //!
-//! A file being written lives in a staging; when blocks are needed (close,
-//! idle, sync, a CID that is asked for) the committer hashes what changed, makes
-//! the blocks durable (many files, one flush), and only then gives the inodes
-//! their new roots. The commit timer flushes the stagings of files that stay
-//! dirty. After a crash a file has its last committed or flushed content; bytes
-//! written after a flush may be there in part, as on a local disk, because the
+//! Writes are buffered in a per-file staging area. When blocks are needed (on close, idle, sync or
+//! a CID request), the committer hashes the changed leaves, makes the blocks of a whole batch of
+//! files durable with one flush, and only then updates the root CIDs of the inodes. The commit
+//! timer flushes the staged data of files that stay dirty. After a crash, a file has its last
+//! committed or flushed content. As on a local disk, later writes may survive in part, because the
 //! staging file is written in place.
 //!
-//! Locks: a directory's stripe, then one inode's state. Only the committer
-//! holds several inodes' states, in the order of their numbers. Neither a lock
-//! nor a thread is held while a backend is waited for: `read::demand_fetch` and `ops::steps`.
+//! Lock order: a directory's stripe, then one inode's state. Only the committer holds the states of
+//! several inodes, and it locks them in inode order. A request holds neither a lock nor a thread
+//! while it waits for a backend; see `read::demand_fetch` and `ops::steps`.
 
 mod block_index;
 mod cache;

@@ -14,32 +14,33 @@ use crate::metadata::InodeRecord;
 use crate::store::Staging;
 use crate::types::Ino;
 
-/// Shards of the table.
+/// Number of shards in the node table.
 const SHARDS: usize = 64;
 
 /// An inode that is open or dirty.
 pub(crate) struct Node {
     pub ino: Ino,
     pub state: RwLock<NodeState>,
-    /// Open handles.
+    /// Number of open handles.
     pub opens: AtomicU32,
-    /// It waits in the committer's queue.
+    /// Set while the inode is in the commit queue.
     pub queued: AtomicBool,
-    /// It was made by `O_TMPFILE` and may still be given a name.
+    /// Set if the inode was created with `O_TMPFILE` and may still be linked.
     pub linkable: AtomicBool,
     pub pending: Pending,
-    /// Bytes of holes that were told while it was dirty; `u64::MAX`: none were.
+    /// Hole bytes reported to the kernel while the file was dirty, or `u64::MAX` if none were
+    /// reported.
     pub reported_holes: AtomicU64,
-    /// Taken alone, or below the state's lock.
+    /// Lock order: on its own, or after `state`.
     pub failures: Mutex<Failures>,
-    /// The row while the state is locked for as long as a disk takes. Taken alone,
-    /// or below the state's lock.
+    /// A copy of the record for readers, set while `state` is locked for disk I/O. Lock order: on
+    /// its own, or after `state`.
     snapshot: Mutex<Option<InodeRecord>>,
 }
 
 impl Node {
-    /// The state is locked from here on by who only commits or syncs it: what
-    /// readers see stays the same, and they need not wait.
+    /// Publishes a snapshot of the record before a commit or sync. Neither changes what readers
+    /// see, so readers use the snapshot instead of waiting for the state lock.
     pub fn mark_busy(&self, state: &NodeState) {
         let mut record = state.record.clone();
         if let Some(staging) = &state.staging
@@ -50,17 +51,18 @@ impl Node {
         *self.snapshot.lock() = Some(record);
     }
 
-    /// Before the state is unlocked.
+    /// Drops the snapshot. Must be called before the state is unlocked.
     pub fn clear_busy(&self) {
         *self.snapshot.lock() = None;
     }
 
-    /// Whether it is being committed or synced.
+    /// Returns whether the file is being committed or synced.
     pub fn is_busy(&self) -> bool {
         self.snapshot.lock().is_some()
     }
 
-    /// The state to be read, or the row of one that is locked for long.
+    /// Locks the state for reading, or returns the record snapshot as `Err` if a commit or sync
+    /// holds the lock.
     pub fn read_or_snapshot(&self) -> Result<RwLockReadGuard<'_, NodeState>, InodeRecord> {
         if let Some(state) = self.state.try_read() {
             return Ok(state);
@@ -69,14 +71,14 @@ impl Node {
         snapshot.map_or_else(|| Ok(self.state.read()), Err)
     }
 
-    /// The row as readers see it.
+    /// Returns the inode record as readers see it.
     pub fn row(&self) -> InodeRecord {
         self.read_or_snapshot().map_or_else(|snapshot| snapshot, |state| state.record.clone())
     }
 }
 
-/// Failures of commits. As Linux has it (`errseq_t`), each handle that was open
-/// at a failure is told of it once; when none was told, the next one is.
+/// A file's commit failures, reported like Linux's `errseq_t`: each handle that was open at the
+/// time of a failure sees it once. If no handle has seen it, the next one to be opened does.
 #[derive(Default)]
 pub(crate) struct Failures {
     count: u64,
@@ -91,12 +93,13 @@ impl Failures {
         self.reported = false;
     }
 
-    /// What a handle that is opened now has seen.
+    /// Returns the failure count that a new handle starts with.
     pub fn seen_at_open(&self) -> u64 {
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 
-    /// Tells a handle what it has not seen; without a handle, what nobody has.
+    /// Returns the last failure if the handle that owns `seen` has not seen it. Without a handle,
+    /// returns it if it was never reported.
     pub fn deliver(&mut self, seen: Option<&AtomicU64>) -> Result<(), VfsError> {
         let is_new = match seen {
             Some(seen) => seen.swap(self.count, Ordering::AcqRel) < self.count,
@@ -111,7 +114,7 @@ impl Failures {
         }
     }
 
-    /// The handle was told by other means.
+    /// Records that the handle received the failure by another route.
     pub fn mark_reported(&mut self, seen: &AtomicU64) {
         seen.store(self.count, Ordering::Release);
         self.reported = true;
@@ -122,42 +125,42 @@ impl Failures {
     }
 }
 
-/// What changes while it is open.
+/// The mutable state of an open or dirty inode.
 pub(crate) struct NodeState {
-    /// The row as readers see it: sizes and times of staged bytes are in it.
+    /// The record as readers see it, including the size and times of staged writes.
     pub record: InodeRecord,
-    /// Size in the stored row: the difference is what quotas have as staged.
+    /// The size in the stored record. Quotas count the difference from `record.size` as staged.
     pub stored_size: u64,
-    /// Bytes that are not committed.
+    /// Uncommitted data.
     pub staging: Option<Staging>,
-    /// Bytes of it in the count of dirty memory.
+    /// This file's share of the dirty-memory total, in bytes.
     pub charged: u64,
-    /// Bytes of it in the count of what the disk will have to take.
+    /// This file's share of the bytes that still need disk space.
     pub owed: u64,
-    /// It was synced since it was opened: who syncs again will sync often.
+    /// Set once the file is synced after opening. A second sync predicts frequent syncs.
     pub synced: bool,
-    /// Hashes made behind the writer.
+    /// Leaf hashes computed by write-behind.
     pub hashes: LeafHashes,
     /// Size, mtime or ctime differ from the stored row.
     pub dirty: bool,
-    /// Staged bytes are recorded in the engine.
+    /// Set if the engine has a record of the staged data.
     pub recorded: bool,
-    /// The leaves of the committed content, once a read needed them.
+    /// The leaf list of the committed content, loaded when a read first needs it.
     pub leaves: Option<Arc<Vec<LeafSpan>>>,
-    /// Reads that met no such list.
+    /// Number of reads that found no leaf list.
     pub unlisted_reads: AtomicU32,
 }
 
 impl NodeState {
-    /// Whether a read should try to list the leaves: ever more seldom while nodes of a
-    /// large file are not here.
+    /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
+    /// while DAG nodes of a large file are not available locally.
     pub fn may_list(&self) -> bool {
         self.staging.is_none()
             && self.leaves.is_none()
             && self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
     }
 
-    /// The stored row changed; what is staged stays on top.
+    /// Applies a changed stored record, preserving the size and times of staged writes.
     pub fn apply_stored_record(&mut self, row: InodeRecord) {
         self.stored_size = row.size;
         if self.dirty {
@@ -226,11 +229,11 @@ impl NodeTable {
         Ok(Arc::clone(self.shard(ino).lock().entry(ino).or_insert(fresh)))
     }
 
-    /// Drops an inode that nobody has open and that is clean.
+    /// Removes `node` if it is closed, clean and otherwise unreferenced.
     pub fn retire(&self, node: &Arc<Node>) {
         let mut shard = self.shard(node.ino).lock();
         let idle = node.opens.load(Ordering::Acquire) == 0 && !node.queued.load(Ordering::Acquire);
-        // The table and the caller hold it, nobody else.
+        // Only the table and the caller hold a reference.
         if idle && Arc::strong_count(node) <= 2 {
             let clean = node.state.try_read().is_some_and(|state| !state.dirty);
             if clean && !node.failures.lock().is_unreported() {
@@ -239,7 +242,8 @@ impl NodeTable {
         }
     }
 
-    /// Drops what [`NodeTable::retire`] left because somebody else had it in hand.
+    /// Removes the idle nodes that [`NodeTable::retire`] skipped because another thread held a
+    /// reference.
     pub fn sweep(&self) {
         for shard in &self.shards {
             shard.lock().retain(|_, node| {
@@ -253,7 +257,7 @@ impl NodeTable {
         }
     }
 
-    /// Drops an inode that is gone.
+    /// Removes the node of a deleted inode.
     pub fn remove(&self, ino: Ino) {
         self.shard(ino).lock().remove(&ino);
     }

@@ -12,47 +12,47 @@ use crate::types::AccessTimes;
 /// Limits and settings of one mount.
 #[derive(Debug, Clone)]
 pub struct VfsOptions {
-    /// Profile of new contents.
+    /// The content profile for newly written files.
     pub profile: Profile,
     /// The volume's policy (with this mount's overrides).
     pub policy: Policy,
-    /// What of this mount's options says how many copies and where, as a rule before
-    /// all others.
+    /// The mount options that set the number and placement of replicas, as a rule that precedes all
+    /// others.
     pub mount_rule: String,
-    /// No changes.
+    /// Reject all changes.
     pub read_only: bool,
-    /// Of what a read moves the time of access, by the rule of relatime.
+    /// The kinds of inodes whose access time a read updates, following the `relatime` rule.
     pub access_times: AccessTimes,
-    /// Bytes of dirty data held in memory; above it files go to the disk.
+    /// Memory limit for dirty data, in bytes. Above it, files spill to disk.
     pub dirty_bytes: u64,
     /// Files up to this size stay in memory until they are committed.
     pub memory_file_bytes: u64,
-    /// Threads that hash a large file.
+    /// Number of threads that hash a large file.
     pub hash_threads: usize,
-    /// Bytes of blocks in commits that run.
+    /// Memory budget for the blocks of commits in progress, in bytes.
     pub commit_bytes: u64,
-    /// Bytes in memory of writes that wait; others are kept on the disk.
+    /// Memory limit for the data of blocked writes, in bytes. The excess is spooled to disk.
     pub held_bytes: usize,
-    /// Rows of inodes that are kept beside the engine.
+    /// Capacity of the inode record cache, in entries.
     pub cached_rows: usize,
-    /// CIDs of directories that are kept.
+    /// Capacity of the directory CID cache, in entries.
     pub cached_directories: usize,
-    /// Value of `user.cairn.volume` on the root: the volume's folder.
+    /// The volume directory, exposed as `user.cairn.volume` on the root.
     pub volume_dir: Vec<u8>,
 }
 
-/// What the vfs stands on.
+/// The lower layers and settings that a filesystem is built from.
 pub struct VfsParts {
-    /// Metadata.
+    /// Inodes and directory entries.
     pub namespace: Arc<Namespace>,
-    /// Blocks.
+    /// The local block store.
     pub store: Arc<LocalStore>,
-    /// Copies.
+    /// Replicates file content.
     pub replicator: Arc<Replicator>,
-    /// Metadata copies.
+    /// Replicates metadata.
     pub checkpointer: Arc<Checkpointer>,
-    /// Time.
+    /// The source of timestamps.
     pub clock: Arc<dyn Clock>,
-    /// Settings.
+    /// The mount's limits and settings.
     pub options: VfsOptions,
 }

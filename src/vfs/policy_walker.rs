@@ -1,5 +1,5 @@
-//! The state and the thread that apply policy changes to existing contents; `ops::policy` has the
-//! walk itself.
+//! The state and the thread that apply policy changes to existing pins. The walk itself is in
+//! `ops::policy`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use super::error::VfsError;
 use crate::runtime::Worker;
 
-/// After a walk failed.
+/// Delay before a failed walk is retried.
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
@@ -26,17 +26,17 @@ struct Shared {
     changed: Condvar,
 }
 
-/// Walks that follow changes of policies.
+/// Schedules the tree walks that apply policy changes.
 #[derive(Default)]
 pub(super) struct PolicyWalker {
     shared: Arc<Shared>,
-    /// Held over the walks that are due.
+    /// Held while pending walks run.
     walking: Mutex<()>,
-    /// Some inode may have a policy of its own.
+    /// Set if any inode may have a policy of its own.
     may_have_rules: AtomicBool,
-    /// Rises when the policy of an inode may have become another.
+    /// Incremented whenever the policy of an inode may have changed.
     version: AtomicU64,
-    /// Names that inodes use and nobody defines.
+    /// Policy names that inodes use but that are not defined.
     undefined: RwLock<BTreeSet<String>>,
 }
 
@@ -97,7 +97,7 @@ impl PolicyWalker {
                     return;
                 }
                 pause = walked.err().map(|error| {
-                    tracing::warn!(%error, "contents do not follow their policies yet; it is tried again");
+                    tracing::warn!(%error, "cannot apply policy changes to existing files; retrying");
                     RETRY_DELAY
                 });
             }
@@ -105,17 +105,18 @@ impl PolicyWalker {
         Worker::new("cairn-policy").run(work)
     }
 
-    /// Excludes other runs of the walks that are due.
+    /// Takes the lock that serializes runs of the pending walks.
     pub fn lock_walks(&self) -> MutexGuard<'_, ()> {
         self.walking.lock()
     }
 
-    /// Whether walks were due at the start, so that an inode may have a policy of its own.
+    /// Returns whether walks were pending at startup, in which case an inode may have a policy of
+    /// its own.
     pub fn may_have_rules(&self) -> bool {
         self.may_have_rules.load(Ordering::Acquire)
     }
 
-    /// Rises whenever the policy of an inode may have changed.
+    /// Returns a counter that increases whenever the policy of an inode may have changed.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
@@ -124,7 +125,7 @@ impl PolicyWalker {
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// The `candidates` that the last walk found in use without a definition.
+    /// Returns the `candidates` that the last walk found in use without a definition.
     pub fn undefined_among(&self, candidates: &BTreeSet<String>) -> Vec<String> {
         self.undefined.read().intersection(candidates).cloned().collect()
     }

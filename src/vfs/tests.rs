@@ -1,5 +1,5 @@
-//! The filesystem without a kernel: random histories beside a plain model, and
-//! what a change costs.
+//! Tests of the filesystem without a kernel: random operation sequences checked against a simple
+//! model, and the cost of each kind of change.
 
 mod appends;
 mod asides;

@@ -2,14 +2,14 @@
 
 use crate::types::Ino;
 
-/// Tells the kernel what changed behind its back (imports).
+/// Invalidates the kernel's caches after changes that bypass it, such as imports.
 ///
-/// Names get no word: it would wait for the directory's lock (`fuse_reverse_inval_entry`),
-/// which a program holds that waits for us. New ones are made by
-/// [`begin_making`](crate::vfs::Vfs::begin_making).
+/// Directory entries are never invalidated: `fuse_reverse_inval_entry` waits for the directory's
+/// lock, which may be held by a process that is waiting for this daemon. New names are created
+/// through [`begin_making`](crate::vfs::Vfs::begin_making) instead.
 pub trait KernelCache: Send + Sync {
-    /// Attributes changed, and no byte.
+    /// Invalidates the attributes of an inode whose data has not changed.
     fn invalidate_attributes(&self, ino: Ino);
-    /// A directory has other names.
+    /// Invalidates the listing of a directory whose entries have changed.
     fn invalidate_listing(&self, directory: Ino);
 }

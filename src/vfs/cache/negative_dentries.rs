@@ -1,6 +1,8 @@
-//! Leases on names that are not there: the kernel's negative dentries (decision 0031).
+//! Leases for the kernel's negative dentries, which cache that a name does not exist (decision
+//! 0031).
 //!
-//! None is taken back. Who makes a name behind the kernel's back waits until its lease is over.
+//! A lease is never revoked. Code that creates a name without a kernel request waits until the
+//! lease expires.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
@@ -9,22 +11,24 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::types::Ino;
 
-/// For so long the kernel says by itself that a name is not there.
+/// How long the kernel may cache a failed lookup.
 const LEASE: Duration = Duration::from_secs(1);
-/// The kernel counts from when its caller runs again (`fuse_lookup`, fs/fuse/dir.c).
+/// Extra margin, because the kernel starts the lease only when the calling process runs again
+/// (`fuse_lookup`, fs/fuse/dir.c).
 const GRACE: Duration = Duration::from_millis(500);
-/// Of 32 bytes each. Names that share one cost time only: a lookup, or a wait for the other's lease.
+/// Number of hash slots, 32 bytes each. A collision only costs time: an extra lookup, or a wait for
+/// the other name's lease.
 const SLOTS: usize = 1 << 15;
 
 #[derive(Default)]
 struct Slot {
-    /// Hash of the name that was missed last.
+    /// Hash of the name whose lookup failed last.
     missed: u64,
-    /// The end of all leases on names of this slot.
+    /// Expiry of the last lease on any name in this slot.
     until: Option<Instant>,
 }
 
-/// Names that were looked for in vain.
+/// A hash table of failed lookups and their leases.
 pub(crate) struct NegativeDentries {
     hasher: RandomState,
     slots: Vec<Mutex<Slot>>,
@@ -42,7 +46,8 @@ impl NegativeDentries {
         (self.slots[hash as usize % SLOTS].lock(), hash)
     }
 
-    /// A lease from the second miss on: each name is missed once before it is made.
+    /// Records a failed lookup. Grants a lease only from the second miss on, because every name is
+    /// looked up once before it is created.
     pub fn miss(&self, directory: Ino, name: &[u8], now: Instant) -> Option<Duration> {
         let (mut slot, hash) = self.slot(directory, name);
         (std::mem::replace(&mut slot.missed, hash) == hash).then(|| {
@@ -51,7 +56,7 @@ impl NegativeDentries {
         })
     }
 
-    /// For how long the kernel may still deny the name.
+    /// Returns how long the kernel may still report that the name does not exist.
     pub fn left(&self, directory: Ino, name: &[u8], now: Instant) -> Duration {
         let until = self.slot(directory, name).0.until;
         until.unwrap_or(now).saturating_duration_since(now)
@@ -68,7 +73,7 @@ mod tests {
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
         assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), Some(LEASE));
-        // Others come to its slot.
+        // Other names collide with its slot.
         for other in 0..20 * SLOTS {
             assert_eq!(negative_dentries.miss(Ino::ROOT, &other.to_le_bytes(), now), None);
         }

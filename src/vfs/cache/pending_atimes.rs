@@ -8,29 +8,29 @@ use parking_lot::Mutex;
 use crate::metadata::InodeRecord;
 use crate::types::{AccessTimes, FileKind, Ino, Timestamp};
 
-/// Times that wait, at most.
+/// Maximum number of pending access times.
 pub(crate) const MAX_PENDING_ATIMES: usize = 65_536;
-/// Rows of one transaction.
+/// Maximum records per transaction.
 pub(crate) const ATIME_BATCH_ROWS: usize = 512;
-/// A time waits this long, in seconds.
+/// Delay before pending times are written, in seconds.
 const WRITE_DELAY_S: i64 = 300;
 
-/// Over a row whose atime is `stored`: `now`.
+/// An access time `now` that applies as long as the record's atime is still `stored`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PendingAtime {
     pub stored: Timestamp,
     pub now: Timestamp,
 }
 
-/// The times that wait.
+/// Access times that are not written yet, by inode.
 #[derive(Debug)]
 pub(crate) struct PendingAtimes {
-    /// Whose move: what mount(8) said, at the mount or a remount.
+    /// The `AccessTimes` mode that mount(8) set at the mount or the last remount.
     mode: AtomicU8,
     pending: Mutex<HashMap<Ino, PendingAtime>>,
-    /// How many: most requests need not lock for none.
+    /// The length of `pending`, so that requests take no lock while it is empty.
     count: AtomicUsize,
-    /// When the first of them came.
+    /// When the oldest pending time was added.
     since: Mutex<Option<Timestamp>>,
 }
 
@@ -50,7 +50,7 @@ impl PendingAtimes {
             || mode == AccessTimes::NotDirectories as u8 && kind != FileKind::Directory
     }
 
-    /// The time that waits.
+    /// Returns the pending access time of `ino`, if any.
     pub fn get(&self, ino: Ino) -> Option<PendingAtime> {
         if self.count.load(Ordering::Acquire) == 0 {
             return None;
@@ -58,7 +58,7 @@ impl PendingAtimes {
         self.pending.lock().get(&ino).copied()
     }
 
-    /// The time is set, or the inode is gone.
+    /// Drops the pending time after the atime is set explicitly or the inode is deleted.
     pub fn forget(&self, ino: Ino) {
         if self.count.load(Ordering::Acquire) > 0 {
             let mut pending = self.pending.lock();
@@ -94,12 +94,12 @@ impl PendingAtimes {
         self.count.store(pending.len(), Ordering::Release);
     }
 
-    /// Whether the first has waited long enough; then the next begins to wait.
+    /// Returns whether the write delay has expired. If so, the next access starts a new delay.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let mut since = self.since.lock();
         let due = since.is_some_and(|since| {
             let waited = now.seconds.saturating_sub(since.seconds);
-            // Also when the clock was set back.
+            // Also due if the clock was set back.
             !(0..WRITE_DELAY_S).contains(&waited)
         });
         if due {
@@ -113,8 +113,8 @@ impl PendingAtimes {
     }
 }
 
-/// Puts a time that waited before the row was read over it. Who set another since
-/// is right.
+/// Applies a pending time that was fetched before `record` was read. An atime that was set in the
+/// meantime takes precedence.
 pub(crate) fn overlay_atime(pending: Option<PendingAtime>, record: &mut InodeRecord) {
     if let Some(access) = pending.filter(|access| access.stored == record.atime) {
         record.atime = access.now;

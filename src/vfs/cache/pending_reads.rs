@@ -7,24 +7,25 @@ use parking_lot::Mutex;
 
 use crate::types::{Cid, Timestamp};
 
-/// Contents that wait, at most; what is read beyond them waits for the next reading.
+/// Maximum number of pins with a pending time. Reads of other pins are dropped until those are read
+/// again.
 pub(crate) const MAX_PENDING_READS: usize = 16_384;
-/// Rows of one transaction.
+/// Maximum records per transaction.
 pub(crate) const READ_BATCH_ROWS: usize = 512;
-/// A time waits this long, in seconds.
+/// Delay before pending times are written, in seconds.
 const WRITE_DELAY_S: i64 = 300;
-/// A record follows when it is this much older, in seconds.
+/// A stored last-read time is updated only once it is this many seconds old.
 pub(crate) const READ_RESOLUTION_S: i64 = 60 * 60;
 
-/// The times that wait.
+/// Last-read times that are not written yet, by root CID.
 #[derive(Default)]
 pub(crate) struct PendingReads {
     pending: Mutex<HashMap<Cid, i64>>,
-    /// When the first of them came.
+    /// When the oldest pending time was added.
     since: Mutex<Option<i64>>,
 }
 
-/// When a handle last said so, in seconds; most of its reads need not lock.
+/// The time, in seconds, at which a handle last reported a read. It lets most reads skip the lock.
 #[derive(Default)]
 pub(crate) struct ReadThrottle(AtomicI64);
 
@@ -39,7 +40,7 @@ impl PendingReads {
 
     pub fn is_due(&self, now: Timestamp) -> bool {
         let since = *self.since.lock();
-        // Also when the clock was set back, or no more can wait.
+        // Also due if the clock was set back or the table is full.
         since.is_some_and(|since| {
             !(0..WRITE_DELAY_S).contains(&now.seconds.saturating_sub(since))
                 || self.pending.lock().len() >= MAX_PENDING_READS

@@ -13,13 +13,14 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::NodeState;
 
-/// Files up to this many leaves keep their list while they are open (80 bytes
-/// a leaf: 5 MiB for 64 GiB).
+/// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
+/// GiB).
 const MAX_LISTED_LEAVES: u64 = 65_536;
-/// Holes that are visited to make that list. In a foreign layout each leaf of zeros is one.
+/// Maximum holes visited while building a leaf list. In a foreign layout, each zero leaf is a
+/// separate hole.
 const MAX_LISTED_HOLES: u64 = 4 * MAX_LISTED_LEAVES;
 
-/// Reads committed content below a staging.
+/// Reads the committed content beneath a staging.
 pub(crate) struct BaseContent<'v> {
     pub vfs: &'v Vfs,
     pub root: Option<Cid>,
@@ -60,8 +61,8 @@ impl Vfs {
         BaseContent { vfs: self, root: record.content, size }
     }
 
-    /// Reads committed content; the range lies within it. Inside [`Vfs::near`] all
-    /// that it lacks is sent for.
+    /// Reads a range that must be within the committed content. Inside [`Vfs::near`], starts
+    /// fetching all missing blocks of the range.
     pub(crate) fn read_content(
         &self,
         root: &Link,
@@ -94,14 +95,14 @@ impl Vfs {
             let first = listed.partition_point(|span| span.offset + span.len <= offset);
             let last = listed.partition_point(|span| span.offset < end);
             let listed = || listed[first..last].iter();
-            // What is not listed is a hole.
+            // Ranges without a listed leaf are holes.
             let covered: u64 =
                 listed().map(|s| (s.offset + s.len).min(end) - s.offset.max(offset)).sum();
             if covered < end - offset {
                 buf.fill(0);
             }
             let mut missing = Ok(());
-            // From the end: the request before this one is just hashing the first.
+            // Read backwards, because the preceding request may still be verifying the first leaf.
             for span in listed().rev() {
                 match self.read_span(span, offset, buf) {
                     Err(error) if Self::can_collect_more(&error) => {
@@ -142,7 +143,7 @@ impl Vfs {
         }
     }
 
-    /// The part of a leaf that lies in `buf`, which begins at `offset`.
+    /// Reads the part of a leaf that overlaps `buf`, which starts at file offset `offset`.
     fn read_span(&self, span: &LeafSpan, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
         let end = offset + buf.len() as u64;
         let (from, to) = (span.offset.max(offset), (span.offset + span.len).min(end));
@@ -150,7 +151,7 @@ impl Vfs {
         self.read_leaf(&span.cid, from - span.offset, target)
     }
 
-    /// The next data or hole of committed content.
+    /// Returns the offset of the next data or hole in committed content.
     pub(crate) fn seek_content(
         &self,
         root: &Link,
@@ -160,13 +161,13 @@ impl Vfs {
         Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.load(id))?)
     }
 
-    /// Content bytes of one leaf, from `offset`.
+    /// Reads the data of one leaf, starting at `offset` within it.
     fn read_leaf(&self, id: &Cid, offset: u64, buf: &mut [u8]) -> Result<(), VfsError> {
         if id.codec() == cid::RAW {
             match self.store.read(id, offset, buf) {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "a local block is bad; reading another copy"),
+                Err(error) => tracing::warn!(%error, "cannot read a local block; trying a replica"),
             }
         }
         let block = self.load(id)?;
@@ -183,9 +184,9 @@ impl Vfs {
         }
     }
 
-    /// The list of a file's leaves but those of zeros, kept while it is open. None
-    /// while nodes of it are not here: who reads a part of a large file waits for those
-    /// on its path only.
+    /// Returns the list of a file's non-zero leaves, to be cached while the file is open. Returns
+    /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
+    /// only for the nodes on its path.
     pub(crate) fn leaves_of(
         &self,
         record: &InodeRecord,
@@ -226,12 +227,12 @@ impl Vfs {
         }
     }
 
-    /// Offers `accept` a file of the disk with the same bytes, unverified, for the kernel to read by
-    /// itself. There is none where a writer may come (decision 0022), nor for small or sparse files,
-    /// nor for those that lie in several places.
+    /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
+    /// `None` if the file could be written to (decision 0022), is small or sparse, or is not stored
+    /// in a single local file.
     ///
     /// # Errors
-    /// Of metadata, store and `accept`.
+    /// Fails if the metadata or the store cannot be read, or if `accept` fails.
     pub fn lend<T>(
         &self,
         ino: Ino,
@@ -252,7 +253,7 @@ impl Vfs {
         Ok(self.store.lend(&leaves, record.size, accept)?)
     }
 
-    /// Reads what a reader sees now, up to the end of the file.
+    /// Reads the file's current data, including staged writes, up to the end of the file.
     pub(crate) fn read_state(
         &self,
         state: &NodeState,

@@ -1,10 +1,10 @@
-//! Work that reads content without waiting for a backend.
+//! Demand fetch: reads content without blocking a thread or a lock on a backend.
 //!
-//! Requests read content with an inode's state locked, and on threads that also
-//! answer others: a backend that never answers must not hold either. So inside
-//! [`Vfs::near`] a block that is not here ends the work at once, the request
-//! waits for it holding nothing, and is tried again with the block at hand. The
-//! scope is the thread's: a read deep below a staging finds it there.
+//! Requests read content while holding an inode's state lock, on threads that serve other requests
+//! too. An unresponsive backend must block neither. Inside [`Vfs::near`], a block that is missing
+//! locally therefore aborts the work immediately. The request waits for the block with no locks
+//! held, and is then retried. The scope is thread-local, so that reads nested beneath a staging see
+//! it too.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -31,13 +31,13 @@ struct Scope {
     missing: Option<Missing>,
 }
 
-/// Blocks that one request waits for at a time.
+/// Maximum number of blocks that one request waits for at a time.
 const MAX_MISSING_BLOCKS: usize = 64;
 
-/// What work in a scope ended for.
+/// The reason why the work in a scope was aborted.
 enum Missing {
     Blocks(Vec<Wanted>),
-    /// The file is being committed; this changes when a commit is over.
+    /// The file is being committed. The receiver fires when a commit ends.
     Commit(watch::Receiver<u64>),
 }
 
@@ -45,7 +45,7 @@ thread_local! {
     static SCOPE: RefCell<Option<Scope>> = const { RefCell::new(None) };
 }
 
-/// Ends a scope, also when its work panics.
+/// Ends the scope on drop, even if the work panics.
 struct ScopeGuard;
 
 impl Drop for ScopeGuard {
@@ -55,12 +55,12 @@ impl Drop for ScopeGuard {
 }
 
 impl Vfs {
-    /// Runs `work`, which reads content, without waiting for a backend. `Wait`
-    /// brings the blocks that it found it lacked; then it is run again from its
-    /// beginning, with the same `brought`.
+    /// Runs `work`, which reads content, without waiting for a backend. If blocks are missing,
+    /// returns a `Wait` that fetches them; the caller then reruns `work` from the start with the
+    /// same `brought`.
     ///
     /// # Errors
-    /// Of the work; `NoSpace` when a block that was brought has no place.
+    /// Returns the error of `work`, or `NoSpace` if there is no space to keep a fetched block.
     pub fn near<T>(
         &self,
         brought: &Brought,
@@ -77,7 +77,7 @@ impl Vfs {
             (Err(_), Some(Missing::Blocks(missing_blocks))) => missing_blocks,
             (Err(_), Some(Missing::Commit(mut ended))) => {
                 return Ok(Step::wait(async move {
-                    // An error says that the volume is closed; the next try says so.
+                    // An error means that the volume is closed, which the retry reports.
                     drop(ended.changed().await);
                     Ok(())
                 }));
@@ -91,7 +91,8 @@ impl Vfs {
         let (permits, brought) = (Arc::clone(&self.keep_blocks_permit), brought.clone());
         Ok(Step::wait(async move {
             if !brought.has_permit() {
-                // However many wait, their blocks are in memory on their way only.
+                // Fetch into the store first, so that waiting requests hold blocks in memory only
+                // during the transfer.
                 if !again {
                     let fetches = missing_blocks.iter().map(|wanted| {
                         let fetches = replicator.bring(wanted.clone());
@@ -117,10 +118,10 @@ impl Vfs {
         }))
     }
 
-    /// Keeps the bytes of a write that has to wait: in memory, or on the disk.
+    /// Buffers the data of a write that has to wait, in memory or on disk.
     ///
     /// # Errors
-    /// `NoSpace`; of the disk.
+    /// `NoSpace`, or an I/O error of the local disk.
     pub fn hold(&self, bytes: &[u8]) -> Result<Held, VfsError> {
         if let Some(held) = self.spool.in_memory(bytes) {
             return Ok(held);
@@ -130,15 +131,15 @@ impl Vfs {
         Ok(held.map_err(|error| StoreError::io(self.store.root(), error))?)
     }
 
-    /// Bytes in memory of writes that wait.
+    /// Returns the bytes of blocked writes that are buffered in memory.
     pub fn held_bytes(&self) -> u64 {
         self.spool.held().0
     }
 
-    /// The state for reading. Inside [`Vfs::near`] no thread waits for a commit.
+    /// Locks the state for reading. Inside [`Vfs::near`], never blocks on a commit.
     ///
     /// # Errors
-    /// Ends the work in the scope.
+    /// Aborts the work in the scope if the file is busy.
     pub(crate) fn read_node<'n>(
         &self,
         node: &'n Node,
@@ -147,10 +148,10 @@ impl Vfs {
         Ok(node.state.read())
     }
 
-    /// As [`Vfs::read_node`], for writing.
+    /// Like [`Vfs::read_node`], but locks for writing.
     ///
     /// # Errors
-    /// Ends the work in the scope.
+    /// Aborts the work in the scope if the file is busy.
     pub(crate) fn write_node<'n>(
         &self,
         node: &'n Node,
@@ -159,21 +160,23 @@ impl Vfs {
         Ok(node.state.write())
     }
 
-    /// Before a change of a row that open state has to follow, and before its
-    /// directory is locked. A commit that begins right after is waited for.
+    /// Checks that `ino` is not being committed or synced. Call it before changing a record that
+    /// in-memory state must follow, and before locking the directory. A commit that starts right
+    /// after the check blocks the caller.
     ///
     /// # Errors
-    /// Ends the work in the scope.
+    /// Aborts the work in the scope if the file is busy.
     pub(crate) fn refuse_busy(&self, ino: Ino) -> Result<(), VfsError> {
         self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_if_busy(&node))
     }
 
-    /// As [`Vfs::refuse_busy`]; what is not there is for the change to say.
+    /// Like [`Vfs::refuse_busy`], but by name. A missing name is left for the operation itself to
+    /// report.
     ///
     /// # Errors
-    /// Ends the work in the scope.
+    /// Aborts the work in the scope if the file is busy.
     pub(crate) fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
-        // Mostly nothing is: the look at the name is spared.
+        // Usually no file is busy, and the lookup can be skipped.
         if self.busy_nodes.load(Ordering::Acquire) == 0 || SCOPE.with_borrow(Option::is_none) {
             return Ok(());
         }
@@ -181,13 +184,13 @@ impl Vfs {
         found.map_or(Ok(()), |dentry| self.refuse_busy(dentry.ino))
     }
 
-    /// As [`Node::mark_busy`].
+    /// Calls [`Node::mark_busy`] and counts the node as busy.
     pub(crate) fn mark_busy(&self, node: &Node, state: &NodeState) {
         self.busy_nodes.fetch_add(1, Ordering::Release);
         node.mark_busy(state);
     }
 
-    /// As [`Node::clear_busy`].
+    /// Calls [`Node::clear_busy`] and stops counting the node as busy.
     pub(crate) fn clear_busy(&self, node: &Node) {
         node.clear_busy();
         self.busy_nodes.fetch_sub(1, Ordering::Release);
@@ -197,7 +200,7 @@ impl Vfs {
         if !node.is_busy() || SCOPE.with_borrow(Option::is_none) {
             return Ok(());
         }
-        // Before the second look: a commit that ends in between is seen.
+        // Subscribe before checking again, so that a commit that ends in between is not missed.
         let ended = self.commits_ended.subscribe();
         if !node.is_busy() {
             return Ok(());
@@ -210,7 +213,8 @@ impl Vfs {
         Err(Errno::AGAIN.into())
     }
 
-    /// A block for walks and reads. Inside [`Vfs::near`]: only when it is here.
+    /// Loads a block for a DAG walk or a read. Inside [`Vfs::near`], fails unless the block is
+    /// available locally.
     pub(crate) fn load(&self, id: &Cid) -> Result<Bytes, ContentError> {
         let failed = |error| ContentError::Io(std::io::Error::other(error));
         let in_scope = SCOPE.with_borrow(|scope| scope.as_ref().map(|s| s.brought.get(id)));
@@ -230,8 +234,8 @@ impl Vfs {
         Err(ContentError::Missing(*id))
     }
 
-    /// Whether an error is for a block that the scope waits for: the rest of the same
-    /// read can be looked at, so that all that it lacks comes at once.
+    /// Returns whether `error` is a missing block and the scope can wait for more. The read then
+    /// continues, so that all its missing blocks are fetched together.
     pub(crate) fn can_collect_more(error: &VfsError) -> bool {
         matches!(error, VfsError::Content(ContentError::Missing(_))) && SCOPE.with_borrow(|scope| {
             matches!(
@@ -241,14 +245,14 @@ impl Vfs {
         })
     }
 
-    /// Inside [`Vfs::near`]: whether blocks were found to be lacking.
+    /// Returns whether the current [`Vfs::near`] scope has found missing blocks.
     pub(crate) fn has_missing_blocks() -> bool {
         SCOPE.with_borrow(|scope| {
             matches!(scope.as_ref().and_then(|s| s.missing.as_ref()), Some(Missing::Blocks(_)))
         })
     }
 
-    /// Sends for what the scope's work was found to lack, of a content that lies there.
+    /// Starts fetching the scope's missing blocks from the given replica locations.
     pub(crate) fn fetch_missing(&self, whereabouts: &Whereabouts) {
         let missing_blocks = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
             Some(Scope { missing: Some(Missing::Blocks(missing_blocks)), .. }) => {

@@ -10,12 +10,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::replication::Wanted;
 use crate::types::Cid;
 
-/// Bytes of blocks that a request keeps when the store has no place for them; one
-/// request at a time does.
+/// Maximum bytes that a request keeps in memory when the store has no space. Only one request at a
+/// time may do so.
 const MAX_KEPT_BYTES: usize = 8 << 20;
 
-/// What a request has brought from elsewhere, for its next try: the store has it,
-/// or it is kept here.
+/// The blocks that a request has fetched for its next attempt. Each is either in the store or kept
+/// here.
 #[derive(Clone, Default)]
 pub struct Brought(Arc<Mutex<State>>);
 
@@ -24,7 +24,7 @@ struct State {
     kept: VecDeque<(Cid, Bytes)>,
     bytes: usize,
     seen: HashSet<Cid>,
-    /// The turn to keep blocks.
+    /// The permit to keep blocks in memory.
     permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -9,16 +9,16 @@ use crate::replication::{Wanted, Whereabouts};
 use crate::types::Cid;
 use crate::vfs::filesystem::Vfs;
 
-/// A file's content, for who reads ahead in it.
+/// The file content to prefetch from.
 pub(crate) struct PrefetchSource<'r> {
     pub root: Cid,
     pub size: u64,
-    /// Its leaves, where they are listed.
+    /// The leaf list, if it is cached.
     pub leaves: Option<&'r [LeafSpan]>,
 }
 
 impl Vfs {
-    /// A read of `at` was tried; sends for what its reader will want next.
+    /// Records an attempted read of `at`, and prefetches the range that is likely to be read next.
     pub(crate) fn read_ahead(
         &self,
         readahead: &Readahead,
@@ -33,16 +33,16 @@ impl Vfs {
         readahead.record_prefetch(&batch, until, sent);
     }
 
-    /// Where a content lies, as far as that is known.
+    /// Returns the known replica locations of `root`.
     pub(crate) fn locations_of(&self, root: &Cid) -> Whereabouts {
         self.replicator.whereabouts(root).unwrap_or_else(|error| {
-            tracing::debug!(%error, cid = %root, "where a content lies is not known");
+            tracing::debug!(%error, cid = %root, "cannot look up replica locations");
             Whereabouts::default()
         })
     }
 
-    /// Sends for the leaves that begin in `batch` and are not here. Up to where, and
-    /// whether any was not.
+    /// Prefetches the missing leaves that start in `batch`. Returns the offset reached, and whether
+    /// any leaf was missing.
     fn prefetch_batch(
         &self,
         source: &PrefetchSource<'_>,
@@ -51,7 +51,7 @@ impl Vfs {
     ) -> (u64, bool) {
         let mut sent = false;
         let mut send = |wanted: Wanted| {
-            // A disk that fails to answer is the reader's to tell.
+            // Leave local disk errors for the read itself to report.
             if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
                 return true;
             }
@@ -93,7 +93,7 @@ impl Vfs {
             })
         });
         if let (Err(_), Some(node)) = (walked, node) {
-            // What is below it is known once it is here.
+            // The node's children are unknown until the node itself is fetched.
             send(wanted(node));
             until = batch.start;
         }

@@ -1,11 +1,12 @@
-//! Reading ahead of who reads a file that is not here in order.
+//! Readahead for sequential reads of files that are not stored locally.
 //!
-//! As the kernel does for disks (mm/readahead.c): the second read that goes on where the
-//! first ended asks for one leaf more, and each time the reader enters what was asked
-//! for last, twice as much is asked for behind it. A read somewhere else ends that, and
-//! so does the close: what is on its way lands and is kept, and no more is sent for.
-//! Nothing here waits: where memory has no room the reader asks for less ahead. A file
-//! that is here costs a look at three numbers a read.
+//! The algorithm follows the kernel's (mm/readahead.c). The second consecutive read prefetches one
+//! leaf. Each time the reader enters the most recent window, a window twice as large is requested
+//! after it. A seek or a close ends the sequence: fetches in flight complete and are kept, but no
+//! more are started.
+//!
+//! Readahead never blocks; when memory is short, the window shrinks. For a local file, it costs
+//! three comparisons per read.
 
 use std::ops::Range;
 
@@ -14,19 +15,20 @@ use parking_lot::Mutex;
 use crate::replication::Whereabouts;
 use crate::types::Cid;
 
-/// Bytes that are asked for at a time at most: with those that the reader is in, twice
-/// as much is on its way.
+/// Maximum window size in bytes. Together with the window being read, up to twice as much is in
+/// flight.
 const MAX_WINDOW: u64 = 8 << 20;
-/// The kernel's own requests of a reader come out of order; an earlier one is no jump.
+/// The kernel delivers one reader's requests out of order, so a read up to this many bytes back is
+/// not a seek.
 const REORDER_TOLERANCE: u64 = 8 << 20;
-/// Batches that were here already, after which nothing is looked for any more.
+/// Readahead stops after this many consecutive batches that were already local.
 const MAX_LOCAL_BATCHES: u32 = 2;
 
-/// What one handle reads.
+/// The readahead state of one handle.
 #[derive(Default)]
 pub(crate) struct Readahead {
     stream: Mutex<SequentialStream>,
-    /// Of the content with this root.
+    /// Cached replica locations, with the root CID that they belong to.
     locations: Mutex<Option<(Cid, Whereabouts)>>,
 }
 
@@ -47,7 +49,7 @@ impl Readahead {
         self.stream.lock().record_prefetch(batch, until, sent);
     }
 
-    /// The replica locations of a content. `find` runs only when the root has changed.
+    /// Returns the replica locations of `root`. `find` runs only when the root has changed.
     pub fn locations(&self, root: Cid, find: impl FnOnce() -> Whereabouts) -> Whereabouts {
         let mut known = self.locations.lock();
         if known.as_ref().is_none_or(|(cached, _)| *cached != root) {
@@ -57,26 +59,26 @@ impl Readahead {
     }
 }
 
-/// Reads in order.
+/// Detects sequential reads and sizes the readahead window.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SequentialStream {
     started: bool,
-    /// Something that was read was not here.
+    /// Set when a read needed a block that was not local.
     cold: bool,
-    /// The end of what was read.
+    /// End offset of the reads so far.
     next: u64,
-    /// Bytes asked for last time.
+    /// Size of the last window, in bytes.
     window: u64,
-    /// The end of what was asked for.
+    /// End offset of the prefetches so far.
     requested: u64,
-    /// A reader that comes here asks for the next batch.
+    /// A read that reaches this offset triggers the next batch.
     mark: u64,
     local_batches: u32,
 }
 
 impl SequentialStream {
-    /// A read, of a file of `size` bytes in leaves of `leaf`; `missed`: some of it was not
-    /// here. What is to be asked for ahead, if anything.
+    /// Records a read of a file of `size` bytes with leaves of `leaf` bytes, and returns the range
+    /// to prefetch, if any. `missed` says that part of the read was not local.
     fn read(&mut self, at: &Range<u64>, size: u64, leaf: u64, missed: bool) -> Option<Range<u64>> {
         self.cold |= missed;
         let len = at.end.saturating_sub(at.start);
@@ -88,7 +90,7 @@ impl SequentialStream {
             *self = Self { started: true, cold: self.cold, next: at.end, ..Self::default() };
             return None;
         }
-        // Also the second try of the same read.
+        // This also covers a retry of the same read.
         if at.end <= self.next {
             return None;
         }
@@ -106,10 +108,11 @@ impl SequentialStream {
         })
     }
 
-    /// Of a batch all up to `until` is here or on its way; `sent`: some was not here.
+    /// Records that `batch` is local or in flight up to `until`. `sent` says that some of it had to
+    /// be fetched.
     fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
         if until < batch.end {
-            // There was no room: from there on, with the next read.
+            // Memory was short: the next read resumes from `until` with a smaller window.
             (self.requested, self.mark, self.window) = (until, self.next, self.window / 4);
         } else if sent {
             self.local_batches = 0;
@@ -129,7 +132,8 @@ mod tests {
     const LEAF: u64 = 1 << 20;
     const SIZE: u64 = 256 * LEAF;
 
-    /// Reads `file` in order from `from` by `step`, `steps` times; what was asked for.
+    /// Makes `steps` sequential reads of `step` bytes starting at `from`, and returns the
+    /// prefetched ranges.
     fn read_on(stream: &mut SequentialStream, from: u64, step: u64, steps: u64) -> Vec<Range<u64>> {
         let reads = (0..steps).map(|n| from + n * step..(from + (n + 1) * step).min(SIZE));
         let mut requested = Vec::new();
@@ -162,7 +166,7 @@ mod tests {
     fn a_read_elsewhere_and_the_same_read_again_ask_for_nothing() {
         let mut stream = SequentialStream::default();
         for n in 0..1000 {
-            // Nowhere near the one before.
+            // Far from the previous read.
             let start = n * 7919 % (SIZE / 4096) * 4096;
             let at = start..start + 4096;
             assert_eq!(stream.read(&at, SIZE, LEAF, true), None, "{at:?}");
@@ -192,7 +196,8 @@ mod tests {
         for n in 0..100 {
             assert_eq!(stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
         }
-        // One block was not; when the next batches are, nothing is looked for any more.
+        // One block was missing. Readahead stops again once the following batches turn out to be
+        // local.
         let mut probes = 0;
         for n in 100..200 {
             if let Some(batch) = stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, n == 100) {

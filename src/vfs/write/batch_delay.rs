@@ -1,31 +1,33 @@
-//! When files that nobody waits for are committed (decision 0033).
+//! The batching delay for commits that no caller waits for (decision 0033).
 
 use std::time::{Duration, Instant};
 
-/// A file waits so long for the next: one flush for many.
+/// How long a batch waits for another file, so that many files share one flush.
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
-/// And so long at most, while small ones keep coming. A crash loses what was only closed since.
+/// Maximum delay while small files keep arriving. A crash loses files that were closed but not
+/// synced within this window.
 const MAX_DELAY: Duration = Duration::from_secs(1);
 
-/// Of the files that wait together.
+/// The deadlines of the current batch, if there is one.
 #[derive(Default)]
 pub(crate) struct BatchDelay(Option<Deadlines>);
 
 struct Deadlines {
     due: Instant,
-    /// No file that comes puts them off further.
+    /// The hard deadline, which further files cannot extend.
     latest: Instant,
 }
 
 impl BatchDelay {
-    /// One more has come. One that is not small has a descriptor, and there are few of those.
+    /// Records a newly queued file. A large file shortens the delay, because it holds a file
+    /// descriptor and those are scarce.
     pub fn note(&mut self, now: Instant, is_small: bool) {
         let latest = now + if is_small { MAX_DELAY } else { QUIET_PERIOD };
         let latest = self.0.as_ref().map_or(latest, |deadlines| deadlines.latest.min(latest));
         self.0 = Some(Deadlines { due: latest.min(now + QUIET_PERIOD), latest });
     }
 
-    /// `None` when it is time.
+    /// Returns the remaining delay, or `None` if the batch is due.
     pub fn left(&self, now: Instant) -> Option<Duration> {
         self.0.as_ref()?.due.checked_duration_since(now).filter(|left| !left.is_zero())
     }
@@ -35,7 +37,8 @@ impl BatchDelay {
 mod tests {
     use super::*;
 
-    /// The millisecond at which it is time, when small files come every 10 ms until `end`.
+    /// Returns the millisecond at which the batch is due if small files arrive every 10 ms until
+    /// `end`.
     fn due(end: u64, large_at: Option<u64>) -> Option<u64> {
         let (mut delay, start) = (BatchDelay::default(), Instant::now());
         (0..5000).step_by(10).find(|ms| {

@@ -1,4 +1,4 @@
-//! Files whose commit needs a block of what is below them that is not here.
+//! Commits that are blocked until blocks of the file's base content are fetched from a backend.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -10,12 +10,13 @@ use tokio::sync::Semaphore;
 use super::committer::CommitWaiter;
 use crate::types::Ino;
 
-/// Files whose blocks are on their way at a time; the others wait for their turn.
+/// Maximum number of files whose blocks are fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 256;
 
 pub(crate) struct BlockedCommits {
     permits: Arc<Semaphore>,
-    /// Each is brought once, whoever asks for its commit meanwhile.
+    /// The waiters of each blocked file. A file is fetched once, however many commits are requested
+    /// meanwhile.
     files: Mutex<HashMap<Ino, Vec<CommitWaiter>>>,
 }
 

@@ -1,10 +1,9 @@
-//! The one way from staged bytes to content.
+//! The commit: the only path by which staged data becomes content-addressed blocks.
 //!
-//! A batch of files is hashed, its blocks are made durable with one flush, and
-//! the inodes get their new roots in one transaction (decision 0001). Each
-//! file's state is locked while its batch runs: a write that comes meanwhile
-//! waits, and none is lost. A failure stays with the file, which keeps its
-//! staged bytes and is tried again.
+//! A batch of files is hashed, its blocks are made durable with one flush, and the inodes get their
+//! new root CIDs in one transaction (decision 0001). Each file's state is locked while its batch
+//! runs, so concurrent writes wait and none is lost. A failure is latched in the file, which keeps
+//! its staged data and is retried.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,14 +30,14 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::ops::graft::GraftContent;
 
-/// What hashing a file gave.
+/// The result of hashing one file.
 struct HashedFile {
     commit: ContentCommit,
-    /// Blocks for the pack.
+    /// Blocks to append to the pack.
     blocks: Vec<Block>,
     /// Leaves that stay in the staging file.
     sealed: Vec<SealedLeaf>,
-    /// Until where blocks are in the pack already.
+    /// The pack position that covers the blocks already appended.
     appended: PackTicket,
 }
 
@@ -66,7 +65,7 @@ impl Vfs {
             .map_err(|e| VfsError::Replication(e.into()))
     }
 
-    /// Hands a file to the committer and goes on.
+    /// Queues a file for commit without waiting for the result.
     pub(crate) fn commit_later(&self, node: &Arc<Node>) {
         self.committer.push(node, None);
         if self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes / 2 {
@@ -74,7 +73,7 @@ impl Vfs {
         }
     }
 
-    /// Hands a dirty file to the committer; returns when it is durable locally.
+    /// Queues a dirty file for commit. The future resolves when the file is durable locally.
     pub(crate) fn begin_commit(
         &self,
         node: &Arc<Node>,
@@ -89,13 +88,13 @@ impl Vfs {
             match ended.await {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err((errno, text))) => Err(VfsError::Latched(errno, text)),
-                // The committer is gone.
+                // The committer has stopped.
                 Err(_) => Err(rustix::io::Errno::SHUTDOWN.into()),
             }
         }
     }
 
-    /// Begins to commit what the CID of an inode depends on.
+    /// Starts the commits that the CID of `ino` depends on.
     pub(crate) fn begin_commits(
         &self,
         ino: Ino,
@@ -109,10 +108,10 @@ impl Vfs {
         Ok(nodes.iter().filter(named).map(|node| self.begin_commit(node)).collect())
     }
 
-    /// Commits everything dirty, durable locally, rows included.
+    /// Commits all dirty files, and makes their data and metadata durable locally.
     ///
     /// # Errors
-    /// The first failure.
+    /// Returns the first failure.
     pub fn commit_all(&self) -> Result<(), VfsError> {
         let mut first = Ok(());
         for wait in self.begin_commits(Ino::ROOT)? {
@@ -133,9 +132,9 @@ impl Vfs {
             }
         }
         let policies = self.policy_changes();
-        // A collection spares the blocks until their rows are there.
+        // Protects the blocks from garbage collection until their records are written.
         let commit = self.store.begin_commit();
-        // In the order of their numbers: two batches cannot wait for each other.
+        // Lock in inode order, so that two batches cannot deadlock.
         let batch: Vec<Arc<Node>> = nodes.values().map(|r| Arc::clone(&r.node)).collect();
         let mut locked: Vec<(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)> =
             batch.iter().map(|node| (node, node.state.write())).collect();
@@ -147,7 +146,7 @@ impl Vfs {
         let mut waits = Vec::new();
         for (node, state) in &mut locked {
             let Some(request) = nodes.get(&node.ino) else { continue };
-            // What has no name is committed only for who asks.
+            // An unlinked file is committed only if a caller waits for it.
             let wanted = !request.waiters.is_empty();
             if !state.dirty || (state.record.nlink == 0 && !wanted) {
                 continue;
@@ -184,8 +183,8 @@ impl Vfs {
                         }
                     };
                     if !kept && !self.is_gone(*ino) {
-                        // Nobody else gives an inode its content. Should it be,
-                        // what was written here is not thrown away for it.
+                        // Only the committer sets an inode's content, so this should not happen. If
+                        // it does, keep the staged data.
                         failures.insert(*ino, rustix::io::Errno::IO.into());
                         continue;
                     }
@@ -214,10 +213,10 @@ impl Vfs {
                 self.retries.ended(node.ino);
             }
         }
-        // Before anybody sees the files clean.
+        // Invalidate directory CIDs before other threads can see the files as clean.
         for ino in hashed.keys() {
             if let Err(error) = self.content_changed(*ino) {
-                tracing::warn!(%error, %ino, "directory CIDs above a file are not forgotten");
+                tracing::warn!(%error, %ino, "cannot invalidate a file's parent CIDs; clearing the cache");
                 self.directory_cids.clear();
             }
         }
@@ -242,7 +241,8 @@ impl Vfs {
         }
     }
 
-    /// The kernel may have been told of other holes while the file was dirty.
+    /// Invalidates the kernel's attributes if the hole count reported while the file was dirty
+    /// differs from the committed one.
     fn correct_holes(&self, node: &Node) {
         let told = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
         let wrong = told != u64::MAX
@@ -259,7 +259,7 @@ impl Vfs {
         }
     }
 
-    /// Blocks first, then rows: one flush, one transaction.
+    /// Makes the blocks durable with one flush, then writes the records in one transaction.
     fn make_durable(
         &self,
         locked: &mut [(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)],
@@ -286,7 +286,7 @@ impl Vfs {
             hashed.values().map(|result| result.commit.clone()).collect();
         let flags = match self.namespace.commit_contents(&commits) {
             Ok(flags) => flags.into_iter().map(Ok).collect(),
-            // One row that is damaged or has no room in a quota fails no other.
+            // Retry individually, so that a damaged or over-quota record does not fail the others.
             Err(_) if commits.len() > 1 => commits.iter().map(|one| self.commit_one(one)).collect(),
             Err(error) => return Err(error.into()),
         };
@@ -294,7 +294,8 @@ impl Vfs {
         Ok(flags)
     }
 
-    /// What leaves no segment was read back: whether the disk has taken it.
+    /// Syncs a staging file that does not become a segment. Its data was read back for hashing, so
+    /// a writeback error must be detected.
     fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<(), VfsError> {
         match &mut state.staging {
             Some(staging) if result.sealed.is_empty() => Ok(staging.sync_bytes()?),
@@ -307,7 +308,7 @@ impl Vfs {
         Ok(flags == [true])
     }
 
-    /// The inode has its new root: what was staged is not needed any more.
+    /// Discards the staged data and marks the file clean once the inode has its new root.
     fn finish_commit(
         &self,
         state: &mut NodeState,
@@ -338,8 +339,8 @@ impl Vfs {
         Ok(())
     }
 
-    /// Hashes what changed in a file. What is hashed when a block is found to be
-    /// missing need not be the next time.
+    /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
+    /// computed so far are kept for the retry.
     fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile, VfsError> {
         let mut hashes = std::mem::take(&mut state.hashes);
         let hashed = self.hash_with(node, state, &mut hashes);
@@ -385,7 +386,7 @@ impl Vfs {
         let base = self.base_of(&record, staging.original_size());
         let foreign = !record.profile.is_empty();
         let leaf_size = u64::from(profile.chunk_size);
-        // A sync of it failed: what is read now may not be what was written.
+        // After a failed sync, the data read back may differ from the data written.
         staging.check_poison()?;
         let StagedLeaves { data: dirty, zeros } = staging.leaves_to_commit(foreign)?;
         if staging.len() > leaf_size && staging.is_in_memory() && !dirty.is_empty() {
@@ -404,8 +405,8 @@ impl Vfs {
         }
         let mut seen = std::collections::HashSet::new();
         let mut appended = PackTicket::default();
-        // Leaves that do not stay in the file go to the pack by and by: a file of
-        // any size passes through this much memory.
+        // Leaves that do not stay in the staging file are appended to the pack in chunks, which
+        // bounds memory use for a file of any size.
         let leaves_per_append =
             (Committer::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
         let leaves_per_append = if in_file { dirty.len() } else { leaves_per_append as usize };
@@ -436,7 +437,7 @@ impl Vfs {
             Some(root) if !foreign => self.namespace.content(root)?.map(|base| (*root, base)),
             _ => None,
         };
-        // What did not change is here only where what is below it was.
+        // The unchanged parts are local only if the base content was.
         let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
         let old = base.map(|(root, base)| Link {
             cid: root,
@@ -474,7 +475,7 @@ impl Vfs {
             ino: node.ino,
             version: record.version,
             root: root.map(|root| root.cid),
-            // What is not all here has no copy yet.
+            // Content that is not fully local has no replica yet.
             enqueue: self.wants_copies(&numbers) || !whole,
             record: ContentRecord { holes, ..self.new_record(numbers, &link, (count, whole), "") },
             size,
@@ -483,15 +484,16 @@ impl Vfs {
         Ok(HashedFile { commit, blocks, sealed, appended })
     }
 
-    /// What becomes a segment keeps no space for zeros, reserved or written.
+    /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
+    /// segment.
     fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<(), VfsError> {
         let chunk = u64::from(self.options.profile.chunk_size);
         let data = changes.leaves.iter().filter(|(_, link)| !self.zeros.covers(link));
         Ok(staging.give_back(data.map(|(at, link)| at * chunk..at * chunk + link.size))?)
     }
 
-    /// The holes of a changed file: what it had, without those that were in
-    /// changed leaves, and with the new ones. Costs what changed.
+    /// Returns the hole bytes of a changed file: the old total, minus the holes in changed leaves,
+    /// plus the new holes. The cost is proportional to the change.
     fn holes_after(
         &self,
         before: u64,
@@ -538,7 +540,7 @@ impl Vfs {
             at: now,
             method: VerifyMethod::Written,
         };
-        // What lies in a cache is no copy.
+        // Data in a local cache does not count as a replica.
         let counts = whole && !self.replicator.registry().is_local_cache();
         let copies = if counts { vec![local] } else { Vec::new() };
         ContentRecord {
@@ -559,7 +561,7 @@ impl Vfs {
         }
     }
 
-    /// The commit that gives a new inode a content which is in the store.
+    /// Builds the commit that attaches content already in the store to a new inode.
     pub(crate) fn content_commit(
         &self,
         ino: Ino,
@@ -568,7 +570,7 @@ impl Vfs {
         mtime: Timestamp,
     ) -> Result<ContentCommit, VfsError> {
         let numbers = self.policy_numbers(ino, record)?;
-        // What cannot be counted is no hole: the figure may be too low.
+        // If the holes cannot be counted, assume none; the figure may be too low.
         let all = 0..content.link.size;
         let counted = holes(&content.link, &[all], &self.zeros, &mut |id| self.load(id));
         let holes = counted.unwrap_or_default();

@@ -19,26 +19,26 @@ use crate::vfs::error::Errno;
 use crate::vfs::node::{Node, NodeState};
 use crate::vfs::read::fetched_blocks::Brought;
 
-/// Files of one batch.
+/// Maximum files per batch.
 const BATCH_FILES: usize = 256;
-/// A file above this many bytes is a batch of its own.
+/// A file larger than this is committed in a batch of its own.
 const LARGE_BYTES: u64 = 16 << 20;
-/// Threads that commit.
+/// Number of commit threads.
 const THREADS: usize = 2;
-/// Files that wait before who adds one more waits, too, and how long.
+/// Commit-queue length at which writers block (backpressure).
 const BACKPRESSURE_FILES: usize = 8192;
-/// With so many none lingers.
+/// At this queue length, commit immediately instead of waiting for a larger batch.
 const NO_DELAY_FILES: usize = BACKPRESSURE_FILES - 4 * BATCH_FILES;
 const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 
-/// How a commit ended, for who waits for it.
+/// The result of a commit, as sent to its waiters.
 pub(crate) type CommitOutcome = Result<(), (Errno, String)>;
 pub(crate) type CommitWaiter = oneshot::Sender<CommitOutcome>;
 
 pub(crate) struct CommitRequest {
     pub node: Arc<Node>,
     pub waiters: Vec<CommitWaiter>,
-    /// Blocks of what is below it that were not here at an earlier try.
+    /// Blocks of the base content that were fetched after an earlier attempt found them missing.
     pub fetched: Brought,
 }
 
@@ -46,14 +46,14 @@ pub(crate) struct CommitRequest {
 struct Queue {
     waiting: VecDeque<CommitRequest>,
     delay: BatchDelay,
-    /// Somebody waits for one, or memory is short: no lingering.
+    /// Skips the batching delay because a caller is waiting or memory is short.
     urgent: bool,
     started: bool,
     stopped: bool,
 }
 
 impl Queue {
-    /// How long to linger; `None` when it is time.
+    /// Returns the remaining batching delay, or `None` if a batch is due.
     fn delay(&self) -> Option<Duration> {
         let is_due = self.urgent || self.stopped || self.waiting.len() >= NO_DELAY_FILES;
         self.delay.left(Instant::now()).filter(|_| !is_due)
@@ -65,7 +65,7 @@ impl Queue {
 pub(crate) struct Committer {
     queue: Mutex<Queue>,
     wake: Condvar,
-    /// The queue became shorter.
+    /// Signalled when the queue shrinks.
     space_freed: Condvar,
 }
 
@@ -95,7 +95,7 @@ impl Committer {
         self.space_freed.notify_all();
     }
 
-    /// Forgets what waits, as a crash does.
+    /// Simulates a crash: drops all queued requests.
     #[cfg(test)]
     pub fn abandon(&self) {
         let mut queue = self.queue.lock();
@@ -119,12 +119,12 @@ impl Committer {
         });
     }
 
-    /// Who adds to a queue that is full waits, for so long that the disk gets on
-    /// with it, and no longer: it may be stuck.
+    /// Blocks while the queue is full, so that the disk can catch up. The wait is bounded because
+    /// the disk may be stuck.
     fn wait_for_capacity(&self) {
         let mut queue = self.queue.lock();
         let until = Instant::now() + MAX_BACKPRESSURE_WAIT;
-        // Nobody takes from it before the threads have begun.
+        // The queue is not drained until the threads have started.
         while queue.waiting.len() >= BACKPRESSURE_FILES && queue.started && !queue.stopped {
             if self.space_freed.wait_until(&mut queue, until).timed_out() {
                 return;
@@ -140,20 +140,20 @@ impl Committer {
         queue.urgent |= !request.waiters.is_empty();
         queue.delay.note(Instant::now(), is_small);
         queue.waiting.push_back(request);
-        // Who lingers looks again by itself.
+        // A thread in the batching delay wakes on its own timeout.
         if queue.waiting.len() == 1 || queue.delay().is_none() {
             self.wake.notify_one();
         }
     }
 
-    /// Memory is short.
+    /// Ends the batching delay because memory is short.
     pub fn expedite(&self) {
         self.queue.lock().urgent = true;
         self.wake.notify_one();
     }
 
-    /// The next batch, of so many bytes in memory; `None` to look whether the vfs
-    /// still lives.
+    /// Returns the next batch, limited to `max_bytes` of in-memory data. Returns `None` when idle,
+    /// so that the caller can check whether the filesystem is still open.
     pub fn take(&self, max_bytes: u64) -> Option<Vec<CommitRequest>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.stopped {
@@ -188,11 +188,11 @@ impl Committer {
     }
 }
 
-/// Tells who waits. A failure that all of them have stopped waiting for stays
-/// with the file.
+/// Sends a commit's outcome to its waiters. A failure stays latched in the file even if they have
+/// all stopped waiting.
 pub(crate) fn notify_waiters(waiters: Vec<CommitWaiter>, outcome: &CommitOutcome) {
     for waiter in waiters {
-        // Who does not wait any more finds it with the file's failures.
+        // A caller that stopped waiting finds the error among the file's latched failures.
         drop(waiter.send(outcome.clone()));
     }
 }

@@ -10,9 +10,9 @@ use crate::runtime::Worker;
 use crate::store::Unlinked;
 use crate::vfs::node::Node;
 
-/// Leaves that wait. A writer that is faster than that leaves some to the commit.
+/// Queue capacity. If a writer outpaces hashing, the excess leaves are hashed by the commit.
 const MAX_QUEUED_LEAVES: usize = 64;
-/// Threads at most; a commit may use more.
+/// Maximum number of write-behind threads. A commit may use more.
 const MAX_THREADS: usize = 4;
 
 enum Job {
@@ -23,7 +23,8 @@ enum Job {
 #[derive(Default)]
 struct Queue {
     leaves: VecDeque<(Weak<Node>, u64)>,
-    /// One at most: more would take the disk faster than it frees them.
+    /// At most one file waits to be freed. A longer queue could fill the disk faster than space is
+    /// reclaimed.
     unlinked: Option<Unlinked>,
     stopped: bool,
 }
@@ -35,7 +36,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// `None` at the end.
+    /// Waits for the next job. Returns `None` once the queue is stopped.
     fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
         loop {
@@ -53,7 +54,7 @@ impl Shared {
     }
 }
 
-/// The threads end when it is dropped.
+/// The write-behind job queue. Dropping it stops the threads.
 #[derive(Default)]
 pub(crate) struct HashQueue {
     shared: Arc<Shared>,
@@ -67,7 +68,8 @@ impl Drop for HashQueue {
 }
 
 impl HashQueue {
-    /// Frees the blocks of a file on one of the threads; one that still waits for that, here.
+    /// Frees an unlinked file on a worker thread. If an earlier file is still queued, the caller
+    /// frees that one.
     pub fn free(&self, file: Unlinked) {
         let previous = self.shared.queue.lock().unlinked.replace(file);
         self.shared.wake.notify_one();

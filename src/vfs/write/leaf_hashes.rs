@@ -11,15 +11,15 @@ use crate::types::SegmentId;
 #[derive(Default)]
 pub(crate) struct LeafHashes {
     staging: Option<SegmentId>,
-    /// By leaf: the generation that was hashed, and the link to it.
+    /// Maps a leaf index to the generation that was hashed and the resulting link.
     leaves: BTreeMap<u64, (u64, Link)>,
-    /// What the last writes wrote without a gap.
+    /// The byte range of the latest run of sequential writes.
     pub run: Range<u64>,
     pub upload: StreamingUpload,
 }
 
 impl LeafHashes {
-    /// What is known of this staging's leaves.
+    /// Returns the known hashes for `staging`, discarding those of any other staging.
     pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, (u64, Link)> {
         if self.staging.replace(staging) != Some(staging) {
             self.leaves.clear();

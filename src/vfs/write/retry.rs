@@ -1,5 +1,5 @@
-//! Files whose commit failed: tried again by and by, and put on record at the
-//! end, so that the next opening takes their bytes up.
+//! Recovery from failed commits. They are retried with backoff; at shutdown, data that is still
+//! uncommitted is recorded so that the next mount adopts it.
 
 use std::sync::Arc;
 
@@ -11,14 +11,15 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::Node;
 
 impl Vfs {
-    /// Drops nodes that nobody needs, now and then.
+    /// Periodically drops unused nodes.
     pub(crate) fn sweep_due(&self) {
         self.retries.sweep_if_due(|| self.nodes.sweep());
     }
 
-    /// Who waits is told at once; other handles have the file open, too.
+    /// Latches a commit failure for the file's open handles and schedules a retry. The caller
+    /// notifies the waiters directly.
     pub(crate) fn commit_failed(&self, node: &Node, error: &VfsError) {
-        tracing::error!(ino = %node.ino, %error, "a file could not be committed; its bytes are kept");
+        tracing::error!(ino = %node.ino, %error, "cannot commit a file; keeping its data and retrying");
         node.failures.lock().add(error.errno(), error.to_string());
         self.retries.failed(node.ino);
     }
@@ -32,16 +33,16 @@ impl Vfs {
         }
     }
 
-    /// At the end: what could not be committed is synced and put on record.
+    /// Syncs and records the staged data that could not be committed at shutdown.
     ///
     /// # Errors
-    /// The first failure; the others are tried all the same.
+    /// Returns the first failure, after trying every file.
     pub(crate) fn record_uncommitted(&self) -> Result<(), VfsError> {
         let mut first = Ok(());
         for node in self.nodes.all() {
             let kept = self.record_node(&node);
             if let Err(error) = &kept {
-                tracing::error!(ino = %node.ino, %error, "what was written to a file is lost with this end");
+                tracing::error!(ino = %node.ino, %error, "cannot save a file at shutdown; its uncommitted writes are lost");
             }
             first = first.and(kept);
         }
@@ -56,7 +57,7 @@ impl Vfs {
         let Some(staging) = &mut state.staging else { return Ok(()) };
         staging.sync()?;
         self.record_staged(node, &mut state)?;
-        tracing::warn!(ino = %node.ino, "a file could not be committed: the next mount goes on with it");
+        tracing::warn!(ino = %node.ino, "cannot commit a file; the next mount will retry");
         Ok(())
     }
 

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 
 use crate::types::Ino;
 
-/// The first pause; it doubles up to the longest.
+/// The first retry delay. It doubles up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_mins(1);
 /// How often the table of nodes is swept.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Files that are to be tried again; at most the dirty ones.
+/// The files whose commit must be retried. Bounded by the number of dirty files.
 #[derive(Default)]
 pub(crate) struct RetrySchedule {
     files: Mutex<BTreeMap<Ino, Retry>>,
@@ -44,7 +44,7 @@ impl RetrySchedule {
         }
     }
 
-    /// Those that are due; each is due again after its pause.
+    /// Returns the files that are due for a retry, and reschedules each after its backoff.
     pub fn due(&self) -> Vec<Ino> {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();

@@ -15,10 +15,11 @@ use crate::vfs::handle::Handle;
 use crate::vfs::node::{Node, NodeState};
 
 impl Vfs {
-    /// Records staged bytes without hashing them: a small file or append itself, of
-    /// others where they are durable. False when they are in memory and were not synced
-    /// before: most such files are written once, and a commit beside others is cheaper than a
-    /// file of their own.
+    /// Records staged data without hashing it. A small file or append is stored in the record;
+    /// other data is synced and the record points to it.
+    ///
+    /// Returns false if the data is in memory and the file was not synced before. Most such files
+    /// are written once, and a batched commit is cheaper than a staging file of their own.
     pub(crate) fn sync_staged(&self, handle: &Handle) -> Result<bool, VfsError> {
         let node = &handle.node;
         let mut state = node.state.write();
@@ -51,7 +52,7 @@ impl Vfs {
         Ok(synced?)
     }
 
-    /// The same for an `fsync`: a failure is latched for the file's other handles.
+    /// Syncs the staging file for an `fsync`. A failure is latched for the file's other handles.
     fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<(), VfsError> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
@@ -62,16 +63,16 @@ impl Vfs {
         })
     }
 
-    /// Makes all rows durable.
+    /// Makes all metadata durable.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be flushed.
     pub(crate) fn persist(&self) -> Result<(), VfsError> {
         self.persisting(|| Ok(self.namespace.engine().persist()?))
     }
 
-    /// Runs `persist`, which makes all rows durable, and removes the staging files
-    /// that they name no more.
+    /// Runs `persist`, which makes all metadata durable, then removes the staging files that the
+    /// metadata no longer references.
     pub(crate) fn persisting<T>(
         &self,
         persist: impl FnOnce() -> Result<T, VfsError>,
@@ -95,18 +96,19 @@ impl Vfs {
             match self.store.remove_aside(aside) {
                 Ok(unlinked) => {
                     failpoint::reach("store.staging.aside_removed");
-                    // Who syncs does not wait for the blocks of another's file.
+                    // Free it in the background, so that a sync does not wait for an unrelated
+                    // file.
                     unlinked.into_iter().for_each(|file| self.hash_queue.free(file));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a file that is not needed is left to the collection");
+                    tracing::warn!(%error, "cannot remove an unused staging file; leaving it for GC");
                 }
             }
         }
         result
     }
 
-    /// Puts what is staged on record.
+    /// Writes the file's staged record to the metadata.
     pub(crate) fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<(), VfsError> {
         let ino = node.ino;
         let Some(staging) = &mut state.staging else { return Ok(()) };
@@ -135,7 +137,7 @@ impl Vfs {
         Ok(found)
     }
 
-    /// Takes up staged bytes that a crash left.
+    /// Adopts the staged data that a crash left, and queues it for commit.
     pub(crate) fn adopt_staged(&self) -> Result<(), VfsError> {
         let mut kept = Vec::new();
         for (ino, staged) in self.namespace.staged()? {
@@ -146,12 +148,12 @@ impl Vfs {
                     continue;
                 }
                 Err(error @ MetadataError::Damaged { .. }) => {
-                    // Not the bytes' fault: they wait for the row's repair.
+                    // The data itself is intact, so keep it until the record is repaired.
                     let id = Staging::id_in(&staged.pages);
                     if id.is_none() && !Staging::has_bytes(&staged.pages) {
                         return Err(error.into());
                     }
-                    tracing::error!(%ino, %error, "bytes that were synced wait for the row of their file");
+                    tracing::error!(%ino, %error, "inode is damaged; keeping its synced data until repair");
                     kept.extend(id);
                     continue;
                 }
@@ -160,11 +162,11 @@ impl Vfs {
             let sizes = (staged.size, staged.base_size, record.size);
             let found = self.store.adopt(ino, sizes, &staged.pages, self.staging_options());
             let mut staging = match found {
-                // One file's bytes keep no other from its reader. The record stays: with
-                // the file back in its place, the next mount takes it up.
+                // A missing staging file must not make other files unreadable. Keep the record, so
+                // that the next mount adopts the file if it is restored.
                 Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
                     let (subject, path) = (self.event_subject(ino), path.display());
-                    tracing::error!(file = subject, %path, "what a sync had acknowledged is gone");
+                    tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
                     let detail = format!(
                         "{path} is gone: put it back and mount again, or write the file anew"
                     );
@@ -174,13 +176,13 @@ impl Vfs {
                 found => found?,
             };
             if !staging.is_in_memory() {
-                // It may be a copy of what a segment has become.
+                // The adopted file may be a new copy of one that was sealed as a segment.
                 staging.sync()?;
                 kept.push(staging.id());
             }
             let node = self.node(ino)?;
             let mut state = node.state.write();
-            // What was cut after the record stays cut.
+            // Preserve a truncation made after the record was written.
             state.record.size = staging.len();
             state.record.mtime = staged.mtime;
             state.record.ctime = state.record.ctime.max(staged.mtime);
@@ -191,7 +193,7 @@ impl Vfs {
                 (changes.acknowledged, changes.written) = (true, staged.size);
             });
             self.count_growth(ino, &state, state.record.size, true)?;
-            // What is found now is found again after the next crash.
+            // Record the adopted state, so that it survives another crash.
             self.record_staged(&node, &mut state)?;
             failpoint::reach("vfs.adopt.adopted");
             drop(state);

@@ -1,4 +1,5 @@
-//! Leaves of a stream that go to backends before their file is committed (decision 0034).
+//! Streaming upload: sends the leaves of a sequential write to backends before the file is
+//! committed (decision 0034).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,14 +11,14 @@ use crate::backends::{BackendError, ErrorKind, Leaves, Source};
 use crate::store::LeafReader;
 use crate::types::Cid;
 
-/// Leaves that share their syncs at a backend.
+/// Leaves per upload run. The leaves of a run share their syncs at a backend.
 pub(crate) const RUN_LEAVES: usize = 32;
 
 /// A leaf in a staging file, where a writer may change it at any time.
 pub(crate) struct StagedLeaf {
     reader: LeafReader,
-    /// Of the bytes that were hashed: to hash them again for each backend would cost more
-    /// than to send them.
+    /// Checksum of the bytes that were hashed. Recomputing the CID for each backend would cost more
+    /// than the upload.
     checksum: u64,
 }
 
@@ -47,11 +48,12 @@ impl Source for LeafRun {
 struct SubmittedRun {
     leaves: Arc<Leaves>,
     run: Arc<LeafRun>,
-    /// No backend is going to read it later.
+    /// Set if no backend will need to read the run later.
     to_all: bool,
 }
 
-/// Of one staging. When it is dropped, what is not on its way yet is left to the commit.
+/// The streaming upload of one staging. Dropping it leaves the uploads that have not started to the
+/// commit.
 #[derive(Default)]
 pub(crate) struct StreamingUpload {
     next: LeafRun,
@@ -59,8 +61,9 @@ pub(crate) struct StreamingUpload {
 }
 
 impl StreamingUpload {
-    /// Adds a leaf; a run that is full goes to `send`, as [`crate::replication::Replicator::send_early`].
-    /// Gives leaves that nobody is going to read any more.
+    /// Adds a leaf and passes each full run to `send`, which behaves like
+    /// [`crate::replication::Replicator::send_early`]. Returns the leaves that will not be read
+    /// again.
     pub fn add(
         &mut self,
         row: (Cid, u64),

@@ -1,11 +1,12 @@
-//! Hashes full leaves behind a sequential writer, so that who waits for the
-//! commit has only the tail to wait for. A hash counts only while its leaf's
-//! generation stands: whatever is late, dropped or fails is hashed at the commit.
+//! Write-behind: hashes full leaves behind a sequential writer, so that the commit only has to hash
+//! the tail. A hash is valid only while its leaf's generation is unchanged. Leaves whose background
+//! hash is late, dropped or failed are hashed by the commit.
 //!
-//! A long stream would lie in the kernel's cache twice, as our file and as the staging
-//! file. What is hashed, and is copied already or not going to be, leaves the second.
+//! A long stream would occupy the page cache twice, as the FUSE file and as the staging file.
+//! Leaves are therefore evicted from the staging file's cache once they are hashed and either
+//! uploaded or not due for upload.
 //!
-//! The same threads free the large files that a sync finds unneeded.
+//! The same threads free the large files that a sync finds unreferenced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::{Node, NodeState};
 
-/// So many leaves in a row are a long stream; so far behind its end the disk has them.
+/// Number of consecutive leaves that make a long stream. Leaves this far behind the writer are
+/// assumed to be on disk.
 const STREAM_LEAVES: u64 = 64;
 
 impl Vfs {
@@ -35,8 +37,8 @@ impl Vfs {
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
-    /// After a write: the leaves that it filled are handed on, if somebody is
-    /// going to wait for their hashes, or they are of a long stream.
+    /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
+    /// or they belong to a long stream.
     pub(crate) fn note_written(
         &self,
         node: &Arc<Node>,
@@ -68,7 +70,7 @@ impl Vfs {
             staging.and_then(|s| Some((s.id(), s.leaf_reader(index)?, self.awaits_copies(&state))))
         };
         let Some((id, reader, awaited)) = found else { return };
-        // What cannot be read is told by the commit.
+        // The commit reports read errors.
         let Ok(bytes) = reader.read() else { return };
         let (link, _) = leaf(&self.options.profile, &bytes);
         let awaited = awaited.filter(|_| !self.zeros.covers(&link));
@@ -81,7 +83,8 @@ impl Vfs {
         let mut uncacheable = Vec::new();
         if same {
             let previous = state.hashes.of(id).insert(index, (reader.generation(), link));
-            // Once: a file that is written over and over would fill the backends.
+            // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
+            // backends.
             if let (Some((policy, leaf)), None) = (upload, previous) {
                 let size = state.record.size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
@@ -96,16 +99,17 @@ impl Vfs {
         self.count_hashed(link.size);
     }
 
-    /// The file's policy, if that makes a close or a sync wait for backends.
+    /// Returns the file's policy if it makes a close or sync wait for backends.
     fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
         let policy = self.policy_of_locked(&state.record).ok()?;
         let local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
-        // What has no name is never copied; what has several has the policies of all.
+        // An unlinked file is never replicated, and a hard-linked file has the policies of all its
+        // names.
         (!local && state.record.nlink == 1 && self.replicator.wants_copies(&policy))
             .then_some(policy)
     }
 
-    /// The leaf, if neither a commit nor a backend is going to read it.
+    /// Returns the leaf if neither a commit nor an upload will read it again.
     fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
         let staging = state.staging.as_ref()?;
         let (hashed, _) = state.hashes.of(staging.id()).get(&index)?;
@@ -131,7 +135,7 @@ impl Vfs {
             staging.read_leaf(index, buffer)?;
             self.count_hashed(buffer.len() as u64);
             let (link, block) = leaf(profile, buffer);
-            // It goes to a pack: not read a second time.
+            // Keep an in-memory leaf for the pack, to avoid reading it twice.
             let block =
                 block.or_else(|| staging.is_in_memory().then(|| std::mem::take(buffer).into()));
             Ok::<_, VfsError>((index, link, block))
