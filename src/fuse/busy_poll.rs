@@ -1,9 +1,10 @@
-//! One program that asks again and again is served by one thread that stays awake.
+//! Busy polling: serves a single busy caller from one thread that stays awake.
 //!
-//! The kernel gives each request to the thread that has slept longest, and waking it costs more
-//! than most requests do (decision 0025). So while all come from one caller, one thread looks
-//! out for the next, and the others wait here, where the kernel does not wake them. They go back
-//! with the first request of another caller, and when that thread is idle or held up.
+//! The kernel hands each request to the thread that has slept longest, and waking that thread costs
+//! more than most requests do (decision 0025). While all requests are from one caller, one thread
+//! therefore polls the device, and the others park here, where the kernel does not wake them. They
+//! resume reading when another caller sends a request, or when the polling thread is idle or
+//! blocked.
 
 use std::os::fd::OwnedFd;
 use std::sync::OnceLock;
@@ -13,22 +14,23 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Requests in a row after which a caller counts as the only one.
+/// Consecutive requests after which a caller is treated as the only one.
 const MIN_STREAK: u64 = 16;
-/// Without a request for so long the others go back. Twice this is the most that a second caller
-/// waits behind a request that is held up.
+/// Parked threads resume after this long without a request. A second caller waits at most twice
+/// this long behind a blocked request.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(2);
-/// Looks in vain, in a row, that still double the requests without one.
+/// Cap of the exponential backoff: up to this many consecutive empty polls each double the number
+/// of requests served without polling.
 const MAX_MISSES: u32 = 7;
 
-/// Who asks, and which thread serves.
+/// Tracks the current caller and the thread that serves it.
 pub(super) struct BusyPoll {
-    /// How long a look lasts; zero: all threads always sleep in the kernel.
+    /// Duration of one poll. Zero disables polling, so that all threads sleep in the kernel.
     poll_time: Duration,
     device: OnceLock<OwnedFd>,
     state: Mutex<State>,
     ended: Condvar,
-    /// Held by the one thread that may wait for a flush of the disk.
+    /// Held by the one thread that may block on a disk flush.
     flushing: Mutex<()>,
 }
 
@@ -37,14 +39,15 @@ struct State {
     caller: u32,
     streak: u64,
     serving: Option<ThreadId>,
-    /// Threads that wait here.
+    /// Number of parked threads.
     parked: usize,
     misses: u32,
-    /// Requests until the next look.
+    /// Requests left before the next poll.
     skipped: u32,
 }
 
-/// A request in hand. Dropped after its answer, it returns when the thread is to read the next.
+/// A guard for a request in progress. Drop it after the reply; the drop returns when the thread
+/// should read the next request.
 pub(super) struct RequestGuard<'s>(&'s BusyPoll);
 
 impl BusyPoll {
@@ -53,12 +56,13 @@ impl BusyPoll {
         Self { poll_time, device: OnceLock::new(), state, ended: Condvar::new(), flushing }
     }
 
-    /// Requests come from there.
+    /// Sets the FUSE device to poll.
     pub fn watch(&self, device: OwnedFd) {
         self.device.get_or_init(|| device);
     }
 
-    /// A request of this thread of a program; 0 is the kernel itself, as after a close.
+    /// Registers a request from thread `caller`. 0 stands for the kernel itself, as in the release
+    /// after a close.
     pub fn enter(&self, caller: u32) -> RequestGuard<'_> {
         let mut state = self.state.lock();
         if caller != 0 {
@@ -87,7 +91,8 @@ impl BusyPoll {
         state.parked -= 1;
     }
 
-    /// Whether a request came in time. An error of the device is for the read to tell.
+    /// Returns whether a request arrived in time. Device errors are left for the following read to
+    /// report.
     fn poll_device(&self) -> bool {
         let Some(device) = self.device.get() else { return false };
         let start = Instant::now();
@@ -102,12 +107,12 @@ impl BusyPoll {
 }
 
 impl RequestGuard<'_> {
-    /// Several requests of this caller come at a time: all threads are needed.
+    /// Wakes all threads, because this caller sends concurrent requests.
     pub fn wake_all(&self) {
         self.0.end(&mut self.0.state.lock());
     }
 
-    /// Leave to wait for the disk on this thread, while others are there to take over.
+    /// Returns a permit to block on the disk on this thread, if a parked thread can take over.
     pub fn try_flush_permit(&self) -> Option<MutexGuard<'_, ()>> {
         let spare = self.0.state.lock().parked > 0;
         spare.then(|| self.0.flushing.try_lock()).flatten()
@@ -129,7 +134,7 @@ impl Drop for RequestGuard<'_> {
         } else if MutexGuard::unlocked(&mut state, || busy_poll.poll_device()) {
             state.misses = 0;
         } else {
-            // The caller computes, or waits for the very processor that looks.
+            // Back off: the caller is computing, or is waiting for the CPU that the poll uses.
             state.skipped = (1 << state.misses) - 1;
             state.misses = (state.misses + 1).min(MAX_MISSES);
         }
@@ -140,7 +145,7 @@ impl Drop for RequestGuard<'_> {
 mod tests {
     use super::*;
 
-    /// This thread serves caller 7.
+    /// Returns a state in which this thread serves caller 7.
     fn serving(poll_time: Duration) -> BusyPoll {
         let busy_poll = BusyPoll::new(poll_time);
         (0..MIN_STREAK).for_each(|_| drop(busy_poll.enter(7)));

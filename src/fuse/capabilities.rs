@@ -2,7 +2,7 @@
 
 use fuser::{InitFlags, KernelConfig};
 
-/// Bytes of one write request.
+/// Maximum size of a write request, in bytes.
 const MAX_WRITE: u32 = 1 << 20;
 /// Background requests in flight. Readahead is one, and keeps its slot while it waits for a
 /// backend; when all slots are taken, the kernel blocks reads of local files too. A sequential

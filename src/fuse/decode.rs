@@ -30,7 +30,7 @@ pub(super) fn create_options(flags: i32) -> OpenOptions {
     OpenOptions { truncate: false, ..open_options(OpenFlags(flags)) }
 }
 
-/// `owner` is that of the whiteout.
+/// Converts the flags of `renameat2`. `owner` is the owner of the whiteout, if one is requested.
 pub(super) fn rename_mode(flags: RenameFlags, owner: Option<Owner>) -> Result<RenameMode, Errno> {
     match (flags, owner) {
         _ if flags.is_empty() => Ok(RenameMode::Replace),

@@ -1,4 +1,4 @@
-//! Decodes a request, calls one method, encodes the answer.
+//! The FUSE request handlers. Each decodes a request, calls a `Vfs` method and encodes the reply.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -30,7 +30,7 @@ use crate::runtime::{Held, Step, buffers, failpoint};
 use crate::types::{Acl, FileKind, Ino, acl};
 use crate::vfs::{Brought, DirEntry, HandleId, SetAttr, Vfs, VfsError};
 
-/// Reads of so many bytes are the kernel's own, ahead of a reader: several come at a time.
+/// Reads of at least this size are kernel readahead, which sends several requests concurrently.
 const READ_AHEAD: u32 = 128 << 10;
 
 pub(super) struct CairnFs {
@@ -60,8 +60,8 @@ impl CairnFs {
         Ok((ino, inode))
     }
 
-    /// Serves what touches a file's state: while the file is being committed, or a
-    /// block is not here, it waits holding nothing.
+    /// Serves a request that locks a file's state. While the file is being committed or a block is
+    /// missing, the request waits without holding a thread or a lock.
     fn serve<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -74,16 +74,17 @@ impl CairnFs {
         self.requests.run(Job::new(operation, request, step, send));
     }
 
-    /// Whether this change of a file's bytes takes setuid or setgid from it. The kernel
-    /// says so only for a write or a truncation.
+    /// Returns whether this change to a file's data must clear setuid or setgid. The kernel signals
+    /// that only for writes and truncations.
     fn revokes(&self, request: &Request, ino: Ino) -> bool {
-        // What fails is told by the change itself.
+        // The change itself reports any error.
         self.vfs.has_privileges(ino).unwrap_or(false) && !keeps_privileges(request)
     }
 
-    /// The kernel asks at a close only where it waits for something.
+    /// Returns the flags for an open reply. The kernel sends FLUSH on close only if the close may
+    /// have to wait.
     fn open_flags(&self, id: HandleId) -> FopenFlags {
-        // All changes go through this kernel, so its pages stay right.
+        // All changes pass through this kernel, so its page cache stays valid.
         let flags = FopenFlags::FOPEN_KEEP_CACHE;
         if self.vfs.close_waits(id) { flags } else { flags | FopenFlags::FOPEN_NOFLUSH }
     }
@@ -211,11 +212,12 @@ impl Filesystem for CairnFs {
         let (atime, mtime) = (set_time(atime), set_time(mtime));
         let handle = handle.map(|handle| HandleId(handle.0));
         let (ino, seen) = (Ino(ino.0), self.vfs.seen());
-        // A request for nothing is a chown that keeps both, which revokes as others do.
+        // An empty request is a chown that keeps both IDs, which clears the bits like any other
+        // chown.
         let nothing = (mode, uid, gid, size) == (None, None, None, None)
             && atime.is_none()
             && mtime.is_none();
-        // If the row cannot be read, the change itself fails.
+        // If the record cannot be read, the change itself fails.
         let revoked = kill_suid_gid && self.vfs.has_privileges(ino).unwrap_or(false);
         let no_privileges = nothing || (size.is_some() && revoked);
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
@@ -381,7 +383,7 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let made = self.make(owner, parent, wanted, FileKind::File, (mode, umask, 0, &[]));
         let opened = made.and_then(|(ino, row)| {
-            // No request of its own: counted only when it fails.
+            // This open is not a request of its own, so it is counted only if it fails.
             let opened = self.vfs.open_file(ino, create_options(flags)).or_else(|error| {
                 self.vfs.forget(ino, 1);
                 timed("open", || Err(error))
@@ -462,7 +464,7 @@ impl Filesystem for CairnFs {
             if mapped { vfs.write_mapped(id, offset, data) } else { vfs.write(id, offset, data) }
         };
         let mut held = None;
-        // The bytes are the kernel's buffer: who has to wait takes them along.
+        // `data` borrows the request buffer, so a write that has to wait needs its own copy.
         let first = match vfs.near(&brought, || write(&vfs, data)) {
             Ok(Step::Wait(wait)) => vfs.hold(data).map(|bytes| {
                 held = Some(bytes);
@@ -496,7 +498,7 @@ impl Filesystem for CairnFs {
         let waits = vfs.flush_waits(id);
         let job = Job::new("flush", request, vfs.flush_steps(id), |done| send_empty(reply, done))
             .on_interrupt(move || vfs.interrupted(id));
-        // Without a wait it only hands the file on.
+        // A flush that does not wait only queues the commit, and can run on this thread.
         if waits { self.requests.begin(job) } else { self.requests.run(job) }
     }
 
@@ -535,7 +537,7 @@ impl Filesystem for CairnFs {
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        // Directories need no handle: ENOSYS once tells the kernel so.
+        // Directories need no handle. After one ENOSYS the kernel stops sending OPENDIR.
         reply.error(Errno::ENOSYS);
     }
 
@@ -567,7 +569,7 @@ impl Filesystem for CairnFs {
         mut reply: ReplyDirectoryPlus,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        // An answer without an entry would end the listing.
+        // An empty reply would end the listing.
         let mut may_end = false;
         let mut referenced = Vec::new();
         let add = |entry: DirEntry| {
@@ -578,14 +580,14 @@ impl Filesystem for CairnFs {
                 return true;
             }
             let seen = self.vfs.seen();
-            // The kernel takes no reference to these two.
+            // The kernel takes no reference to `.` and `..`.
             let is_dot = matches!(entry.name.as_slice(), b"." | b"..");
             let row = if is_dot {
                 self.vfs.attributes(entry.ino).map(Some)
             } else {
                 self.vfs.reference(entry.ino)
             };
-            // Removed since the page was read: the next lookup says so.
+            // Skip an entry that was removed after the page was read; the next lookup reports it.
             let Ok(Some(row)) = row else { return false };
             let (wanted, attr) = (OsStr::from_bytes(&entry.name), attributes(entry.ino, &row));
             let ttl =
@@ -665,7 +667,7 @@ impl Filesystem for CairnFs {
             let value = timed("getxattr", || self.vfs.get_xattr(ino, key));
             return send_xattr(reply, size, value);
         }
-        // A CID that is asked for may have to be made first.
+        // The requested CID may have to be computed first.
         let (gid, pid) = (request.gid(), request.pid());
         let groups = move || gid.into_iter().chain(supplementary_groups(pid)).collect();
         // Only an idmapped mount, which is not negotiated, hides the uid.
@@ -697,7 +699,7 @@ impl Filesystem for CairnFs {
     }
 
     fn access(&self, _: &Request, _: INodeNo, _: AccessFlags, reply: ReplyEmpty) {
-        // default_permissions: the kernel checks by itself and need not ask.
+        // With `default_permissions`, the kernel checks access itself.
         reply.error(Errno::ENOSYS);
     }
 
@@ -758,7 +760,7 @@ impl Filesystem for CairnFs {
         reply: ReplyWrite,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        // The answer has 32 bits; the caller asks for the rest again.
+        // The reply has a 32-bit length; the caller requests the remainder.
         let len = len.min(u64::from(u32::MAX));
         let (from, to) = ((HandleId(from.0), from_offset), (HandleId(to.0), to_offset));
         let send = |copied: Result<u64, Errno>| match copied {

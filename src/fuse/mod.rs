@@ -1,9 +1,9 @@
-//! The kernel's requests, turned into `vfs` calls; mount and unmount.
+//! The FUSE adapter: mounts and unmounts a volume, and translates kernel requests into `vfs` calls.
 //!
-//! No logic: each operation decodes, calls one method, encodes. Several threads
-//! read requests at once and never wait for a backend: what has to (close, fsync,
-//! a CID, a block that is not here) goes on without a thread, and ends with EINTR
-//! when its caller is signalled (decision 0005).
+//! This layer has no filesystem logic: each handler decodes a request, calls one method and encodes
+//! the reply. Several threads read requests concurrently, and none blocks on a backend. A request
+//! that must wait (close, fsync, a CID, a missing block) continues without a thread, and fails with
+//! `EINTR` if its caller is signalled (decision 0005).
 
 mod busy_poll;
 mod caller;

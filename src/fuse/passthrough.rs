@@ -1,8 +1,9 @@
-//! Files that the kernel reads from their segments, without a request (decision 0030).
+//! FUSE passthrough: the kernel reads a file directly from its segment, without sending requests
+//! (decision 0030).
 //!
-//! All who have an inode open at a time must have it in the same way and with the same file below,
-//! or their open ends with EIO (`fuse_file_io_open` in fs/fuse/iomode.c). So the first one decides
-//! for all until the last release, which the kernel sends after it has let go itself.
+//! All concurrent opens of an inode must use the same mode and the same backing file, or the open
+//! fails with `EIO` (`fuse_file_io_open` in fs/fuse/iomode.c). The first open therefore decides for
+//! all, until the last release, which the kernel sends after dropping its own reference.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -18,7 +19,8 @@ use crate::vfs::{HandleId, Vfs};
 #[derive(Default)]
 struct OpenInode {
     handles: HashSet<HandleId>,
-    /// `None`: by requests. Found outside the table's lock: each leaf is looked up for it.
+    /// The backing file, or `None` for ordinary read requests. Resolved outside the table's lock,
+    /// because that looks up every leaf.
     backing: Arc<OnceLock<Option<BackingId>>>,
 }
 
@@ -32,9 +34,10 @@ impl Passthrough {
         Self { opened: Mutex::default(), warned: Once::new() }
     }
 
-    /// Whether the kernel has it (Documentation/filesystems/fuse-passthrough.rst).
+    /// Requests passthrough, and returns whether the kernel supports it
+    /// (Documentation/filesystems/fuse-passthrough.rst).
     pub fn negotiate(config: &mut KernelConfig) -> bool {
-        // Of two levels, one is left for an overlay above us.
+        // The kernel allows two stacking levels; leave one for an overlay on top.
         let agreed = config.add_capabilities(InitFlags::FUSE_PASSTHROUGH).is_ok()
             && config.set_max_stack_depth(1).is_ok();
         if !agreed {
@@ -43,7 +46,7 @@ impl Passthrough {
         agreed
     }
 
-    /// Answers an open; with the flags `plain` where reads are to be requests.
+    /// Replies to an open. Uses the flags `plain` if the file cannot use passthrough.
     pub fn open(&self, vfs: &Vfs, (ino, id): (Ino, HandleId), plain: FopenFlags, reply: ReplyOpen) {
         let backing = {
             let mut table = self.opened.lock();
@@ -60,13 +63,14 @@ impl Passthrough {
         }
     }
 
-    /// No failure here is the reader's: requests find another copy, or say what is wrong.
+    /// Errors are not passed to the reader: ordinary read requests find another replica or report
+    /// the problem.
     fn open_backing(&self, vfs: &Vfs, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
             self.warned.call_once(|| tracing::warn!(
                 %ino, %error,
-                "a file is read without passthrough, which needs root, and the volume on a disk \
-                 that has extended attributes and is no overlay; this is said once"
+                "reading a file without passthrough, which needs root and a volume on a filesystem \
+                 that supports extended attributes and is not an overlay (logged once)"
             ));
             None
         })

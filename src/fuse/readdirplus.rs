@@ -1,16 +1,17 @@
-//! Whether who lists directories wants the attributes of their files.
+//! Guesses whether a process that lists directories needs the attributes of their files.
 //!
-//! With `FUSE_READDIRPLUS_AUTO` the kernel asks for them at the beginning of each directory, and
-//! further on only after a lookup there (`fuse_use_readdirplus`, fs/fuse/readdir.c). `du` lives on
-//! them; to `find` they are most of its time. Who has them asks nothing, so now and then the first
-//! answer ends before the first file, and lookups that follow tell the two apart.
+//! With `FUSE_READDIRPLUS_AUTO`, the kernel requests attributes at the start of each directory, and
+//! later only after a lookup in it (`fuse_use_readdirplus`, fs/fuse/readdir.c). `du` needs them,
+//! while `find` spends most of its time on them for nothing. A process that already has the
+//! attributes sends no lookups, so the first reply is occasionally cut short before the first file.
+//! The lookups that follow, if any, distinguish the two cases.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-/// Files whose attributes are given after each sign of interest.
+/// Number of files whose attributes are sent after each sign of interest.
 const CREDIT: u32 = 4096;
 
-/// A guess: being wrong, as in a race, costs time only.
+/// The state of the heuristic. A wrong guess, as after a race, only costs time.
 #[derive(Default)]
 pub(super) struct ReaddirplusHeuristic {
     lister: AtomicU32,
@@ -18,12 +19,12 @@ pub(super) struct ReaddirplusHeuristic {
 }
 
 impl ReaddirplusHeuristic {
-    /// A file was looked up and found.
+    /// Records a successful lookup of a file, which renews the credit.
     pub fn note_lookup(&self) {
         self.credit.store(CREDIT, Relaxed);
     }
 
-    /// Whether this thread of a program gets the attributes of one more file.
+    /// Returns whether thread `lister` gets the attributes of one more file.
     pub fn grants(&self, lister: u32) -> bool {
         if self.lister.swap(lister, Relaxed) != lister {
             self.note_lookup();

@@ -1,4 +1,4 @@
-//! Rows and errors in the kernel's form.
+//! Converts inode records and errors into FUSE replies.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,8 @@ pub(super) const TTL: Duration = Duration::from_hours(1);
 /// Inode numbers are never reused, so one generation is enough.
 pub(super) const GENERATION: Generation = Generation(0);
 
-/// An entry with the number 0 is ENOENT with a time to live (`fuse_lookup_name`, fs/fuse/dir.c).
+/// An entry with inode number 0 is an `ENOENT` that the kernel may cache (`fuse_lookup_name`,
+/// fs/fuse/dir.c).
 pub(super) const NEGATIVE_ENTRY: FileAttr = FileAttr {
     ino: INodeNo(0),
     size: 0,
@@ -50,7 +51,7 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// The kind in the type bits of a mode; mknod without them makes a file.
+/// Returns the file type in a mode. `mknod` without type bits creates a regular file.
 pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
     use rustix::fs::FileType as F;
     match F::from_raw_mode(mode) {
@@ -88,7 +89,7 @@ pub(super) fn attributes(ino: Ino, row: &InodeRecord) -> FileAttr {
     }
 }
 
-/// `Some(None)` is now, by our clock.
+/// Converts a `setattr` time. `Some(None)` means the current time by the daemon's clock.
 #[expect(clippy::option_option, reason = "unset, now, or a time")]
 pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     time.map(|time| match time {

@@ -1,5 +1,5 @@
-//! Requests that may wait for a backend: they hold no thread while they do, and
-//! end when their caller is signalled.
+//! Runs requests that may wait for a backend. A waiting request holds no thread, and is cancelled
+//! when its caller is signalled.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,10 +12,10 @@ use crate::runtime::{Bridge, Callers, Step, Watched};
 use crate::telemetry;
 use crate::vfs::VfsError;
 
-/// What a step of a request gives.
+/// The result of one step of a request.
 pub(super) type StepResult<T> = Result<Step<T, VfsError>, VfsError>;
 
-/// Counts how a request ended, after so long.
+/// Records the outcome and latency of a request, and converts its error to an errno.
 pub(super) fn record_outcome<T>(
     operation: &'static str,
     start: Instant,
@@ -27,7 +27,7 @@ pub(super) fn record_outcome<T>(
         if errno == Errno::EIO {
             tracing::error!(operation, %error, "a request failed");
         } else {
-            tracing::trace!(operation, %error, "a request was answered with an error");
+            tracing::trace!(operation, %error, "request returned an error");
         }
         errno
     })
@@ -42,22 +42,22 @@ pub(super) fn timed<T>(
     record_outcome(operation, start, work())
 }
 
-/// Runs requests to their answers.
+/// Drives requests through their steps to the reply.
 pub(super) struct Requests {
     pool: ThreadPool,
     callers: Callers,
     bridge: Bridge,
 }
 
-/// One request: its steps, and the answer.
+/// A request in progress, with its step function and reply callback.
 pub(super) struct Job<S, R> {
     operation: &'static str,
     start: Instant,
-    /// The caller's thread, as the kernel told it.
+    /// The caller's thread ID, as reported by the kernel.
     tid: u32,
     step: S,
     reply: R,
-    /// Told when a signal ended the wait.
+    /// Called if a signal interrupts the wait.
     on_interrupt: Option<Box<dyn FnOnce() + Send>>,
     watched: Option<Watched>,
 }
@@ -76,7 +76,7 @@ impl<S, R> Job<S, R> {
         }
     }
 
-    /// It began before it was put together.
+    /// Sets the start time of a request whose first step ran before the job was built.
     pub fn since(mut self, start: Instant) -> Self {
         self.start = start;
         self
@@ -93,7 +93,7 @@ impl Requests {
         Ok(Arc::new(Self { pool: ThreadPool::start()?, callers: Callers::start()?, bridge }))
     }
 
-    /// Begins on a worker.
+    /// Runs the next step on the thread pool.
     pub fn begin<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
     where
         T: Send + 'static,
@@ -107,7 +107,7 @@ impl Requests {
         });
     }
 
-    /// Begins on this thread.
+    /// Runs the first step on the current thread.
     pub fn run<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>)
     where
         T: Send + 'static,
@@ -118,7 +118,7 @@ impl Requests {
         self.resume(job, step_result);
     }
 
-    /// Goes on after a step.
+    /// Handles the result of a step: sends the reply, or waits and schedules the next step.
     pub fn resume<T, S, R>(self: &Arc<Self>, mut job: Job<S, R>, step_result: StepResult<T>)
     where
         T: Send + 'static,

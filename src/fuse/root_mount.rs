@@ -1,6 +1,6 @@
-//! Mounting as root without a helper, as `fuse.cairn`: what `df -T`, findmnt and
-//! mount(8)'s remount go by. (`fuser` mounts as plain `fuse`, and mount(8) then
-//! takes the source for a program to run.)
+//! Mounts as root without a helper, with the filesystem type `fuse.cairn`, which `df -T`, findmnt
+//! and mount(8)'s remount rely on. `fuser` mounts as plain `fuse`, and mount(8) then treats the
+//! source as a program to run.
 
 use std::ffi::CString;
 use std::io;
@@ -12,7 +12,7 @@ use rustix::mount::MountFlags;
 
 use super::session::MountOptions;
 
-/// Name of the type in /proc/mounts.
+/// The filesystem type in /proc/mounts.
 const TYPE: &str = "fuse.cairn";
 
 fn flags(options: &MountOptions) -> MountFlags {
@@ -36,11 +36,11 @@ fn flags(options: &MountOptions) -> MountFlags {
     flags
 }
 
-/// Mounts and gives the open device; requests wait there. The data is that of
-/// the kernel's Documentation/filesystems/fuse.rst.
+/// Mounts and returns the open FUSE device, on which requests queue up. The mount data follows the
+/// kernel's Documentation/filesystems/fuse.rst.
 ///
 /// # Errors
-/// Of the device and of mount(2).
+/// Fails if `/dev/fuse` cannot be opened or mount(2) fails.
 pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<OwnedFd> {
     let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let mut data = format!(
@@ -56,12 +56,12 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
     Ok(device)
 }
 
-/// Lets the kernel read ahead further than its 128 KiB, so that a sequential
-/// reader has several requests under way. FUSE's own negotiation can only lower
-/// that figure (`process_init_reply` in fs/fuse/inode.c); this is the way of
-/// Documentation/ABI/testing/sysfs-class-bdi. Only root may: others read slower.
+/// Raises the kernel's readahead above its default of 128 KiB, so that a sequential reader has
+/// several requests in flight. FUSE negotiation can only lower the limit (`process_init_reply` in
+/// fs/fuse/inode.c), so this uses sysfs (Documentation/ABI/testing/sysfs-class-bdi). It needs root;
+/// other users get slower reads.
 pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
-    // The mount itself is not asked; see `session::mount`.
+    // Avoid sending a request to the mount itself; see `session::mount`.
     let (flags, nothing) = (AtFlags::STATX_DONT_SYNC, StatxFlags::empty());
     let found = rustix::fs::statx(rustix::fs::CWD, mountpoint, flags, nothing)?;
     let (major, minor) = (found.stx_dev_major, found.stx_dev_minor);
@@ -71,8 +71,8 @@ pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
 /// Changes the flags of a mount (`mount -o remount,ro`).
 ///
 /// # Errors
-/// EPERM for other users than root, EINVAL when nothing is mounted there, EBUSY
-/// for read-only while files are open for writing.
+/// `EPERM` unless called by root, `EINVAL` if nothing is mounted there, or `EBUSY` for a read-only
+/// remount while files are open for writing.
 pub fn remount(mountpoint: &Path, options: &MountOptions) -> io::Result<()> {
     // Without any atime flag, a remount would keep the previous ones.
     rustix::mount::mount_remount(mountpoint, flags(options) | MountFlags::RELATIME, "")?;

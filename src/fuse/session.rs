@@ -18,35 +18,35 @@ use super::requests::Requests;
 use crate::types::Ino;
 use crate::vfs::{KernelCache, Vfs};
 
-/// How far the kernel reads ahead: eight of the largest requests.
+/// Kernel readahead in KiB: eight requests of the maximum size.
 const READ_AHEAD_KIB: u32 = 8 << 10;
 
 /// Options of one mount.
 #[derive(Debug, Clone, Default)]
 pub struct MountOptions {
-    /// Shown in /proc/mounts: the volume's folder.
+    /// The volume directory, shown as the source in /proc/mounts.
     pub source: String,
-    /// Refuse changes in the kernel too.
+    /// Mount read-only, so that the kernel rejects changes too.
     pub read_only: bool,
-    /// Other users may enter.
+    /// Allow other users to access the mount.
     pub allow_other: bool,
-    /// `-o` words that the kernel understands (noatime, nosuid, nodev, ...).
+    /// The `-o` options to pass to the kernel, such as `noatime`, `nosuid` and `nodev`.
     pub kernel_options: Vec<String>,
-    /// Threads that read requests.
+    /// Number of threads that read requests.
     pub threads: usize,
-    /// How long one of them stays awake for the next request of a busy program; zero: never.
+    /// How long a thread busy-polls for the next request of a busy process. Zero disables polling.
     pub poll: Duration,
-    /// The kernel reads large files that cannot change by itself, and nothing verifies those reads.
+    /// Let the kernel read large immutable files directly. Those reads are not verified.
     pub passthrough: bool,
 }
 
-/// Why a mount or unmount failed, with what to do.
+/// A failed mount or unmount.
 #[derive(Debug, thiserror::Error)]
 #[error("{mountpoint}: {reason}")]
 pub struct MountError {
-    /// Where.
+    /// The mount point concerned.
     pub mountpoint: PathBuf,
-    /// Why, and what to do.
+    /// The cause, and how to fix it.
     pub reason: String,
 }
 
@@ -57,14 +57,14 @@ pub struct Session {
 }
 
 impl Session {
-    /// Returns when the mount is gone (unmounted by anybody).
+    /// Blocks until the filesystem is unmounted, by any process.
     pub fn wait(self) {
         if let Err(error) = self.background.join() {
             tracing::warn!(%error, "the FUSE session ended with an error");
         }
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     #[must_use]
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint
@@ -75,21 +75,21 @@ struct Kernel(Notifier);
 
 impl KernelCache for Kernel {
     fn invalidate_attributes(&self, ino: Ino) {
-        // A negative offset leaves the pages (`fuse_reverse_inval_inode`): those of a
-        // file may be locked by a read that waits for us.
+        // A negative offset keeps the page cache (`fuse_reverse_inval_inode`). A file's pages may
+        // be locked by a read that is waiting for this daemon.
         self.invalidate(ino, -1);
     }
 
     fn invalidate_listing(&self, directory: Ino) {
-        // The kernel caches listings where it needs no `opendir`; those pages are
-        // locked over no request (fs/fuse/readdir.c).
+        // Without `opendir`, the kernel caches listings. Those pages are never locked across a
+        // request (fs/fuse/readdir.c), so dropping them is safe.
         self.invalidate(directory, 0);
     }
 }
 
 impl Kernel {
     fn invalidate(&self, ino: Ino, from: i64) {
-        // ENOENT: the kernel did not know it.
+        // ENOENT means that the kernel has not cached the inode.
         if let Err(error) = self.0.inval_inode(INodeNo(ino.0), from, 0) {
             tracing::trace!(%error, "nothing to invalidate");
         }
@@ -100,21 +100,21 @@ fn failed(mountpoint: &Path, reason: impl Into<String>) -> MountError {
     MountError { mountpoint: mountpoint.to_owned(), reason: reason.into() }
 }
 
-/// Detaches a mount whose daemon died, saying so. Anything else that looks at the
-/// mountpoint's path would fail with ENOTCONN.
+/// Detaches a mount whose daemon has died, and logs a warning. Until then, any access to the mount
+/// point fails with `ENOTCONN`.
 ///
 /// # Errors
-/// [`MountError`]: it cannot be detached.
+/// Returns a [`MountError`] if the mount cannot be detached.
 pub fn clear_dead(mountpoint: &Path) -> Result<(), MountError> {
-    // Attributes of a dead mount may still be cached; its space is not.
+    // Use `statfs`, because a dead mount's attributes may still be cached.
     if matches!(rustix::fs::statfs(mountpoint), Err(Errno::NOTCONN)) {
-        tracing::warn!(mountpoint = %mountpoint.display(), "a dead mount is in the way; it is unmounted");
+        tracing::warn!(mountpoint = %mountpoint.display(), "unmounting a dead mount");
         unmount(mountpoint, true)?;
     }
     Ok(())
 }
 
-/// What can be said before the kernel is asked.
+/// Checks the prerequisites of a mount, to give better errors than the kernel would.
 fn check(mountpoint: &Path) -> Result<(), MountError> {
     clear_dead(mountpoint)?;
     match std::fs::metadata(mountpoint) {
@@ -165,11 +165,11 @@ fn kernel_option(word: &str) -> MountOption {
     }
 }
 
-/// Mounts; returns when the kernel has it and it answers.
+/// Mounts the filesystem, and returns once it serves requests.
 ///
 /// # Errors
-/// [`MountError`]: no /dev/fuse, no fusermount3 for an ordinary user, a bad
-/// mountpoint.
+/// Returns a [`MountError`] if `/dev/fuse` is missing, an ordinary user has no `fusermount3`, or
+/// the mount point is unusable.
 pub fn mount(
     vfs: &Arc<Vfs>,
     mountpoint: &Path,
@@ -182,7 +182,7 @@ pub fn mount(
     config.clone_fd = true;
     let requests = Requests::start(vfs.bridge().clone());
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
-    // On one processor the caller cannot ask while a thread looks out for it.
+    // On a single CPU, the caller cannot run while a thread polls for its request.
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
     let filesystem = CairnFs {
@@ -201,7 +201,7 @@ pub fn mount(
         let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
         fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn).map_err(
             |error| {
-                // The device is closed: what is there is dead.
+                // The device is closed, so the mount is dead.
                 unmount(mountpoint, true).err().unwrap_or_else(|| refused(error))
             },
         )?
@@ -218,19 +218,19 @@ pub fn mount(
         fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
     };
     vfs.set_kernel_cache(Arc::new(Kernel(background.notifier())));
-    // The kernel has agreed (INIT) and the threads read: requests are served. No
-    // call here may wait for an answer of this mount: killed meanwhile, the process
-    // could neither answer nor end, as the kernel waits out what was taken.
+    // INIT is complete and the threads are serving requests. No call here may wait for a reply from
+    // this mount. If the process were killed meanwhile, it could neither reply nor exit, because
+    // the kernel waits for requests that were already read.
     if let Err(error) = super::root_mount::read_ahead(mountpoint, READ_AHEAD_KIB) {
-        tracing::debug!(%error, "the kernel reads ahead as far as it does by itself");
+        tracing::debug!(%error, "cannot raise the kernel's readahead; keeping the default");
     }
     Ok(Session { background, mountpoint: mountpoint.to_owned() })
 }
 
-/// Unmounts; `lazy` detaches even when busy.
+/// Unmounts the filesystem. With `lazy`, detaches it even if it is busy.
 ///
 /// # Errors
-/// [`MountError`]: busy (with what to do), not mounted.
+/// Returns a [`MountError`] if the mount is busy or nothing is mounted there.
 pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
     if rustix::process::geteuid().is_root() {
         let flags = if lazy { UnmountFlags::DETACH } else { UnmountFlags::empty() };

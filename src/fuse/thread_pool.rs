@@ -1,5 +1,5 @@
-//! Threads for what is more than a look into memory: the disk is waited for here,
-//! a backend never.
+//! The thread pool for request steps that may block on the local disk. Its threads never wait for a
+//! backend.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use crate::runtime::Worker;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Threads; as many syncs of the disk share a group commit.
+/// Number of threads, and so the number of syncs that can share a group commit.
 const THREADS: usize = 32;
 
-/// Jobs that wait for a thread are as many as the kernel has requests: each is a
-/// thread of a program that waits for its answer.
+/// A fixed-size thread pool. The kernel's outstanding requests bound its queue: each job belongs to
+/// an application thread that waits for the reply.
 pub(super) struct ThreadPool(Arc<Mutex<Queue>>);
 
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    /// Threads without a job. The last is woken first: the processor's caches know it.
+    /// Idle threads, woken in LIFO order to keep CPU caches warm.
     idle: Vec<Arc<Condvar>>,
     closed: bool,
 }
@@ -35,7 +35,7 @@ impl ThreadPool {
         Ok(pool)
     }
 
-    /// Runs a job on one of the threads. Never waits.
+    /// Queues a job for one of the threads. Never blocks.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) {
         let mut queue = self.0.lock();
         queue.jobs.push_back(Box::new(job));

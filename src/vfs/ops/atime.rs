@@ -1,14 +1,14 @@
-//! Times of last access, by the rule of relatime (mount(8)): a read moves atime
-//! when it is not after mtime and ctime, or is a day old.
+//! Access times, following the `relatime` rule of mount(8): a read updates atime if it is not later
+//! than mtime or ctime, or is a day old.
 //!
-//! The kernel leaves atime to us (it sets `S_NOATIME`) and asks for it again
-//! after each READ, READLINK and READDIR that it sends. Reads of pages that it
-//! has never reach us, so an open for reading counts as a read.
+//! The kernel leaves atime to the daemon (it sets `S_NOATIME`) and requests it again after each
+//! READ, READLINK and READDIR. Reads served from the page cache never reach the daemon, so opening
+//! a file for reading counts as a read.
 //!
-//! A new time waits in memory, over the row: a read costs no transaction. It is
-//! written every few minutes, when many wait, and at the end; not marked, so
-//! that it goes into a checkpoint only with the next change of its row. A crash
-//! loses what waits.
+//! A new time is buffered in memory and overlaid on the record, so a read costs no transaction.
+//! Buffered times are written every few minutes, when the buffer is full, and at shutdown; a crash
+//! loses them. The write does not mark the record as changed, so the time reaches a checkpoint only
+//! with the record's next change.
 
 use crate::metadata::InodeRecord;
 use crate::types::{AccessTimes, Ino, Timestamp};
@@ -16,10 +16,11 @@ use crate::vfs::cache::pending_atimes::{ATIME_BATCH_ROWS, MAX_PENDING_ATIMES, Pe
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// An access time is moved when it is this old, in seconds, whatever else.
+/// Age in seconds at which an access time is always updated.
 const DAY_S: i64 = 24 * 60 * 60;
 
-/// The kernel's `relatime_need_update` (fs/inode.c), for a row that shows `atime`.
+/// The kernel's `relatime_need_update` (fs/inode.c), for a record whose effective access time is
+/// `atime`.
 fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool {
     atime <= record.mtime
         || atime <= record.ctime
@@ -27,13 +28,13 @@ fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool 
 }
 
 impl Vfs {
-    /// Another wish of who mounts, from now on.
+    /// Changes the access-time mode, as on a remount.
     pub fn set_access_times(&self, mode: AccessTimes) {
         self.pending_atimes.set_mode(mode);
     }
 
-    /// A read of what has this row (as it is stored, or open): moves the time of
-    /// access where relatime does. True when it moved.
+    /// Records a read of an inode, given its stored or in-memory record. Returns true if the
+    /// `relatime` rule updated its access time.
     pub(crate) fn note_access(&self, ino: Ino, record: &InodeRecord) -> bool {
         if self.options.read_only
             || ino.is_frozen()
@@ -50,22 +51,22 @@ impl Vfs {
         if pending >= MAX_PENDING_ATIMES
             && let Err(error) = self.write_access_times(1)
         {
-            tracing::warn!(%error, "times of access are not written");
+            tracing::warn!(%error, "cannot write access times");
         }
         true
     }
 
-    /// Writes what has waited long.
+    /// Writes the pending access times if their delay has expired.
     pub(crate) fn write_due_access_times(&self) {
         if self.pending_atimes.is_due(self.now())
             && let Err(error) =
                 self.write_access_times(MAX_PENDING_ATIMES.div_ceil(ATIME_BATCH_ROWS))
         {
-            tracing::warn!(%error, "times of access are not written; they wait on");
+            tracing::warn!(%error, "cannot write access times; retrying later");
         }
     }
 
-    /// Writes times that wait, at most so many pages.
+    /// Writes at most `pages` batches of pending access times.
     pub(crate) fn write_access_times(&self, pages: usize) -> Result<(), VfsError> {
         for _ in 0..pages {
             let page = self.pending_atimes.next_batch();
@@ -78,7 +79,7 @@ impl Vfs {
             for (ino, access) in page {
                 self.inodes.invalidate(ino);
                 if let Some(node) = self.nodes.get(ino) {
-                    // Who holds it is committing it: this one waits on.
+                    // The lock holder is committing the file, so leave this time pending.
                     let Some(mut state) = node.state.try_write() else { continue };
                     if state.record.atime == access.stored {
                         state.record.atime = access.now;

@@ -13,63 +13,65 @@ const SETUID: u32 = 0o4000;
 const SETGID: u32 = 0o2000;
 const GROUP_EXEC: u32 = 0o010;
 
-/// The bits of a file that a change of its bytes or its owner takes from it. Setgid
-/// without execution by the group is no privilege but a mark for locking (chown(2)).
+/// Returns the mode bits that a write or a change of owner clears. Setgid without group execute
+/// marks mandatory locking and grants no privilege, so it is kept (chown(2)).
 const fn privileges(mode: u32) -> u32 {
     let group = if mode & GROUP_EXEC == 0 { 0 } else { SETGID };
     mode & (SETUID | group)
 }
 
-/// A setattr request; `None` keeps.
+/// A `setattr` request. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SetAttr {
     /// Permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// The owner's user ID.
     pub uid: Option<u32>,
-    /// Group.
+    /// The group ID.
     pub gid: Option<u32>,
-    /// Length of a file.
+    /// The file size in bytes.
     pub size: Option<u64>,
-    /// The descriptor that the length is set by.
+    /// The handle through which the size is set, as by `ftruncate`.
     pub handle: Option<HandleId>,
-    /// Access time; `Some(None)` is now.
+    /// The access time. `Some(None)` means the current time.
     pub atime: Option<Option<Timestamp>>,
-    /// Modification time; `Some(None)` is now.
+    /// The modification time. `Some(None)` means the current time.
     pub mtime: Option<Option<Timestamp>>,
-    /// Takes setuid and setgid from a file: who changes its bytes may not set them.
+    /// Clears setuid and setgid, because the caller modifies the file without the right to keep
+    /// them.
     pub no_privileges: bool,
 }
 
-/// statfs. Sizes in bytes.
+/// The result of `statfs`. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct StatFs {
-    /// In all.
+    /// Total size of the filesystem.
     pub capacity: u64,
-    /// Not in use.
+    /// Unused space.
     pub free: u64,
-    /// What can be written.
+    /// Space available for writes.
     pub available: u64,
     /// Inodes in use.
     pub inodes: u64,
-    /// Inodes that may be made.
+    /// Number of inodes that can still be created.
     pub free_inodes: u64,
 }
 
 impl Vfs {
-    /// The attributes as readers see them.
+    /// Returns the attributes as readers see them, including uncommitted changes.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the inode does not exist.
     pub fn attributes(&self, ino: Ino) -> Result<InodeRecord, VfsError> {
-        // Before the row: a time that is written in between is in the row.
+        // Fetch the pending atime first: if it is written in between, the record has it.
         let waiting = self.pending_atimes.get(ino);
         if let Some(node) = self.nodes.get(ino) {
             let mut record = match node.read_or_snapshot() {
                 Ok(state) => {
                     let mut record = state.record.clone();
                     if let Some(staging) = &state.staging {
-                        // Until the commit counts leaves: what the disk below has.
+                        // Until the commit counts the zero leaves, report the allocation on the
+                        // local disk.
                         let data = staging.data_bytes(record.holes)?;
                         record.holes = record.size.saturating_sub(data);
                         node.reported_holes.store(record.holes, Ordering::Release);
@@ -89,10 +91,10 @@ impl Vfs {
         Ok(record)
     }
 
-    /// An inode that has a name, by its number.
+    /// Looks up a linked inode by its number.
     ///
     /// # Errors
-    /// `NotFound`: there is none, or it is removed.
+    /// `NotFound` if the inode does not exist or has been unlinked.
     pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord), VfsError> {
         let record = self.record(ino)?;
         if record.nlink == 0 {
@@ -101,10 +103,12 @@ impl Vfs {
         Ok((ino, record))
     }
 
-    /// chmod, chown, truncate, utimens. The kernel has checked permissions.
+    /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
+    /// permissions.
     ///
     /// # Errors
-    /// EINVAL, EISDIR for a size of something else; ENOSPC, EFBIG.
+    /// `EISDIR` or `EINVAL` for a size change of anything but a regular file; `ENOSPC` or `EFBIG`
+    /// if the file cannot grow.
     pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError> {
         self.refuse_read_only(&[ino])?;
         if let Some(size) = set.size {
@@ -134,8 +138,8 @@ impl Vfs {
         if !rows {
             return self.attributes(ino);
         }
-        // Under the state's lock: a commit beside would put its own mtime over
-        // this one, and its content would not be in the row that we take.
+        // Hold the state lock. A concurrent commit would overwrite this mtime, and its content
+        // would be missing from the record applied below.
         let node = self.nodes.get(ino);
         let mut state = node.as_ref().map(|node| self.write_node(node)).transpose()?;
         if atime.is_some() {
@@ -147,7 +151,7 @@ impl Vfs {
             }
             inode.uid = set.uid.unwrap_or(inode.uid);
             inode.gid = set.gid.unwrap_or(inode.gid);
-            // Linux does so for root, too (chown(2)).
+            // Linux clears the bits even for root (chown(2)).
             let revoked = set.no_privileges || (owner_changes && set.mode.is_none());
             if revoked && inode.kind == FileKind::File {
                 inode.mode &= !privileges(inode.mode);
@@ -174,10 +178,10 @@ impl Vfs {
         self.attributes(ino)
     }
 
-    /// Whether a change of its bytes or its owner takes setuid or setgid from it.
+    /// Returns whether a write or a change of owner would clear setuid or setgid.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the inode does not exist.
     pub fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError> {
         let file = |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
         if let Some(node) = self.nodes.get(ino) {
@@ -188,11 +192,11 @@ impl Vfs {
         Ok(file(&self.record(ino)?))
     }
 
-    /// Before a write of somebody who may not set them: takes setuid and setgid from the
-    /// file, and the kernel learns of it.
+    /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
+    /// attributes.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn revoke_privileges(&self, ino: Ino) -> Result<(), VfsError> {
         if self.has_privileges(ino)? {
             self.set_attributes(ino, &SetAttr { no_privileges: true, ..SetAttr::default() })?;
@@ -201,15 +205,15 @@ impl Vfs {
         Ok(())
     }
 
-    /// Space at an inode: of the disk below, or of the smallest quota above it if
-    /// that is smaller. Never asks a backend.
+    /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
+    /// that is smaller. Never contacts a backend.
     ///
     /// # Errors
-    /// EIO.
+    /// `EIO` if the usage cannot be read.
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs, VfsError> {
         let usage = self.store.usage()?;
         let stats = self.namespace.stats();
-        // What is in memory will be on the disk.
+        // Dirty data in memory will need disk space too.
         let owed = self.owed_bytes.load(std::sync::atomic::Ordering::Relaxed);
         let available = usage.available_bytes.saturating_sub(owed);
         let mut stat = StatFs {

@@ -10,39 +10,39 @@ use crate::vfs::filesystem::Vfs;
 /// Cookies of `.` and `..`; real entries start at 16.
 const DOT: u64 = 1;
 const DOT_DOT: u64 = 2;
-/// Entries that a listing reads at a time: a few more than the 128 short names that fit into
-/// each page of the kernel's buffer.
+/// Entries read per page: slightly more than the 128 short names that fit in a page of the kernel's
+/// buffer.
 const PAGE_ENTRIES: usize = 130;
-/// At the beginning, where an answer may end early.
+/// Entries in the first page, which is smaller because the first reply may end early.
 const FIRST_PAGE_ENTRIES: usize = 16;
 
-/// One entry that readdir gives.
+/// A directory entry as returned by `readdir`.
 #[derive(Debug, Clone)]
 pub struct DirEntry {
-    /// The name's bytes.
+    /// The entry's name as raw bytes.
     pub name: Vec<u8>,
-    /// The inode.
+    /// The inode that the entry refers to.
     pub ino: Ino,
-    /// Its kind.
+    /// The inode's file type.
     pub kind: FileKind,
-    /// Where the next read goes on.
+    /// The offset at which a listing resumes after this entry.
     pub cookie: u64,
 }
 
 impl Vfs {
-    /// Finds a name.
+    /// Looks up `name` in `parent`, and returns its inode number and attributes.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if there is no such entry.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<(Ino, InodeRecord), VfsError> {
         let dentry = self.namespace.lookup(parent, name)?;
         Ok((dentry.ino, self.attributes(dentry.ino)?))
     }
 
-    /// Makes a file, directory, symlink or special node.
+    /// Creates a file, directory, symlink or special file.
     ///
     /// # Errors
-    /// `Exists`, `NotFound`; EROFS, ENOSPC.
+    /// `Exists` if the name is taken, `NotFound` if the parent is missing, `EROFS` or `ENOSPC`.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created, VfsError> {
         self.refuse_read_only(&[parent])?;
         let _stripe = self.stripe(parent);
@@ -50,11 +50,11 @@ impl Vfs {
         let [seen, child_seen] = [parent, ino].map(|ino| self.inodes.version(ino));
         let created = self.namespace.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
-            // It is opened next.
+            // Cache the record, because an open usually follows.
             self.inodes.insert(ino, created.inode.clone(), child_seen);
         }
         match &created.directory {
-            // The kernel asks for the directory's attributes next.
+            // The kernel requests the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {
                 self.inodes.replace(parent, row.clone(), seen);
             }
@@ -64,10 +64,10 @@ impl Vfs {
         Ok(created)
     }
 
-    /// Makes a node with the caller's clock.
+    /// Creates an inode with the current time and exactly the given mode.
     ///
     /// # Errors
-    /// As [`Vfs::create`].
+    /// See [`Vfs::create`].
     pub fn make(
         &self,
         parent: Ino,
@@ -83,11 +83,11 @@ impl Vfs {
         self.create(parent, name, &node)
     }
 
-    /// Makes a node for a program: its umask, or the directory's default ACL,
-    /// narrows the mode.
+    /// Creates an inode on behalf of a process, restricting the mode by its umask or by the
+    /// directory's default ACL.
     ///
     /// # Errors
-    /// As [`Vfs::create`].
+    /// See [`Vfs::create`].
     pub fn make_masked(
         &self,
         parent: Ino,
@@ -102,10 +102,10 @@ impl Vfs {
         self.create(parent, name, &node)
     }
 
-    /// The target of a symlink.
+    /// Returns the target of a symlink.
     ///
     /// # Errors
-    /// EINVAL when it is none.
+    /// `EINVAL` if the inode is not a symlink.
     pub fn read_link(&self, ino: Ino) -> Result<Vec<u8>, VfsError> {
         let record = self.record(ino)?;
         match record.kind {
@@ -117,10 +117,10 @@ impl Vfs {
         }
     }
 
-    /// Another name for a file.
+    /// Creates a hard link.
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted`, `TooManyLinks`.
+    /// `Exists`, `NotPermitted` or `TooManyLinks`.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError> {
         self.refuse_read_only(&[ino, parent])?;
         self.refuse_busy(ino)?;
@@ -140,15 +140,15 @@ impl Vfs {
         self.attributes(ino)
     }
 
-    /// Removes a name of something that is no directory.
+    /// Removes a directory entry that is not a directory.
     ///
     /// # Errors
-    /// `NotFound`, `IsADirectory`.
+    /// `NotFound` or `IsADirectory`.
     pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[parent])?;
         self.refuse_busy_name(parent, name)?;
         let _stripe = self.stripe(parent);
-        // Who opens it meanwhile finds it changed, and looks again.
+        // Hold the version lock, so that a concurrent open sees the change and reloads the record.
         let mut held = None;
         let unused = &mut |ino| {
             held = None;
@@ -182,10 +182,10 @@ impl Vfs {
         self.after_unlink(removed)
     }
 
-    /// renameat2.
+    /// Implements `renameat2`.
     ///
     /// # Errors
-    /// Of POSIX; see [`crate::metadata::Namespace::rename`].
+    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -214,10 +214,10 @@ impl Vfs {
         }
     }
 
-    /// Gives entries after `cookie` to `is_full`, until it says so or there are no more.
+    /// Passes the entries after `cookie` to `is_full` until it returns true or the directory ends.
     ///
     /// # Errors
-    /// `NotADirectory`.
+    /// `NotADirectory` if `ino` is not a directory.
     pub fn list_until(
         &self,
         ino: Ino,
@@ -235,10 +235,10 @@ impl Vfs {
         }
     }
 
-    /// Entries after `cookie`, at most `limit`; an empty page is the end.
+    /// Returns up to `limit` entries after `cookie`. An empty page marks the end of the directory.
     ///
     /// # Errors
-    /// `NotADirectory`.
+    /// `NotADirectory` if `ino` is not a directory.
     pub fn read_directory(
         &self,
         ino: Ino,

@@ -1,4 +1,4 @@
-//! The CID of what is written now, of files and of whole directories.
+//! Computes the CID of the current content of a file or a directory tree.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::types::{Block, FileKind, Ino, Name};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// Entries read at a time.
+/// Directory entries read per page.
 const PAGE: usize = 1024;
-/// Entries of one step.
+/// Entries processed before a walk yields its thread.
 const STEP_ENTRIES: usize = 1024;
 
-/// What was removed since its name was read is passed over.
+/// Ignores `NotFound`, so that the walk skips entries that were removed after they were listed.
 fn is_gone(error: VfsError) -> Result<(), VfsError> {
     match error {
         VfsError::Metadata(MetadataError::NotFound) => Ok(()),
@@ -25,7 +25,7 @@ fn is_gone(error: VfsError) -> Result<(), VfsError> {
     }
 }
 
-/// A directory of which a part is read.
+/// A partly processed directory.
 struct Frame {
     ino: Ino,
     name: String,
@@ -33,26 +33,25 @@ struct Frame {
     built: Vec<DirectoryEntry>,
 }
 
-/// A tree of which a part is built, bottom-up, with a stack of its own: trees may
-/// be deeper than a thread's.
+/// A bottom-up tree walk in progress. It uses an explicit stack, because a deep tree could overflow
+/// the thread's.
 struct Walk {
     version: u64,
     stack: Vec<Frame>,
 }
 
 impl Vfs {
-    /// CID of what is written now; a dirty file is committed first; the nodes
-    /// of directories go to the store. Devices, pipes and sockets are not part
-    /// of the `UnixFS` view.
+    /// Returns the CID of the current content. Dirty files are committed first, and directory nodes
+    /// are written to the store. Devices, pipes and sockets are not part of the `UnixFS` view.
     ///
     /// # Errors
-    /// Of committing; EINVAL for a special node itself.
+    /// Fails if a commit fails, or with `EINVAL` if `ino` is itself a special file.
     pub fn link_of(self: &Arc<Self>, ino: Ino) -> Result<Link, VfsError> {
         self.finish(self.link_steps(ino))
     }
 
-    /// The steps of [`Vfs::link_of`]. What is written after the first one may be in
-    /// it or not, and is not waited for.
+    /// The non-blocking steps of [`Vfs::link_of`]. Writes made after the first step are not waited
+    /// for, and may or may not be included.
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -106,14 +105,14 @@ impl Vfs {
         }
     }
 
-    /// The link of what anything but a directory has committed; `None` for special
-    /// nodes.
+    /// Returns the link to the committed content of a file or symlink, or `None` for a special
+    /// file.
     fn leaf_link(&self, ino: Ino) -> Result<Option<Link>, VfsError> {
         let record = self.record(ino)?;
         let profile = &self.options.profile;
         Ok(match record.kind {
             FileKind::File => Some(if let Some(root) = &record.content {
-                // The row's size is that of what is written by now.
+                // Use the content's size, because the inode's includes uncommitted writes.
                 let content = self.namespace.content(root)?;
                 let (size, tsize) =
                     content.map_or((record.size, record.size), |c| (c.size, c.tsize));
@@ -144,21 +143,22 @@ impl Vfs {
         }
     }
 
-    /// Takes one step of a walk.
+    /// Advances a walk by up to `STEP_ENTRIES` entries.
     fn walk_step(&self, walk: &mut Walk) -> Result<Step<Link, VfsError>, VfsError> {
         for _ in 0..STEP_ENTRIES {
             if let Some(link) = self.walk_one(walk)? {
                 return Ok(Step::Done(link));
             }
         }
-        // Others have this thread meanwhile, and a signal is looked for.
+        // Yield, so that other requests can use this thread and signals are noticed.
         Ok(Step::wait(async {
             tokio::task::yield_now().await;
             Ok(())
         }))
     }
 
-    /// Takes the next entry, or ends a directory; the link of the last one.
+    /// Processes the next entry or completes a directory. Returns the link once the top directory
+    /// is complete.
     fn walk_one(&self, Walk { version, stack }: &mut Walk) -> Result<Option<Link>, VfsError> {
         let Some(frame) = stack.last_mut() else { return Err(Errno::IO.into()) };
         if let Some((name, dentry)) = frame.children.next() {

@@ -18,10 +18,10 @@ use crate::vfs::node::{Node, NodeState};
 use crate::vfs::read::content::BaseContent;
 use crate::vfs::read::prefetch::PrefetchSource;
 
-/// Bytes that a copy between files holds.
+/// Buffer size for a copy between files.
 const COPY_BUFFER_BYTES: usize = 1 << 20;
-/// Bytes of one request to copy: its caller cannot be interrupted meanwhile, and
-/// asks again for what is left.
+/// Maximum bytes per copy request. The caller cannot be interrupted during a request, and sends
+/// another for the remainder.
 const MAX_COPY_BYTES: u64 = 32 << 20;
 
 impl Vfs {
@@ -39,7 +39,7 @@ impl Vfs {
         }
         let node = self.node(ino)?;
         if options.write && self.namespace.has_quotas() && node.row().nlink == 0 {
-            // It was released from its quotas while no handle was open.
+            // The orphan was released from its quotas while no handle was open.
             self.namespace.charge_orphan(ino, true)?;
         }
         node.opens.fetch_add(1, Ordering::AcqRel);
@@ -54,8 +54,8 @@ impl Vfs {
             cut?;
             handle.changed();
         }
-        // Reads of what the kernel has in its pages do not reach us, so this is
-        // one; and the kernel does not know that its atime is old.
+        // Reads from the page cache never reach the daemon, so the open counts as a read. The
+        // kernel must then be notified that its cached atime is stale.
         if !options.write && !options.no_access_time {
             let moved = self.note_access(ino, &handle.node.row());
             if moved {
@@ -70,10 +70,11 @@ impl Vfs {
         Ok(id)
     }
 
-    /// Reads up to `buf.len()` bytes; fewer at the end of the file.
+    /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
+    /// file.
     ///
     /// # Errors
-    /// EIO when no copy is good.
+    /// `EIO` if no intact replica is available.
     pub fn read(&self, id: HandleId, offset: u64, buf: &mut [u8]) -> Result<usize, VfsError> {
         let handle = self.handle(id)?;
         let state = self.read_node(&handle.node)?;
@@ -95,7 +96,7 @@ impl Vfs {
         self.read_through(&handle, &state, offset, buf)
     }
 
-    /// Reads, and sends for what comes next.
+    /// Reads, and starts readahead.
     fn read_through(
         &self,
         handle: &Handle,
@@ -114,10 +115,11 @@ impl Vfs {
         result
     }
 
-    /// Writes; appends when the file was opened so. Returns the new size.
+    /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
+    /// file size.
     ///
     /// # Errors
-    /// ENOSPC, EFBIG, EIO; a failure of an earlier commit, once.
+    /// `ENOSPC`, `EFBIG` or `EIO`. The failure of an earlier commit is reported once.
     pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
         handle.deliver()?;
@@ -125,12 +127,12 @@ impl Vfs {
         self.write_to(&handle, handle.options.append, offset, data)
     }
 
-    /// Writes pages that programs changed through a mapping. The kernel does that
-    /// by itself, with any handle that was mapped: they belong where they are
-    /// although it may append, and an older failure is told to a call of a program.
+    /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
+    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
+    /// report.
     ///
     /// # Errors
-    /// ENOSPC, EFBIG, EIO.
+    /// `ENOSPC`, `EFBIG` or `EIO`.
     pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
         self.write_to(&handle, false, offset, data)
@@ -157,7 +159,7 @@ impl Vfs {
         Ok(state.record.size)
     }
 
-    /// Counts what the staging holds in memory now.
+    /// Updates the dirty-memory and disk-space totals from the file's staging.
     pub(crate) fn account_dirty_bytes(&self, state: &mut NodeState) {
         let held = state.staging.as_ref().map_or(0, Staging::memory_bytes);
         self.memory_bytes.fetch_add(held.wrapping_sub(state.charged), Ordering::Relaxed);
@@ -168,7 +170,7 @@ impl Vfs {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Whether the disk has room for a write, and for what its commit adds.
+    /// Checks that the disk has space for a write and for the overhead of its commit.
     fn admit(&self, state: &NodeState, offset: u64, len: u64) -> Result<(), VfsError> {
         let cost = match &state.staging {
             Some(staging) => staging.cost_of(offset, len),
@@ -187,7 +189,7 @@ impl Vfs {
         }
     }
 
-    /// A file is so long now, or will be: quotas count it.
+    /// Charges quotas for a file that is, or is about to be, `len` bytes long.
     pub(crate) fn count_growth(
         &self,
         ino: Ino,
@@ -195,14 +197,13 @@ impl Vfs {
         len: u64,
         forced: bool,
     ) -> Result<(), VfsError> {
-        // A length that no staging takes is refused there.
+        // The staging itself rejects a length above its maximum.
         let growth = len.min(Staging::MAX_LEN).cast_signed() - state.stored_size.cast_signed();
         Ok(self.namespace.stage_growth(ino, growth, forced)?)
     }
 
-    /// Applies a change to the staged bytes that makes the file `len` bytes long;
-    /// makes the staging when there is none; keeps size, times, quotas and the
-    /// memory budget.
+    /// Applies a change that makes the staged file `len` bytes long, creating the staging if
+    /// needed. Maintains the size, times, quotas and memory budget.
     fn change(
         &self,
         node: &Arc<Node>,
@@ -223,14 +224,14 @@ impl Vfs {
             .staging
             .get_or_insert_with(|| self.store.stage(node.ino, record.size, self.staging_options()));
         let base = self.base_of(&record, staging.original_size());
-        // Before the change: afterwards a failure would leave a part of it.
+        // Spill first: a failure after the change would leave it partly applied.
         let over = self.memory_bytes.load(Ordering::Relaxed) > self.options.dirty_bytes;
         let spilled = if over { staging.spill() } else { Ok(()) };
         let result = spilled.and_then(|()| apply(staging, &base));
         let size = staging.len();
         if let Err(error) = result {
             if fresh && let Some(staging) = state.staging.take() {
-                // Nothing changed: what is committed is still all there is.
+                // Nothing changed, so the committed content is still complete.
                 staging.discard()?;
             } else {
                 self.undo_growth(state);
@@ -254,20 +255,20 @@ impl Vfs {
         Ok(())
     }
 
-    /// After a change that failed: what is staged is as long as is said again, or
-    /// the other way round when even that fails.
+    /// Truncates the staging back to the recorded size after a failed change. If that fails too,
+    /// the record takes the staging's size.
     fn undo_growth(&self, state: &mut NodeState) {
         let Some(staging) = &mut state.staging else { return };
         if staging.len() > state.record.size {
             let base = self.base_of(&state.record, staging.original_size());
             if let Err(error) = staging.set_len(state.record.size, &base) {
-                tracing::warn!(%error, "a file stays as long as a change that failed made it");
+                tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
                 (state.record.size, state.dirty) = (staging.len(), true);
             }
         }
     }
 
-    /// Cuts or extends a file that may not be open.
+    /// Truncates or extends a file, which need not be open.
     pub(crate) fn truncate_node(
         &self,
         node: &Arc<Node>,
@@ -282,10 +283,10 @@ impl Vfs {
         self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))
     }
 
-    /// fallocate: reserve, punch (`punch`, keeps the size) or zero.
+    /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
     ///
     /// # Errors
-    /// EOPNOTSUPP for other modes, ENOSPC, EFBIG.
+    /// `EOPNOTSUPP` for other modes, `ENOSPC` or `EFBIG`.
     pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError> {
         use rustix::fs::FallocateFlags as F;
         let flags = F::from_bits_retain(mode.cast_unsigned());
@@ -320,10 +321,10 @@ impl Vfs {
         changed
     }
 
-    /// lseek's `SEEK_DATA` and `SEEK_HOLE`.
+    /// Implements `lseek` with `SEEK_DATA` or `SEEK_HOLE`.
     ///
     /// # Errors
-    /// ENXIO past the end, or when no data follows.
+    /// `ENXIO` if `offset` is past the end, or if no data follows it.
     pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64, VfsError> {
         let handle = self.handle(id)?;
         let state = self.read_node(&handle.node)?;
@@ -345,12 +346,12 @@ impl Vfs {
         found.ok_or_else(|| Errno::NXIO.into())
     }
 
-    /// `copy_file_range`. A whole clean file copied into an empty one shares its
-    /// content and costs no bytes.
+    /// Implements `copy_file_range`. Copying a whole clean file into an empty one shares the
+    /// content and copies no data.
     ///
     /// # Errors
-    /// EBADF when the target is not open for writing or is for appending; of
-    /// reading and writing.
+    /// `EBADF` if the target is not open for writing or is in append mode, or any read or write
+    /// error.
     pub fn copy_range(
         self: &Arc<Self>,
         from: (HandleId, u64),
@@ -360,8 +361,8 @@ impl Vfs {
         self.finish(self.copy_steps(from, to, len))
     }
 
-    /// Copies up to [`MAX_COPY_BYTES`], and less when an error or a block that is not
-    /// here comes after the first part: who asks again meets it then.
+    /// Copies up to [`MAX_COPY_BYTES`]. An error or a missing block after the first chunk causes a
+    /// short copy, and the caller's next request encounters it.
     pub(crate) fn copy_part(
         &self,
         (from, from_offset): (HandleId, u64),
@@ -372,7 +373,7 @@ impl Vfs {
         if !target.options.write || target.options.append {
             return Err(Errno::BADF.into());
         }
-        // What the copy itself adds to the same file is not copied again.
+        // Limit the length up front, so that a copy within one file does not copy its own output.
         let size = source.node.state.read().record.size;
         let len = len.min(size.saturating_sub(from_offset));
         if source.node.ino != target.node.ino
@@ -398,7 +399,7 @@ impl Vfs {
             match copied {
                 Ok(0) => break,
                 Ok(n) => done += n,
-                // A failure of an earlier commit is told once.
+                // A latched commit failure is reported only once, so it must not be dropped.
                 Err(error @ VfsError::Latched(..)) => return Err(error),
                 Err(_) if done > 0 => break,
                 Err(error) => return Err(error),
@@ -427,7 +428,7 @@ impl Vfs {
         if state.dirty || state.staging.is_some() || state.record.size > 0 {
             return Ok(None);
         }
-        // The limits are those of the place that it is copied to.
+        // The replica limits come from the destination's policy.
         let policy = self.policy_of_locked(&state.record)?;
         let pin = self.replicator.judge(&policy, &content.copies);
         let (min, target_copies, max) = (policy.min, policy.target, policy.max);
@@ -455,7 +456,7 @@ impl Vfs {
         Ok(Some(record.size))
     }
 
-    /// Whether a close of this descriptor can have something to wait for, or to tell.
+    /// Returns whether closing this handle may have to wait or report an error.
     pub fn close_waits(&self, id: HandleId) -> bool {
         self.handle(id).is_ok_and(|handle| {
             let waits = |policy: Policy| policy.wait_on == WaitOn::Close;
@@ -471,19 +472,20 @@ impl Vfs {
         })
     }
 
-    /// close(2) of one descriptor: what it wrote is committed, and has the
-    /// policy's copies when the policy waits on close.
+    /// Handles close(2) of one descriptor: commits its writes and, if the policy waits on close,
+    /// waits for the required replicas.
     ///
     /// # Errors
-    /// ENOSPC, EIO of the commit; EIO below the level when the policy says fail.
+    /// `ENOSPC` or `EIO` if the commit fails. `EIO` if the durability level is not reached and the
+    /// policy says to fail.
     pub fn flush(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
         self.finish(self.flush_steps(id))
     }
 
-    /// The last use of a descriptor.
+    /// Releases a handle after its last descriptor is closed.
     ///
     /// # Errors
-    /// Of reaping an unlinked file.
+    /// Fails if an unlinked file cannot be deleted.
     pub fn release(&self, id: HandleId) -> Result<(), VfsError> {
         let Some(handle) = self.handles.write().remove(&id.0) else { return Ok(()) };
         let node = Arc::clone(&handle.node);
@@ -494,7 +496,7 @@ impl Vfs {
         }
         let (gone, dirty) = match node.read_or_snapshot() {
             Ok(state) => (state.record.nlink == 0, state.dirty),
-            // The committer retires it when there is nothing more to be done.
+            // The file is busy. The committer retires it once no work is left.
             Err(snapshot) => (snapshot.nlink == 0, true),
         };
         if gone {
@@ -508,18 +510,20 @@ impl Vfs {
         Ok(())
     }
 
-    /// fsync: the bytes and the name are durable as the policy's level asks.
+    /// Implements `fsync`: makes the file's data and name as durable as the policy's level
+    /// requires.
     ///
     /// # Errors
-    /// ENOSPC, EIO; a failure of an earlier commit, once.
+    /// `ENOSPC` or `EIO`. The failure of an earlier commit is reported once.
     pub fn fsync(self: &Arc<Self>, id: HandleId) -> Result<(), VfsError> {
         self.finish(self.fsync_steps(id))
     }
 
-    /// fsyncdir, and sync of the whole filesystem's names.
+    /// Implements `fsyncdir`, which makes the names of the whole filesystem durable.
     ///
     /// # Errors
-    /// Of the metadata; EIO below the level when the policy says fail.
+    /// Fails if the metadata cannot be flushed, or with `EIO` if the durability level is not
+    /// reached and the policy says to fail.
     pub fn sync_directory(self: &Arc<Self>, ino: Ino) -> Result<(), VfsError> {
         self.finish(self.sync_directory_steps(ino))
     }

@@ -1,7 +1,9 @@
-//! What is made behind the kernel's back: until it is whole, the kernel is told to
-//! keep none of its attributes. To invalidate them afterwards is not enough: an inode
-//! whose first look-up is on its way is not known yet (`fuse_reverse_inval_inode`
-//! finds none), and comes to be with the attributes from before.
+//! Creates files without a kernel request, as imports and restores do.
+//!
+//! Until a new inode is complete, replies forbid the kernel to cache its attributes. Invalidating
+//! them afterwards is not enough: while its first lookup is in flight, the kernel does not know the
+//! inode yet (`fuse_reverse_inval_inode` finds nothing), and then instantiates it with the stale
+//! attributes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +15,22 @@ use crate::vfs::cache::external_creates::CreateScope;
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// A content that an import has put into the store.
+/// File content that an import has already written to the store.
 #[derive(Debug, Clone)]
 pub struct GraftContent {
-    /// Root, size, tsize.
+    /// The root CID, file size and total DAG size.
     pub link: Link,
-    /// Blocks in the DAG.
+    /// Number of blocks in the DAG.
     pub blocks: u64,
-    /// Profile name (empty: the volume's).
+    /// The name of the content profile, or empty for the volume's own.
     pub profile: String,
 }
 
-/// What an import makes has a name that begins so until it is whole. No kernel
-/// keeps such a name: it goes behind its back.
+/// Name prefix of an incomplete import. The kernel must not cache such names, because they are
+/// removed without its knowledge.
 pub const HIDDEN: &str = ".cairn-import-";
 
-/// Something is made behind the kernel's back until this is dropped.
+/// A guard for a creation that bypasses the kernel. Dropping it ends the creation.
 pub struct Making {
     pub(crate) vfs: Arc<Vfs>,
     scope: CreateScope,
@@ -42,11 +44,11 @@ impl Drop for Making {
 }
 
 impl Making {
-    /// Makes a node with xattrs and content. The content's blocks are in the store
-    /// and durable.
+    /// Creates an inode with extended attributes and content. The content's blocks must already be
+    /// durable in the store.
     ///
     /// # Errors
-    /// `Exists`; of the metadata.
+    /// `Exists` if the name is taken, or a metadata error.
     pub fn graft(
         &self,
         parent: Ino,
@@ -70,16 +72,17 @@ impl Making {
             return Err(error);
         }
         vfs.namespace.set_attributes(created.ino, times)?;
-        // Who looked while it was made saw it without its content.
+        // A concurrent lookup may have cached the inode without its content.
         vfs.reload(&[parent, created.ino])?;
         vfs.invalidate_directory_cids(parent)?;
         Ok(created.ino)
     }
 
-    /// Gives what was just made the owner, mode and xattrs of what it is to replace.
+    /// Copies the owner, mode and extended attributes of `old` to the new inode that will replace
+    /// it.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read or updated.
     pub fn dress(&self, new: Ino, old: (Ino, &InodeRecord)) -> Result<(), VfsError> {
         let (vfs, (old, row)) = (&self.vfs, old);
         let now = vfs.clock.now();
@@ -99,8 +102,8 @@ impl Making {
 }
 
 impl Vfs {
-    /// Begins to make `name` in a directory behind the kernel's back. Blocks, for 1.5 s at most,
-    /// while the kernel may say that there is no such name.
+    /// Begins creating `name` in `parent` without a kernel request. Blocks for up to 1.5 s, until
+    /// any negative dentry for the name has expired.
     #[expect(
         clippy::disallowed_methods,
         reason = "a lease ends by the kernel's clock, without a word"
@@ -111,19 +114,19 @@ impl Vfs {
         Making { vfs: Arc::clone(self), scope }
     }
 
-    /// To be taken before attributes are read that the kernel may keep.
+    /// Returns the version to take before reading attributes that the kernel may cache.
     pub fn seen(&self) -> u64 {
         self.external_creates.version()
     }
 
-    /// Whether the kernel may keep attributes that were read after `seen`.
+    /// Returns whether the kernel may cache attributes that were read after version `seen`.
     pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
         self.external_creates.may_cache(ino, seen)
     }
 
-    /// For how long the kernel may keep that a name was not found after `seen`, if at all.
+    /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
     pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
-        // It comes with the first snapshot.
+        // This directory appears with the first snapshot.
         if directory == Ino::ROOT && name == SNAPSHOTS_FOLDER {
             return None;
         }

@@ -1,10 +1,10 @@
-//! When contents were last read, for tiers that copies move between by that
-//! (`by=access`). Where no policy has one, nothing is kept.
+//! Tracks when each pin was last read, for tiers that move replicas by access time (`by=access`).
+//! Nothing is tracked unless a policy has such a tier.
 //!
-//! As with times of access of files, an open for reading counts as a read. A time waits
-//! in memory, one a content, and goes into its record after some minutes and at the end,
-//! at most once an hour. A crash loses what waits; a checkpoint has it with the next
-//! other change of the content, or the next base.
+//! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
+//! memory and written to its record after a few minutes and at shutdown, at most once an hour. A
+//! crash loses the buffered times. A time reaches a checkpoint with the record's next other change,
+//! or with the next base checkpoint.
 
 use crate::vfs::cache::pending_reads::{
     MAX_PENDING_READS, READ_BATCH_ROWS, READ_RESOLUTION_S, ReadThrottle,
@@ -14,7 +14,7 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::node::NodeState;
 
 impl Vfs {
-    /// A reader has this file's content.
+    /// Records a read of the file's content.
     pub(crate) fn note_content_read(&self, throttle: &ReadThrottle, state: &NodeState) {
         let Some(root) = state.record.content else { return };
         let now_s = self.now().seconds;
@@ -26,22 +26,22 @@ impl Vfs {
         }
     }
 
-    /// Writes what has waited long.
+    /// Writes the pending last-read times if they are due.
     pub(crate) fn write_due_reads(&self) {
         if self.pending_reads.is_due(self.now())
             && let Err(error) = self.write_reads()
         {
-            tracing::warn!(%error, "when contents were read is not recorded; it waits on");
+            tracing::warn!(%error, "cannot write last-read times; retrying later");
             self.pending_reads.postpone(self.now());
         }
     }
 
-    /// Writes all that waits.
+    /// Writes all pending last-read times.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub(crate) fn write_reads(&self) -> Result<(), VfsError> {
-        // What comes meanwhile may wait.
+        // The loop is bounded; times added meanwhile may stay pending.
         for _ in 0..MAX_PENDING_READS.div_ceil(READ_BATCH_ROWS) {
             let page = self.pending_reads.next_batch();
             if page.is_empty() {

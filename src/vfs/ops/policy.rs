@@ -1,9 +1,9 @@
-//! Which policy holds where, and how contents follow it.
+//! Resolves the replication policy of an inode, and applies policy changes to existing pins.
 //!
-//! A change of a rule, or a move between rules, asks for a walk by a row in its own
-//! transaction; a thread walks, and the row goes when the walk is over, so a crash
-//! repeats it. A commit that computed its policy before such a change looks again
-//! after it: what a walk passes by, the commit finds.
+//! A rule change, or a move between directories with different rules, records a walk request in the
+//! same transaction. A background thread walks the tree and deletes the request when it finishes,
+//! so a crash repeats the walk. A commit that resolved its policy before such a change checks again
+//! afterwards, which covers the files that the walk missed.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -17,16 +17,17 @@ use crate::types::{Cid, FileKind, Ino, printable_path};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// Contents of one transaction.
+/// Maximum pins per transaction.
 const BATCH_CONTENTS: usize = 512;
-/// Shared contents that a walk remembers (8 bytes each); beyond, they are never lowered.
+/// Maximum number of shared pins that a walk remembers, at 8 bytes each. Beyond it, their policies
+/// are never lowered.
 const MAX_SHARED_CONTENTS: usize = 1 << 20;
-/// Names that are looked at for the path of one that is set by an attribute: in a large
-/// directory it would take longer than the change itself.
+/// Maximum directory entries searched to find an inode's path for an event. In a large directory, a
+/// full search would take longer than the change itself.
 const MAX_PATH_SEARCH_ENTRIES: u64 = 4096;
 
-/// Digests are uniform: their first bytes tell contents apart. A clash would
-/// keep a policy too many, never one too few.
+/// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
+/// keep an extra policy, never drop one.
 fn digest_prefix(root: &Cid) -> u64 {
     let mut bytes = [0; 8];
     for (to, from) in bytes.iter_mut().zip(root.hash().digest()) {
@@ -35,11 +36,11 @@ fn digest_prefix(root: &Cid) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// A walk under way.
+/// A policy walk in progress.
 struct Walk<'v> {
     vfs: &'v Vfs,
     whole: bool,
-    /// Shared contents that were met.
+    /// Digest prefixes of the shared pins visited so far.
     seen: HashSet<u64>,
     batch: HashMap<Cid, Assignment>,
     contents: u64,
@@ -79,43 +80,42 @@ impl Vfs {
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
-    /// The volume's policy for what is written from now on, with this mount's
-    /// options over it.
+    /// Sets the volume's policy for future writes. `policy` includes this mount's overrides.
     pub fn set_policy(&self, policy: Policy) {
         *self.policy.write() = policy;
         self.policy_changed();
     }
 
-    /// Commits that are under way look at their policy again.
+    /// Makes commits in progress check their policy again.
     fn policy_changed(&self) {
         self.policy_walker.note_change();
     }
 
-    /// What [`Vfs::policy_changed`] counts.
+    /// Returns the number of [`Vfs::policy_changed`] calls so far.
     pub(crate) fn policy_changes(&self) -> u64 {
         self.policy_walker.version()
     }
 
-    /// Definitions changed: names are looked for again.
+    /// Resolves policy names again after their definitions changed.
     pub fn definitions_changed(&self) {
         self.policy_changed();
         self.policy_walker.wake();
     }
 
-    /// Names of policies that files and directories use and nobody defines.
+    /// Returns the policy names that files or directories use but that are not defined.
     pub fn undefined_policies(&self) -> Vec<String> {
         let candidates = self.replicator.policies().undefined();
         self.policy_walker.undefined_among(&candidates)
     }
 
-    /// The policy that holds for an inode: the volume's, and over it what is set at
-    /// each directory on the way, and at itself.
+    /// Returns the effective policy of an inode: the volume's, overridden by the rule of each
+    /// ancestor and then by its own.
     pub fn policy_of(&self, ino: Ino) -> Result<Policy, VfsError> {
         let inode = self.record(ino)?;
         self.policy_below((ino != Ino::ROOT).then_some(inode.parent), &inode.policy)
     }
 
-    /// The policy of what has `text` as its own, in `directory`.
+    /// Returns the policy of an inode in `directory` whose own rule is `text`.
     fn policy_below(&self, directory: Option<Ino>, text: &str) -> Result<Policy, VfsError> {
         let rules = self.rules(directory, text)?;
         let base = self.policy.read().clone();
@@ -125,21 +125,23 @@ impl Vfs {
         Ok(self.replicator.policies().resolve(&base, &rules).policy)
     }
 
-    /// Of a file whose own state is locked here; its directories' are not.
+    /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
+    /// locked.
     pub(crate) fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy, VfsError> {
         self.policy_below(Some(record.parent), &record.policy)
     }
 
-    /// What is set on the way to an inode, the root's first, each with where.
+    /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
+    /// is set on.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the inode does not exist.
     pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>, VfsError> {
         Self::rules_by(ino, |at| self.record(at))
     }
 
-    /// The same as it is stored. A walk may begin when a rule is set and the caches do not
-    /// know it yet; with the old one it would end what was due.
+    /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
+    /// and would then complete its request using the old one.
     fn rules_stored(&self, ino: Ino) -> Result<Vec<String>, VfsError> {
         match Self::rules_by(ino, |at| Ok(self.namespace.inode(at)?)) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(Vec::new()),
@@ -154,8 +156,8 @@ impl Vfs {
         let (mut rules, mut next) = (Vec::new(), Some(ino));
         while let Some(at) = next {
             let inode = match load(at) {
-                // A directory that is gone (its file is still open) has nothing
-                // more to say.
+                // The directory was deleted while the file is still open, so it contributes no
+                // rules.
                 Err(VfsError::Metadata(MetadataError::NotFound)) if at != ino => break,
                 other => other?,
             };
@@ -187,19 +189,18 @@ impl Vfs {
         self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
-    /// The number of rules; 0 when there is none left for them.
+    /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.
     fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32, VfsError> {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
-                tracing::warn!(%error, "a content gets the volume's own policy");
+                tracing::warn!(%error, "too many policies; falling back to the volume's policy");
                 Ok(0)
             }
             other => Ok(other?),
         }
     }
 
-    /// Numbers of the policies that hold for a file: one a directory that has a name
-    /// for it.
+    /// Returns the policy numbers of a file, one for each directory that links to it.
     pub(crate) fn policy_numbers(
         &self,
         ino: Ino,
@@ -211,7 +212,7 @@ impl Vfs {
         self.numbers_by(ino, record, |parent| self.rules(Some(parent), ""))
     }
 
-    /// The same; `above` says which rules hold in a directory.
+    /// Like `policy_numbers`, with `above` supplying the rules in effect in a directory.
     fn numbers_by(
         &self,
         ino: Ino,
@@ -238,22 +239,22 @@ impl Vfs {
         Ok(numbers.unwrap_or_default())
     }
 
-    /// Whether what moves between these directories comes under another policy.
+    /// Returns whether a move between these directories changes the rules that apply.
     pub(crate) fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool, VfsError> {
         Ok(from != to
             && self.has_rules()
             && self.rules(Some(from), "")? != self.rules(Some(to), "")?)
     }
 
-    /// After a rename or a new name: what is there now follows its policy. `due`: a
-    /// walk was asked for already.
+    /// Applies the destination's policy after a rename or link. `due` says that a walk has already
+    /// been requested.
     pub(crate) fn reapply_policy_after_move(
         &self,
         inos: &[Ino],
         dirs: (Ino, Ino),
         due: bool,
     ) -> Result<(), VfsError> {
-        // A rule that was set meanwhile may have missed it.
+        // The walk for a rule that was set concurrently may have missed these inodes.
         if !due {
             if !self.have_different_rules(dirs.0, dirs.1)? {
                 return Ok(());
@@ -267,10 +268,10 @@ impl Vfs {
         Ok(())
     }
 
-    /// Whether a rule can be set at an inode, and its policy then.
+    /// Validates `rule` for an inode, and returns the policy that would result.
     ///
     /// # Errors
-    /// `InvalidPolicy`.
+    /// `InvalidPolicy` if the rule is not valid.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy, VfsError> {
         let inode = self.record(ino)?;
         let inherited = self.policy_below((ino != Ino::ROOT).then_some(inode.parent), "")?;
@@ -279,11 +280,11 @@ impl Vfs {
         checked.map_err(|error| VfsError::InvalidPolicy(error.to_string()))
     }
 
-    /// Sets what holds at an inode, over what it inherits; empty inherits. The
-    /// contents follow in the background.
+    /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
+    /// inheritance. Existing pins are updated in the background.
     ///
     /// # Errors
-    /// `InvalidPolicy`; ENOSPC for one too many; of the metadata.
+    /// `InvalidPolicy`, `ENOSPC` if there are too many policies, or a metadata error.
     pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<(), VfsError> {
         self.set_rule(ino, rule)?;
         self.policy_walker.wake();
@@ -291,7 +292,7 @@ impl Vfs {
         Ok(())
     }
 
-    /// What an event calls the inode: its path, where one is soon found.
+    /// Returns the inode's path for use in an event, or its number if a short search finds no path.
     pub(crate) fn event_subject(&self, ino: Ino) -> String {
         match self.namespace.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
             Some(path) => printable_path(&path),
@@ -299,10 +300,11 @@ impl Vfs {
         }
     }
 
-    /// As [`Vfs::set_policy_at`], and the contents follow at once; how many.
+    /// Like [`Vfs::set_policy_at`], but updates the existing pins before returning. Returns their
+    /// number.
     ///
     /// # Errors
-    /// As there; the background goes on then.
+    /// The errors of `set_policy_at`. If the walk fails, it continues in the background.
     pub fn set_policy_now(
         &self,
         ino: Ino,
@@ -319,7 +321,7 @@ impl Vfs {
         self.refuse_busy(ino)?;
         let inode = self.record(ino)?;
         let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;
-        // From here on, all look at what is set on the way.
+        // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &rules))?;
         self.namespace.set_policy(ino, rule)?;
         self.reload(&[ino])?;
@@ -327,21 +329,22 @@ impl Vfs {
         Ok(())
     }
 
-    /// Contents that are not committed are, and those below an inode follow their
-    /// policies; how many.
+    /// Commits all dirty files, then applies the current policies to the pins under `ino`. Returns
+    /// the number of pins.
     ///
     /// # Errors
-    /// Of the metadata; the background goes on then, if it was due.
+    /// Fails on a metadata error. A requested walk then continues in the background.
     pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
         let done = self.commit_all().and_then(|()| self.walk(ino, progress));
         done.inspect_err(|_| self.policy_walker.wake())
     }
 
-    /// Judges all contents of a tree that was just recovered, and is closed after this. They have
-    /// the volume's policy; the walk that is due is made only where an inode has another (`ruled`).
+    /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
+    /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
+    /// has a rule (`ruled`).
     ///
     /// # Errors
-    /// Of the metadata; the next opening walks then.
+    /// Fails on a metadata error. The next mount then runs the walk.
     pub fn converge_recovered(&self, ruled: bool) -> Result<(), VfsError> {
         if ruled {
             self.walk_due()?;
@@ -384,15 +387,15 @@ impl Vfs {
             })?;
         }
         for name in &used {
-            tracing::warn!(name, "files use a policy that is not defined: what they inherit holds");
+            tracing::warn!(name, "files use an undefined policy; the inherited policy applies");
         }
         self.policy_walker.set_undefined(used);
         Ok(())
     }
 
-    /// Gives every content below `top` the policies of the files that have it, and
-    /// queues what is missing. A content that is used outside of `top` as well keeps
-    /// what it has; from the root, all is worked out anew.
+    /// Assigns each pin under `top` the policies of the files that use it, and queues missing
+    /// replicas. A pin that is also used outside `top` keeps its existing policies; a walk from the
+    /// root recomputes them all.
     fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64, VfsError> {
         let due = self.namespace.walks_due()?;
         let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
@@ -455,7 +458,8 @@ impl Vfs {
         Ok(())
     }
 
-    /// `rules`: those on the way and its own, when it was met on the only one.
+    /// `rules` holds the inherited rules and the file's own, if the walk reached it through a
+    /// directory. They are used only for a file with a single link.
     fn walk_file(
         &self,
         walk: &mut Walk<'_>,
@@ -474,12 +478,13 @@ impl Vfs {
         walk.content(root, numbers)
     }
 
-    /// Files that were committed while policies changed follow them.
+    /// Requests walks for inodes whose policy may have changed, such as files committed during a
+    /// policy change.
     pub(crate) fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
             let followed = self.namespace.request_walk(ino);
             if let Err(error) = followed {
-                tracing::warn!(%error, %ino, "a content may have the policy that held before");
+                tracing::warn!(%error, %ino, "cannot request a walk; a file may keep its old policy");
             }
         }
         self.policy_walker.wake();

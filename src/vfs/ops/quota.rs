@@ -6,11 +6,11 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
 impl Vfs {
-    /// Sets a directory's quota; returns when it holds, what is written and not
-    /// committed included.
+    /// Sets a directory's quota. Returns its usage, including uncommitted writes, once the quota is
+    /// enforced.
     ///
     /// # Errors
-    /// ENOTDIR, EROFS; ENOSPC for too many quotas.
+    /// `ENOTDIR`, `EROFS`, or `ENOSPC` if there are too many quotas.
     pub fn set_quota(&self, ino: Ino, limits: QuotaLimits) -> Result<QuotaUsage, VfsError> {
         self.refuse_read_only(&[ino])?;
         self.namespace.set_quota(ino, limits, self.now(), &mut || {
@@ -32,7 +32,7 @@ impl Vfs {
     /// Removes a directory's quota.
     ///
     /// # Errors
-    /// ENODATA when it has none; EROFS.
+    /// `ENODATA` if it has no quota, or `EROFS`.
     pub fn remove_quota(&self, ino: Ino) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
         self.namespace.remove_quota(ino, self.now())?;

@@ -8,15 +8,16 @@ use crate::types::{Ino, Name, printable_path};
 use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
-/// Told how far it is; an error ends it.
+/// A progress callback. Returning an error cancels the operation.
 type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
 impl Vfs {
-    /// Keeps a directory as it is now, with all that was written before the call. Returns
-    /// when that is durable here.
+    /// Takes a snapshot of a directory, including everything written before the call. Returns once
+    /// the snapshot is durable locally.
     ///
     /// # Errors
-    /// `Exists`, `NotADirectory`; EROFS, also for what is a snapshot's; of committing.
+    /// `Exists`, `NotADirectory`, or a commit error. `EROFS` if the mount is read-only or `top` is
+    /// inside a snapshot.
     pub fn create_snapshot(
         &self,
         name: &Name,
@@ -24,7 +25,7 @@ impl Vfs {
         progress: Progress<'_>,
     ) -> Result<SnapshotNote, VfsError> {
         self.refuse_read_only(&[top])?;
-        // Nothing that a file has now may go before the snapshot refers to it.
+        // Block garbage collection until the snapshot references the files' current content.
         let _hold = self.store.hold();
         self.commit_all()?;
         let path = self.namespace.path_of(top)?.ok_or(MetadataError::NotFound)?;
@@ -39,7 +40,7 @@ impl Vfs {
     /// Removes a snapshot.
     ///
     /// # Errors
-    /// `NotFound`; EBUSY while a file of it is open; EROFS.
+    /// `NotFound`, `EROFS`, or `EBUSY` while one of its files is open.
     pub fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[])?;
         let top = self.namespace.lookup(Ino::SNAPSHOTS, name)?.ino;
@@ -63,11 +64,11 @@ impl Vfs {
 }
 
 impl Making {
-    /// Copies what is at `top` into the living tree: names, attributes, and the contents
-    /// that it refers to, without a byte of them. They follow the policies there.
+    /// Copies the tree at `top` into the live tree. Names and attributes are copied; content is
+    /// shared by reference and follows the destination's policies.
     ///
     /// # Errors
-    /// `Exists`; of quotas and of the metadata, then a part of it may be there.
+    /// `Exists` if the name is taken. A quota or metadata error may leave a partial copy.
     pub fn copy_tree(
         &self,
         top: Ino,

@@ -1,5 +1,5 @@
-//! Requests that may wait for backends, in steps that hold no thread and no lock
-//! meanwhile. A step itself waits for this machine only.
+//! Splits requests that may wait for backends into steps. Between steps a request holds no thread
+//! and no lock; a step itself blocks only on local resources.
 
 use std::sync::Arc;
 
@@ -11,19 +11,19 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::HandleId;
 use crate::vfs::read::fetched_blocks::Brought;
 
-/// What is next.
+/// The next stage of a directory sync.
 enum Stage {
     Begin,
     End,
 }
 
 impl Vfs {
-    /// The way to tasks that wait without a thread.
+    /// Returns the bridge to the async runtime, where requests wait without a thread.
     pub fn bridge(&self) -> &Bridge {
         self.replicator.bridge()
     }
 
-    /// Takes steps on this thread until it is done.
+    /// Runs the steps to completion, blocking the current thread.
     pub(crate) fn finish<T>(
         &self,
         mut step: impl FnMut() -> Result<Step<T, VfsError>, VfsError>,
@@ -36,13 +36,13 @@ impl Vfs {
         }
     }
 
-    /// Makes names durable as a level asks.
+    /// Makes the metadata as durable as the policy's level requires.
     pub(crate) fn checkpoint_names(&self, policy: &Policy) -> Result<Step<(), VfsError>, VfsError> {
         Ok(match self.persisting(|| Ok(self.checkpointer.record(policy)?))? {
             None => Step::Done(()),
             Some(sequence) => {
                 let reached = self.checkpointer.reached(sequence, policy);
-                // Of what is queued the volume's state tells.
+                // A checkpoint that is only queued is reported through the volume's status.
                 Step::wait(async move { Ok(reached.await.map(drop)?) })
             }
         })

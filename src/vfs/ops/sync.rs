@@ -1,8 +1,9 @@
-//! close, fsync: the steps after which bytes and names are as durable as asked.
+//! The steps of `close` and `fsync`, which make a file's data and name as durable as its policy
+//! requires.
 //!
-//! Who syncs waits for the content that the file has, not for one that another
-//! writer's commit has replaced meanwhile: the names that become durable with it
-//! lead to the newest.
+//! A sync waits for the file's current content. If another writer's commit replaces the content
+//! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
+//! the newest content.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,25 +17,25 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId};
 
-/// How often who syncs waits for a content that is replaced by another meanwhile.
+/// Maximum number of times that a sync waits for content that other writers keep replacing.
 const MAX_ROUNDS: u32 = 64;
 
-/// What is next.
+/// The progress of a sync.
 enum Stage {
     Begin,
     /// The content is committed.
     Committed,
-    /// The names have their copies.
+    /// The metadata is replicated.
     Checkpointed,
 }
 
-/// A close or an fsync under way.
+/// A `close` or `fsync` in progress.
 struct SyncRequest {
     vfs: Arc<Vfs>,
     handle: Arc<Handle>,
     policy: Policy,
     stage: Stage,
-    /// The content that has its copies.
+    /// The root whose replicas were last waited for.
     copied: Option<Cid>,
     rounds: u32,
 }
@@ -44,10 +45,10 @@ type Next = Result<Step<(), VfsError>, VfsError>;
 impl Vfs {
     /// The steps of [`Vfs::flush`].
     pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
-        // What another descriptor's owner writes from here on is for its close.
+        // Later writes through a duplicate descriptor are left to that descriptor's close.
         self.sync_steps(id, Handle::unflushed, |syncing, changes| {
             let next = syncing.flush()?;
-            // A file that gets its name later has to be flushed then.
+            // An `O_TMPFILE` file must be flushed again after it is linked.
             if matches!(next, Step::Done(())) && !syncing.is_linkable() {
                 syncing.handle.mark_flushed(changes);
             }
@@ -60,7 +61,7 @@ impl Vfs {
         self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.fsync())
     }
 
-    /// Each step gets what `wanted` gave before the first.
+    /// Calls `wanted` once, before the first step, and passes its result to every step.
     fn sync_steps<T: Copy + Send>(
         self: &Arc<Self>,
         id: HandleId,
@@ -80,8 +81,8 @@ impl Vfs {
         }
     }
 
-    /// The wait of a request on this handle was cut off by a signal: its next
-    /// close waits for nothing, and says so.
+    /// Records that a signal interrupted a wait on this handle. Its next close returns `EINTR`
+    /// instead of waiting.
     pub fn interrupted(&self, id: HandleId) {
         if let Ok(handle) = self.handle(id) {
             handle.interrupted.store(true, Ordering::Release);
@@ -107,7 +108,7 @@ impl SyncRequest {
                 return Ok(Step::Done(()));
             }
             if self.handle.interrupted.load(Ordering::Acquire) {
-                // Somebody asked its program to end: it is not kept by a second wait.
+                // The process was signalled, so do not hold it up with a second wait.
                 self.vfs.commit_later(&self.handle.node);
                 return Err(Errno::INTR.into());
             }
@@ -126,8 +127,8 @@ impl SyncRequest {
         loop {
             match self.stage {
                 Stage::Begin if self.has_no_name() && !self.is_linkable() => {
-                    // Its bytes live across anything but a crash, synced or not; that
-                    // it has no name is made durable.
+                    // An unlinked file's data survives anything but a crash, synced or not. Only
+                    // the unlink needs to be made durable.
                     self.vfs.persist()?;
                     return Ok(Step::Done(()));
                 }
@@ -167,7 +168,7 @@ impl SyncRequest {
         self.handle.node.linkable.load(Ordering::Acquire)
     }
 
-    /// It waited to the end: no later close needs to say otherwise.
+    /// Completes a sync. Later closes need not report an earlier interruption.
     fn synced(&self) -> Next {
         self.vfs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.interrupted.store(false, Ordering::Release);
@@ -189,12 +190,14 @@ impl SyncRequest {
         self.handle.node.row().content
     }
 
-    /// Another writer's commit came in between, whose content the names have.
+    /// Returns whether the file's content differs from the one last waited for, as after another
+    /// writer's commit.
     fn is_replaced(&self) -> bool {
         self.policy.level != Level::LocalDurability && self.content() != self.copied
     }
 
-    /// A wait for the copies of what the file has now; `None` when they are there.
+    /// Returns a wait for the replicas of the file's current content, or `None` if no wait is
+    /// needed.
     fn copies(&mut self) -> Result<Option<Step<(), VfsError>>, VfsError> {
         if !self.is_replaced() {
             return Ok(None);

@@ -11,7 +11,7 @@ use crate::vfs::error::VfsError;
 use crate::vfs::filesystem::Vfs;
 
 const PREFIX: &[u8] = b"user.cairn.";
-/// What a name may begin with.
+/// The supported attribute namespaces.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 /// Largest value (Linux `XATTR_SIZE_MAX`).
 const MAX_VALUE: usize = 65_536;
@@ -19,10 +19,11 @@ const MAX_VALUE: usize = 65_536;
 const MAX_NAME: usize = 255;
 
 impl Vfs {
-    /// An extended attribute; the virtual ones answer only by name.
+    /// Returns the value of an extended attribute. Virtual attributes can be read by name but are
+    /// not listed.
     ///
     /// # Errors
-    /// `NoAttribute` (ENODATA).
+    /// `NoAttribute` (`ENODATA`) if there is no such attribute.
     pub fn get_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Result<Vec<u8>, VfsError> {
         if name.starts_with(PREFIX) {
             return self.finish(self.get_xattr_steps(ino, name));
@@ -33,7 +34,7 @@ impl Vfs {
         Ok(self.namespace.get_xattr(ino, name)?)
     }
 
-    /// The steps of a virtual attribute: for some, what is dirty is committed first.
+    /// The steps that read a virtual attribute. Some attributes commit dirty data first.
     pub fn get_xattr_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -44,7 +45,7 @@ impl Vfs {
         move || {
             let content = match name.as_slice() {
                 b"cid" => true,
-                // A directory has no copies of its own.
+                // A directory has no replicas of its own.
                 b"copies" => vfs.record(ino)?.kind != FileKind::Directory,
                 _ => false,
             };
@@ -114,8 +115,8 @@ impl Vfs {
         }
     }
 
-    /// `clean`, `dirty`, `staged` or `error`; where the pin stands; and how far its
-    /// replication is, as `cairn pin status` has it.
+    /// Returns the value of `user.cairn.state`: the local state (`clean`, `dirty`, `staged` or
+    /// `error`), the pin state, and the replication status as `cairn pin status` shows it.
     fn state_text(&self, ino: Ino) -> Result<String, VfsError> {
         let local = self.nodes.get(ino).map_or("clean", |node| {
             let state = node.state.read();
@@ -142,8 +143,8 @@ impl Vfs {
     /// Sets an extended attribute.
     ///
     /// # Errors
-    /// EPERM for a virtual one that is read-only, EINVAL for a bad policy,
-    /// E2BIG, ERANGE; `Exists`, `NoAttribute` by the flags.
+    /// `EPERM` for a read-only virtual attribute, `EINVAL` for an invalid policy, `E2BIG` or
+    /// `ERANGE` for a bad length, and `Exists` or `NoAttribute` depending on the flags.
     pub fn set_xattr(
         &self,
         ino: Ino,
@@ -162,7 +163,7 @@ impl Vfs {
             let list = Acl::parse(value).ok_or(Errno::INVAL)?;
             return self.set_acl(ino, name, &list, false);
         }
-        // What else begins with `system.` is the kernel's, or nobody's.
+        // Other `system.` attributes belong to the kernel or are undefined.
         if !NAMESPACES.iter().any(|space| name.starts_with(space)) {
             return Err(Errno::OPNOTSUPP.into());
         }
@@ -181,16 +182,16 @@ impl Vfs {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?.trim();
         let set = self.set_policy_at(ino, text);
         if let Err(error @ VfsError::InvalidPolicy(_)) = &set {
-            tracing::info!(%error, %ino, "a policy was refused");
+            tracing::info!(%error, %ino, "rejected an invalid policy");
         }
         set
     }
 
-    /// Names of the stored attributes; the virtual ones are not listed, so that
-    /// copying tools do not carry them along.
+    /// Returns the names of the stored attributes. Virtual attributes are omitted, so that copy
+    /// tools do not carry them along.
     ///
     /// # Errors
-    /// `NotFound`.
+    /// `NotFound` if the inode does not exist.
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, VfsError> {
         if !self.record(ino)?.has_xattrs {
             return Ok(Vec::new());
@@ -198,10 +199,10 @@ impl Vfs {
         Ok(self.namespace.list_xattrs(ino)?)
     }
 
-    /// Removes an attribute; of the policy, the override.
+    /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
     ///
     /// # Errors
-    /// `NoAttribute`, EPERM.
+    /// `NoAttribute`, or `EPERM` for another virtual attribute.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError> {
         self.refuse_read_only(&[ino])?;
         if name == b"user.cairn.policy" {
@@ -215,12 +216,11 @@ impl Vfs {
         self.reload(&[ino])
     }
 
-    /// Sets an ACL, `name` being [`acl::ACCESS`] or [`acl::DEFAULT`]; an empty
-    /// one removes it. `drop_setgid`: the caller may not keep the setgid bit.
+    /// Sets the ACL called `name`, either [`acl::ACCESS`] or [`acl::DEFAULT`]. An empty list
+    /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
     ///
     /// # Errors
-    /// EACCES for a default list of what is no directory; EOPNOTSUPP for one of a
-    /// symlink.
+    /// `EACCES` for a default ACL on a non-directory, or `EOPNOTSUPP` for a symlink.
     pub fn set_acl(
         &self,
         ino: Ino,
