@@ -69,8 +69,8 @@ impl Passthrough {
         vfs.lend(ino, |file| reply.open_backing(file)).unwrap_or_else(|error| {
             self.warned.call_once(|| tracing::warn!(
                 %ino, %error,
-                "reading a file without passthrough, which needs root and a volume on a filesystem \
-                 that supports extended attributes and is not an overlay (logged once)"
+                "a file is read without passthrough, which needs root, and the volume on a disk \
+                 that has extended attributes and is no overlay; this is said once"
             ));
             None
         })

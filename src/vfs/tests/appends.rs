@@ -1,11 +1,11 @@
-//! Appends that are synced lie in the log (decision 0028).
+//! Tests that small synced appends are stored in the write-ahead log (decision 0028).
 
 use super::recovery::contents;
 use super::support::volume::{Storage, TestVolume};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 
-/// A file that is too large for a record, and what it is to have.
+/// A file too large for a staged record, with its expected content.
 struct Log {
     world: TestVolume,
     ino: Ino,
@@ -31,7 +31,7 @@ impl Log {
         self.bytes[at..][..data.len()].copy_from_slice(data);
     }
 
-    /// How many flushes it took.
+    /// Syncs the file, and returns the number of disk flushes that took.
     fn sync(&self) -> u64 {
         let disk = self.world.disk().unwrap();
         let before = disk.syncs();
@@ -39,7 +39,7 @@ impl Log {
         disk.syncs() - before
     }
 
-    /// Mostly an append.
+    /// Makes a random change, usually an append.
     fn change(&mut self, random: &mut fastrand::Rng) {
         let (end, data) = (self.bytes.len(), vec![random.u8(1..); random.usize(1..3000)]);
         let near = end - random.usize(1..2000).min(end - 1);
@@ -51,7 +51,7 @@ impl Log {
                 let size = Some(near as u64);
                 vfs.set_attributes(self.ino, &SetAttr { size, ..SetAttr::default() }).unwrap();
                 self.bytes.truncate(near);
-                // To where it ended before: what follows looks like an append.
+                // Write at the previous end, so that the write looks like an append.
                 self.write(end, &data);
             }
             3 => {

@@ -1,4 +1,4 @@
-//! What synced staging files leave on the disk when they are let go of.
+//! Tests when synced staging files are removed from disk after they are discarded.
 
 use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::store::StoreError;
@@ -9,7 +9,7 @@ const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 const SIZE: usize = 100_000;
 
-/// Every file is staged in a file of its own, and a sync only records it.
+/// Returns a volume in which each test file gets its own staging file, and a sync only records it.
 fn world(ground: Storage) -> TestVolume {
     TestVolume::new(ground, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
 }
@@ -121,7 +121,7 @@ fn a_staging_file_that_is_gone_costs_its_file_the_last_writes_and_no_other_anyth
     assert_eq!(world.vfs().attributes(ino).unwrap().size, 0);
     let id = world.vfs().open_file(other, WRITE).unwrap();
     assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
-    // It comes back, and is taken up.
+    // Once the staging file is restored, the next mount adopts it.
     for file in std::fs::read_dir(&away).unwrap() {
         let file = file.unwrap();
         std::fs::rename(file.path(), staging.join(file.file_name())).unwrap();

@@ -1,4 +1,4 @@
-//! Times of access wait in memory, over their rows.
+//! Tests of access times, which are buffered in memory and overlaid on inode records.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -40,7 +40,7 @@ fn pass(world: &TestVolume, seconds: u64) -> Timestamp {
     world.clock.now()
 }
 
-/// The clock ticks at each look.
+/// Compares with a tolerance, because the test clock advances on every read.
 #[track_caller]
 fn assert_at(time: Timestamp, at: Timestamp) {
     assert!(time >= at && time.seconds - at.seconds < 2, "{time:?}, not {at:?}");
@@ -64,14 +64,14 @@ fn a_read_moves_the_time_when_it_is_not_after_the_changes_or_a_day_old() {
     read(&world, ino, false);
     assert_at(shown(&world, ino), later);
     let later = shown(&world, ino);
-    // A change of attributes comes after it, and the time shown is that of the read.
+    // A later attribute change still reports the time of the read.
     pass(&world, 5);
     let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
     assert_eq!(world.vfs().set_attributes(ino, &set).unwrap().atime, later);
     let again = pass(&world, 5);
     read(&world, ino, false);
     assert_at(shown(&world, ino), again);
-    // What is set stands, also when it is what was stored.
+    // An explicitly set time wins, even if it equals the stored one.
     let was = stored(&world, ino).atime;
     let set = SetAttr { atime: Some(Some(was)), ..SetAttr::default() };
     assert_eq!(world.vfs().set_attributes(ino, &set).unwrap().atime, was);
@@ -91,7 +91,7 @@ fn times_of_access_wait_are_written_unmarked_and_survive_a_clean_end() {
     assert_at(shown(&world, one), at);
     assert_eq!(stored(&world, one).atime, shown(&world, one));
     assert_eq!(world.namespace().mark_count().unwrap(), token, "nothing for a checkpoint");
-    // An open file's row is followed, and a time that waits for it.
+    // An open file's in-memory record picks up the pending time when it is written.
     let id = world.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
     let id = id.unwrap();
     world.vfs().write(id, 0, b"bytes").unwrap();
@@ -114,7 +114,7 @@ fn times_of_access_wait_are_written_unmarked_and_survive_a_clean_end() {
 #[test]
 fn what_waits_is_bounded_and_what_is_gone_is_passed_over() {
     let world = world();
-    // More files than may wait would take long: pages are small beside the bound.
+    // Exceeding the limit would take too long, so test with a few batches.
     let inos: Vec<Ino> = (0..1500).map(|n| make(&world, &format!("f{n}"))).collect();
     let at = pass(&world, 1);
     for ino in &inos {
@@ -136,7 +136,7 @@ fn row_time(world: &TestVolume, ino: Ino) -> Option<Timestamp> {
     }
 }
 
-/// An inode takes 65,000 links and a directory as many subdirectories, as on ext4.
+/// An inode can have 65,000 links and a directory as many subdirectories, as on ext4.
 #[test]
 fn links_and_subdirectories_end_at_65_000() {
     let world = world();
@@ -145,7 +145,7 @@ fn links_and_subdirectories_end_at_65_000() {
     let file = make(&world, "file");
     let directory = directory(world.clock.now());
     let dir = vfs.create(Ino::ROOT, &name("dir"), &directory).unwrap().ino;
-    // 64,998 more links are 64,998 calls; the row says the same.
+    // Set the count directly instead of making 64,998 calls.
     for (ino, links) in [(file, 64_999), (dir, 64_999)] {
         let set = &mut |inode: &mut InodeRecord| {
             inode.nlink = links;

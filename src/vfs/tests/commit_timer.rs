@@ -36,7 +36,7 @@ fn tick_after(vfs: &Vfs, delay: Duration) {
     vfs.commit_tick(INTERVALS, Instant::now() + delay).unwrap();
 }
 
-/// The latest moment at which a flush must start.
+/// Ticks at the latest moment at which a flush must start.
 fn tick_when_due(vfs: &Vfs) {
     tick_after(vfs, INTERVALS.local * 4 / 5);
 }
@@ -49,7 +49,7 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
         let mut model = Vec::new();
         for _ in 0..3 {
             let vfs = world.vfs();
-            // Takes up what the last cut left, so that the next changes lie over a base.
+            // Commit what the last power cut left, so that the next changes have a base.
             vfs.commit_all().unwrap();
             let hashed = vfs.hashed_bytes();
             for _ in 0..random.usize(1..12) {

@@ -1,4 +1,4 @@
-//! Failures of what is written later: who is told, and what is said afterwards.
+//! Tests how deferred write failures are reported, and the state that they leave.
 
 use super::support::volume::{Storage, TestVolume};
 use crate::metadata::{keys, transact};
@@ -10,7 +10,7 @@ use std::time::Duration;
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 
-/// Files above 1 KiB are staged in a file of their own.
+/// Returns a volume in which files above 1 KiB get their own staging file.
 fn world(policy: &str) -> TestVolume {
     TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20)
 }
@@ -42,7 +42,7 @@ fn each_handle_that_was_open_at_a_failure_is_told_of_it_once() {
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
     world.disk().unwrap().fill(false);
-    // Opened after somebody was told: not its business.
+    // A handle opened after the failure was reported does not see it.
     let third = open(&world, ino);
     vfs.fsync(third).unwrap();
     let told = vfs.fsync(second).unwrap_err();
@@ -60,7 +60,7 @@ fn a_failure_that_nobody_was_told_of_is_told_to_who_opens_next() {
     let first = open(&world, ino);
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
-    // Nobody waits for it.
+    // The flush does not wait for the commit.
     vfs.flush(first).unwrap();
     vfs.release(first).unwrap();
     let (state, pause) = (b"user.cairn.state", Shutdown::default());
@@ -84,7 +84,7 @@ fn after_a_failed_sync_no_handle_is_ever_told_of_success() {
     for (level, then) in [
         ("LOCAL_DURABILITY", "LOCAL_DURABILITY"),
         ("QUORUM", "QUORUM"),
-        // What a commit failed to sync is not made good by another way to sync it.
+        // A failed sync must not be masked by syncing through another path.
         ("QUORUM", "LOCAL_DURABILITY"),
         ("LOCAL_DURABILITY", "QUORUM"),
     ] {
@@ -142,7 +142,7 @@ fn a_commit_that_failed_is_tried_again_by_and_by() {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
     world.disk().unwrap().fill(false);
-    // Nobody opens, syncs or closes anything.
+    // The retry needs no open, sync or close.
     while world.namespace().inode(ino).unwrap().content.is_none() {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
@@ -172,7 +172,7 @@ fn a_change_that_fails_leaves_the_length_that_is_said() {
     vfs.write(id, 0, &vec![7; 5_001]).unwrap();
     vfs.fsync(id).unwrap();
     vfs.write(id, 0, b"changed").unwrap();
-    // Zeroing from the middle of a page has to write what is below it there.
+    // Zeroing from the middle of a page has to write the page's base data.
     world.disk().unwrap().fill(true);
     let zero = rustix::fs::FallocateFlags::ZERO_RANGE.bits().cast_signed();
     let failed = vfs.fallocate(id, 4_500..30_001, zero);
@@ -186,7 +186,7 @@ fn a_change_that_fails_leaves_the_length_that_is_said() {
     assert_eq!(contents(&world, ino).len() as u64, size);
 }
 
-/// Replaces a row; what it was.
+/// Replaces an inode's raw record, and returns the old one.
 fn replace_row(world: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
     let key = keys::number(keys::INODE, ino.0);
     let engine = world.namespace().engine();

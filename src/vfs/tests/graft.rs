@@ -1,4 +1,4 @@
-//! What an import makes while others look.
+//! Tests what the kernel may cache while an import creates files.
 
 use super::support::volume::{Storage, TestVolume, directory};
 use crate::metadata::SetAttributes;

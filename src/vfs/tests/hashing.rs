@@ -1,4 +1,4 @@
-//! What a change costs, counted in bytes hashed.
+//! Tests the cost of changes, measured in bytes hashed.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 
 const MIB: u64 = 1 << 20;
-/// A root over 1024 leaves has some 50 bytes a link; two levels may be made anew.
+/// Allowance for DAG nodes: a node has up to 1024 links of about 50 bytes, and two levels may be
+/// rebuilt.
 const NODES: u64 = 160 << 10;
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
@@ -26,7 +27,7 @@ fn resize(world: &TestVolume, ino: Ino, size: u64) {
     world.vfs().set_attributes(ino, &set).unwrap();
 }
 
-/// Bytes hashed until what `change` does is committed.
+/// Returns the bytes hashed to apply and commit `change`.
 fn cost(world: &TestVolume, ino: Ino, change: impl FnOnce()) -> u64 {
     let before = world.vfs().hashed_bytes();
     change();
@@ -48,7 +49,7 @@ fn a_long_stream_leaves_the_cache_where_it_is_hashed_unless_a_backend_wants_it()
         let hashed = cost(&world, ino, || {
             for n in 0..200 {
                 world.vfs().write(id, n * leaf, &vec![n as u8 + 1; leaf as usize]).unwrap();
-                // Nobody waits for the first 64: it may be a short file.
+                // The first 64 leaves are left to the commit, since the file may be short.
                 wait_for_hashes(&world, (n + 1).saturating_sub(64) * leaf);
             }
         });
@@ -95,7 +96,7 @@ fn a_written_file_is_hashed_once_and_then_only_where_it_changes() {
         for (n, part) in bytes.chunks(128 << 10).enumerate() {
             vfs.write(id, n as u64 * (128 << 10), part).unwrap();
         }
-        // What is hashed behind the writer is not hashed by the commit.
+        // The commit does not rehash leaves that write-behind has hashed.
         wait_for_hashes(&world, 24 * MIB);
     });
     assert!((size..=size + NODES).contains(&first), "{first} of {size}");
@@ -119,7 +120,7 @@ fn at_level_local_a_sync_of_a_file_that_is_changed_again_and_again_does_not_hash
         vfs.fsync(id).unwrap();
     }
     assert_eq!(vfs.hashed_bytes(), before);
-    // What was synced is one commit at the end.
+    // All synced changes are hashed by one final commit.
     vfs.link_of(large).unwrap();
     assert!(vfs.hashed_bytes() - before <= 30 * MIB + NODES);
 

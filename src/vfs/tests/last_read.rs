@@ -1,4 +1,4 @@
-//! When contents were read, for tiers by access.
+//! Tests the last-read times that access-based tiers use.
 
 use std::time::Duration;
 
@@ -45,12 +45,12 @@ fn a_read_moves_the_time_that_tiers_by_access_count_from() {
     world.vfs().write_reads().unwrap();
     let first = recorded(&world, ino);
     assert!((180 * 60..180 * 60 + 60).contains(&(first - written)), "{first} after {written}");
-    // At most once an hour, whoever reads.
+    // The time is updated at most once an hour, across all readers.
     pass(&world, 50);
     read(&world, ino);
     world.vfs().write_reads().unwrap();
     assert_eq!(recorded(&world, ino), first);
-    // A handle that stays open says it again, and the end writes what waits.
+    // A handle that stays open reports again, and shutdown writes the pending time.
     let id = world.vfs().open_file(ino, OpenOptions::default()).unwrap();
     pass(&world, 600);
     world.vfs().read(id, 0, &mut [0; 4]).unwrap();

@@ -1,4 +1,4 @@
-//! Contents follow the policies of where their files are.
+//! Tests that pins follow the policies of the directories that contain their files.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ fn write(vfs: &Vfs, ino: Ino, data: &[u8]) {
     vfs.release(id).unwrap();
 }
 
-/// The target that a file's content has, and what its numbers stand for.
+/// Returns the replica target of a file's pin, and the rules behind its policy numbers.
 fn asked(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
     let root = vfs.namespace().inode(ino).unwrap().content.unwrap();
     let record = vfs.namespace().content(&root).unwrap().unwrap();
@@ -58,7 +58,7 @@ fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
     }
     vfs.commit_all().unwrap();
     assert_eq!(asked(vfs, files[0]), (1, vec![]));
-    // The transaction is all that came of it.
+    // Simulate a crash right after the transaction.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.namespace().engine().persist().unwrap();
     world.kill();
@@ -80,7 +80,7 @@ fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
     }
     vfs.commit_all().unwrap();
     assert_eq!(vfs.policy_of(dir).unwrap().target, 1, "the caches know it");
-    // As far as it is when its transaction is over: the caches are told next.
+    // The state right after the transaction, before the caches are invalidated.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
     assert_eq!(asked(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a file alone");
@@ -112,7 +112,7 @@ fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
             vfs.set_policy_at(dir, &format!("target={}", n % 4 + 1)).unwrap();
             let moved = format!("f{}", n % 60);
             for (from, to) in [(dir, Ino::ROOT), (Ino::ROOT, dir)] {
-                // It may not be there yet, or be busy.
+                // The file may not exist yet, or may be busy.
                 let (from, to) = ((from, &name(&moved)), (to, &name(&moved)));
                 vfs.rename(from, to, RenameMode::NoReplace).unwrap_or(());
             }
@@ -151,7 +151,7 @@ fn a_content_of_several_files_is_lowered_by_a_walk_from_the_root_only() {
     assert_eq!(asked(vfs, one).0, 4, "it is used in b, too: nothing is taken from it");
     vfs.converge(Ino::ROOT, &mut |_| {}).unwrap();
     assert_eq!(asked(vfs, one), (2, vec![String::new(), both[1].clone()]));
-    // A content that only one file has is exact at once.
+    // A pin used by a single file gets its exact policy immediately.
     vfs.unlink(a, &name("f")).unwrap();
     vfs.set_policy_now(b, "target=3", &mut |_| {}).unwrap();
     assert_eq!(asked(vfs, two), (3, vec!["target=3".to_owned()]));

@@ -1,4 +1,4 @@
-//! Quotas of what is written, before it is committed and after.
+//! Tests quota accounting before and after writes are committed.
 
 use rustix::io::Errno;
 
@@ -58,19 +58,19 @@ fn what_is_written_and_not_committed_counts_at_each_call() {
     assert_eq!(used(vfs, top), 60_000, "committed");
     vfs.write(id, 60_000, &vec![1; 40_000]).unwrap();
     vfs.release(id).unwrap();
-    // A file can be written again at the limit.
+    // A file can be rewritten at the limit.
     let id = open(vfs, file, true);
     assert_eq!(used(vfs, top), 0);
     vfs.write(id, 0, &vec![3; 100_000]).unwrap();
     assert_eq!(errno(vfs.write(id, 100_000, &[1])), Errno::DQUOT);
     vfs.release(id).unwrap();
-    // A copy that shares its content costs no bytes on the disk, but its length.
+    // A copy that shares content uses no disk space, but its length counts against the quota.
     let (second, from) = (make(vfs, top, "second", FileKind::File), open(vfs, file, false));
     vfs.commit_all().unwrap();
     let to = open(vfs, second, false);
     assert_eq!(errno(vfs.copy_range((from, 0), (to, 0), 100_000)), Errno::DQUOT);
     vfs.release(from).unwrap();
-    // Without a name it counts until it is closed.
+    // An unlinked file counts until it is closed.
     vfs.unlink(top, &name("file")).unwrap();
     assert_eq!(used(vfs, top), 0);
     vfs.write(to, 0, &vec![1; 100_000]).unwrap();
@@ -120,7 +120,7 @@ fn a_quota_counts_what_was_dirty_when_it_was_set_and_a_restart_finds_it_again() 
     let file = make(&vfs, top, "file", FileKind::File);
     let id = open(&vfs, file, false);
     vfs.write(id, 0, &vec![1; 40_000]).unwrap();
-    // Half of the limit is used twice over: only growth is refused.
+    // Usage is twice the new limit; only growth is rejected.
     let set = vfs.set_quota(top, bytes(20_000)).unwrap();
     assert_eq!(set.bytes, 40_000);
     assert_eq!(errno(vfs.write(id, 40_000, &[1])), Errno::DQUOT);

@@ -1,5 +1,6 @@
-//! Random histories beside the model: reopened, killed, cut off from power.
-//! `CAIRN_MODEL_CASES` multiplies the cases, `CAIRN_MODEL_SEED` runs one.
+//! Random operation sequences checked against the model, with remounts, kills and power cuts.
+//!
+//! `CAIRN_MODEL_CASES` multiplies the number of cases, and `CAIRN_MODEL_SEED` runs a single one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,10 +16,10 @@ use crate::runtime::Clock;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
-/// Longest file of a history, in bytes: some levels of nodes.
+/// Maximum file size in bytes, enough for several DAG levels.
 const LONGEST: u64 = 220_000;
 
-/// An open file, as the test holds it.
+/// The test's view of an open file.
 pub struct Handle {
     pub id: HandleId,
     pub ino: Ino,
@@ -26,11 +27,11 @@ pub struct Handle {
     wrote: bool,
 }
 
-/// What a file had since it was last durable, that state first.
+/// The states of a file since it was last durable, starting with the durable one.
 pub struct History {
     pub states: Vec<Arc<Vec<u8>>>,
-    /// The durable state is a synced staging file that is written in place:
-    /// like a local disk's, what came later may be there in part.
+    /// Set if the durable state is a synced staging file, which is written in place. As on a local
+    /// disk, later writes may then survive in part.
     pub in_place: bool,
 }
 
@@ -38,12 +39,12 @@ pub struct Run {
     pub world: TestVolume,
     pub random: fastrand::Rng,
     pub model: Model,
-    /// Since names were last durable, that state first.
+    /// The model's states since the namespace was last durable, starting with the durable one.
     pub states: Vec<Model>,
     pub histories: HashMap<Ino, History>,
     pub handles: Vec<Handle>,
     walks: Vec<Walk>,
-    /// Crashes are power cuts; else kills.
+    /// Whether crashes are power cuts rather than process kills.
     pub power: bool,
     local: bool,
     wait_on_close: bool,
@@ -88,7 +89,7 @@ impl Run {
         run
     }
 
-    /// Perhaps the power will go at one of the next syncs.
+    /// May schedule a power cut at one of the next syncs.
     pub fn arm(&mut self) {
         if self.power && self.random.bool() {
             let disk = self.world.disk().unwrap();
@@ -100,8 +101,8 @@ impl Run {
         self.trace.push(what.into());
     }
 
-    /// Holds a result against the expected one; `None` for errors. With the
-    /// power off any error will do.
+    /// Checks a result against the expected one, and returns `None` for errors. After a power cut,
+    /// any error is accepted.
     fn agree<T>(
         &mut self,
         what: impl Into<String>,
@@ -122,8 +123,8 @@ impl Run {
         }
     }
 
-    /// As [`Run::agree`]; the model goes on to `after` when that is what should
-    /// happen, also when the power went in the middle.
+    /// Like [`Run::agree`], but also advances the model to `after` if the operation should succeed,
+    /// even if a power cut interrupted it.
     fn apply<T>(
         &mut self,
         what: impl Into<String>,
@@ -136,14 +137,14 @@ impl Run {
         self.agree(what, got, expected)
     }
 
-    /// What happens to the model if `change` is done.
+    /// Applies `change` to a copy of the model, and returns the outcome and the copy.
     fn after<T>(&self, change: impl FnOnce(&mut Model) -> T) -> (T, Model) {
         let mut after = self.model.clone();
         let outcome = change(&mut after);
         (outcome, after)
     }
 
-    /// A file's bytes changed.
+    /// Appends a file's current data to its history.
     fn changed(&mut self, ino: Ino) {
         let data = Arc::clone(&self.model.of(ino).data);
         let history = self.histories.entry(ino);
@@ -172,7 +173,7 @@ impl Run {
         all[self.random.usize(0..all.len())]
     }
 
-    /// Often a name that exists.
+    /// Picks a directory and a name, usually an existing one.
     fn pick_name(&mut self) -> (Ino, Name) {
         let parent = self.directory();
         let entries = &self.model.of(parent).entries;
@@ -194,7 +195,7 @@ impl Run {
         all[self.random.usize(0..all.len())]
     }
 
-    /// Index of a handle, open for writing if asked.
+    /// Picks the index of an open handle, which is writable if `write` is set.
     fn open_handle(&mut self, write: bool) -> Option<usize> {
         let fit: Vec<usize> = (0..self.handles.len())
             .filter(|at| !write || self.handles[*at].options.write)
@@ -202,7 +203,7 @@ impl Run {
         (!fit.is_empty()).then(|| fit[self.random.usize(0..fit.len())])
     }
 
-    /// Offsets and lengths that like pages, leaves and small numbers.
+    /// Picks an offset or length, biased toward page boundaries, leaf boundaries and small values.
     fn number(&mut self, most: u64) -> u64 {
         let random = &mut self.random;
         let number = match random.u8(0..6) {
@@ -333,10 +334,10 @@ impl Run {
         }
     }
 
-    /// A change moves both times.
+    /// Asserts that a change advanced both mtime and ctime.
     fn is_later(&mut self, ino: Ino, before: Timestamp) {
         let row = match self.world.vfs().attributes(ino) {
-            // The power went between the two: what a staging file holds cannot be asked.
+            // The power was cut in between, so the staging file cannot be queried.
             Err(_) if self.world.is_off() => return,
             row => row.unwrap(),
         };
@@ -464,7 +465,8 @@ impl Run {
         }
     }
 
-    /// The kernel flushes before it releases; a process that died may not have.
+    /// Closes a handle. The kernel normally flushes before the release, but may not for a process
+    /// that died.
     fn close(&mut self) {
         let Some(at) = self.open_handle(false) else { return };
         if self.random.u8(0..8) > 0 {
@@ -486,7 +488,7 @@ impl Run {
         let got = self.world.vfs().flush(id);
         let done = self.agree(format!("flush {ino}"), got, Ok(())).is_some();
         let committed = done && wrote && self.wait_on_close && self.model.of(ino).nlink > 0;
-        // A commit survives the process, and the machine once it is persisted.
+        // A commit survives a kill, and a power cut once it is persisted.
         if committed {
             self.handles[at].wrote = false;
             if !self.power || self.local {
@@ -570,7 +572,7 @@ impl Run {
             }
             let node = self.model.node(ino);
             if kind == FileKind::File && (set.uid, set.gid) != (None, None) {
-                // chown(2): setuid goes, and setgid unless it marks a file for locking.
+                // chown(2) clears setuid, and setgid unless it marks mandatory locking.
                 node.mode &= if node.mode & 0o010 == 0 { !0o4000 } else { !0o6000 };
             }
             node.mode = set.mode.unwrap_or(node.mode);
@@ -618,7 +620,7 @@ impl Run {
         }
     }
 
-    /// Goes on with one of the readers of directories, or begins another.
+    /// Advances one of the directory listings in progress, or starts another.
     fn walk(&mut self) {
         if self.walks.len() < 3 {
             let directory = self.directory();
@@ -687,7 +689,7 @@ impl Run {
         self.arm();
     }
 
-    /// The processes that had files open are gone.
+    /// Drops all open state, as when the processes that held it exit.
     pub fn forget(&mut self) {
         self.handles.clear();
         self.walks.clear();

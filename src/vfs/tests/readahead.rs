@@ -1,4 +1,4 @@
-//! Reads of files that lie on a backend only.
+//! Tests reads of files that are stored only on a backend.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,17 +17,17 @@ use crate::vfs::read::fetched_blocks::Brought;
 use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 const LEAF: usize = 16_384;
-/// Leaves as in tests, and nodes as in use.
+/// Small test leaves with the production fan-out.
 const WIDE: Profile = Profile { max_links: 1024, ..SMALL };
 
-/// A file whose blocks are on a place only.
+/// A file whose blocks are stored only on a backend.
 struct Cold {
     world: TestVolume,
     backend: Arc<MemoryBackend>,
     watch: Arc<Watch>,
     data: Vec<u8>,
     ino: Ino,
-    /// Inner nodes and leaves.
+    /// The numbers of inner nodes and leaves.
     blocks: (usize, usize),
 }
 
@@ -66,7 +66,7 @@ impl Cold {
         }
         let blocks = lose(&world, &root);
         let mut cold = Self { world, backend, watch, data, ino: made.ino, blocks };
-        // What was cached of it is forgotten, too.
+        // Reopen to drop cached blocks too.
         cold.world.reopen();
         // Opening reads the backend's manifest.
         cold.world.vfs().checkpointer.await_reconciled(super::support::volume::TIMEOUT);
@@ -84,7 +84,7 @@ impl Cold {
         self.watch.all.load(Ordering::SeqCst)
     }
 
-    /// Reads as a request of the kernel does; how often it had to wait.
+    /// Reads like a kernel request, and returns the number of waits.
     fn read(&self, id: HandleId, at: usize, len: usize) -> usize {
         let (result, waits) = self.try_read(id, at, len);
         assert!(result.unwrap() == self.data[at..at + len], "{len} bytes at {at}");
@@ -113,7 +113,7 @@ impl Cold {
     }
 }
 
-/// Forgets a content's blocks here; how many nodes and leaves it has.
+/// Removes a DAG's blocks from the local store, and returns its numbers of nodes and leaves.
 fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
     let store = &world.vfs().store;
     let (mut nodes, mut leaves) = (Vec::new(), Vec::new());
@@ -150,7 +150,7 @@ fn a_cold_file_read_in_order_comes_by_many_reads_at_a_time() {
         println!("{nodes} nodes, {leaves} leaves by {by}: {waits} waits, {most} at a time");
         assert_eq!(cold.gets(), nodes + leaves, "each block comes once");
         assert!((3..=16).contains(&most), "{most} at a time");
-        // What a node of four has below it is known only when it is here.
+        // With a fan-out of four, a node's children are unknown until the node is fetched.
         let bound = if nodes == 1 { leaves / 2 } else { (nodes + leaves) * 4 / 5 };
         assert!(waits < bound, "{waits} waits for {nodes} nodes, {leaves} leaves");
     }
@@ -203,7 +203,7 @@ fn a_jump_and_a_close_end_the_reading_ahead() {
     until_landed();
     let before = cold.gets();
     assert!(before < 40, "{before} of 96 leaves");
-    // Its own reader begins anew.
+    // A new handle starts without readahead.
     let other = cold.open();
     cold.read(other, 80 * LEAF, 100);
     until_landed();

@@ -1,4 +1,4 @@
-//! What is there after a crash, and whether all that is there agrees.
+//! Checks the state and consistency of a volume after a crash.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::vfs::{OpenOptions, Vfs};
 use super::support::volume::SMALL;
 
 impl Model {
-    /// What `ipfs add` would say; `None` for special nodes.
+    /// Returns the link that `ipfs add` would compute, or `None` for special files.
     pub fn link_of(&self, ino: Ino) -> Option<Link> {
         let node = self.of(ino);
         match node.kind {
@@ -32,7 +32,7 @@ impl Model {
     }
 }
 
-/// All of a file, by a handle of its own.
+/// Reads a whole file through a new handle.
 pub fn contents(vfs: &Vfs, ino: Ino) -> Vec<u8> {
     let id = vfs.open_file(ino, OpenOptions::default()).unwrap();
     let mut data = vec![9; vfs.attributes(ino).unwrap().size as usize + 10];
@@ -79,7 +79,7 @@ fn listing(vfs: &Arc<Vfs>) -> Listing {
     listing
 }
 
-/// Where two trees differ, for people.
+/// Describes the differences between two trees for a failure message.
 fn difference(found: &Listing, wanted: &Listing) -> String {
     let text = |listing: &Listing, path: &Vec<u8>| match listing.get(path) {
         Some(Entry { ino, kind, mode, owner, nlink, xattrs, .. }) => {
@@ -100,7 +100,7 @@ fn difference(found: &Listing, wanted: &Listing) -> String {
 }
 
 impl History {
-    /// Whether a crash may leave this.
+    /// Returns whether a crash may leave the file with this data.
     fn allows(&self, found: &[u8]) -> bool {
         if !self.in_place {
             return self.states.iter().any(|state| state.as_slice() == found);
@@ -114,7 +114,7 @@ impl History {
 }
 
 impl Run {
-    /// All is as the model says.
+    /// Asserts that the volume matches the model.
     pub fn check(&mut self) {
         if let Some(disk) = self.world.disk() {
             disk.disarm();
@@ -135,7 +135,7 @@ impl Run {
         }
     }
 
-    /// Dies, comes back, and finds what has to be there.
+    /// Crashes and reopens the volume, then checks that everything durable survived.
     pub fn crash(&mut self) {
         if self.power {
             self.note("power cut");
@@ -149,7 +149,7 @@ impl Run {
         self.forget();
         let vfs = Arc::clone(self.world.vfs());
         let found = listing(&vfs);
-        // What was given to the system outlives the process.
+        // Writes handed to the operating system survive a kill.
         let possible =
             if self.power { &self.states[..] } else { &self.states[self.states.len() - 1..] };
         let state = possible.iter().rev().find(|state| state.listing() == found);
@@ -183,7 +183,7 @@ impl Run {
         self.arm();
     }
 
-    /// Metadata agrees with itself, contents with their names.
+    /// Checks that the metadata is consistent and that the content matches its CIDs.
     fn check_deep(&mut self) {
         let namespace = Arc::clone(self.world.namespace());
         assert_eq!(namespace.orphans().unwrap(), [], "orphans are left");

@@ -1,4 +1,4 @@
-//! Leaves that go to a backend before their file is closed.
+//! Tests that leaves are uploaded to a backend before their file is closed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ const LEAF: u64 = SMALL.chunk_size as u64;
 const ONE: u64 = RUN_LEAVES as u64;
 const BOTH: &str = "min=2,target=2,level=ALL";
 
-/// Holds puts of leaves while it is shut, and counts their bytes.
+/// Blocks leaf uploads while it is closed, and counts their bytes.
 struct Gate {
     open: watch::Sender<bool>,
     came: AtomicU64,
@@ -75,7 +75,7 @@ impl Scene {
         (ino, vfs.open_file(ino, write).unwrap())
     }
 
-    /// Writes the leaves with these numbers from the leaf `at` on; each is hashed before the next.
+    /// Writes the leaves `numbers` starting at leaf index `at`, waiting for each to be hashed.
     fn stream(&self, id: HandleId, at: u64, numbers: std::ops::Range<u64>) {
         let vfs = self.world.vfs();
         for (index, n) in (at..).zip(numbers) {
@@ -85,7 +85,7 @@ impl Scene {
         }
     }
 
-    /// Leaves that were given to the place.
+    /// Returns the number of leaves submitted to the backend.
     fn came(&self) -> u64 {
         self.backend.around().came.load(Ordering::SeqCst) / LEAF
     }
@@ -94,12 +94,12 @@ impl Scene {
         wait_until(|| self.backend.around().ended.load(Ordering::SeqCst) >= leaves * LEAF);
     }
 
-    /// Closes it, and waits for its copy.
+    /// Closes a file and waits for its replica.
     fn close(&self, (ino, id): (Ino, HandleId)) {
         self.world.vfs().flush(id).unwrap();
         let root = self.world.vfs().link_of(ino).unwrap().cid;
         wait_until(|| {
-            // The pause of a row that failed is the clock's.
+            // The retry backoff of a failed upload runs on the test clock.
             self.world.clock.advance(std::time::Duration::from_millis(100));
             self.there.contains(&root)
         });
@@ -126,7 +126,7 @@ fn a_stream_goes_to_its_backend_while_it_is_written_and_each_leaf_once() {
     let uncached = scene.world.disk().unwrap().uncached();
     assert!((0..ONE).all(|n| uncached.contains(&(n * LEAF))), "{uncached:?}");
 
-    // What is there already is not sent again.
+    // Leaves that the backend already has are not uploaded again.
     let twin = scene.make("twin");
     scene.stream(twin.1, 0, 1..2 * ONE + 1);
     scene.close(twin);
@@ -171,13 +171,13 @@ fn what_is_written_again_or_has_no_name_is_not_sent_before_a_close() {
     let (_, again) = scene.make("again");
     scene.stream(again, 0, 0..2 * ONE);
     scene.wait_for_ends(2 * ONE);
-    // The write that goes back is of no stream yet.
+    // A write that seeks backwards is not part of a stream yet.
     scene.world.vfs().write(again, 0, &leaf(99)).unwrap();
     scene.stream(again, 1, 100..100 + ONE);
     let (_, scratch) = scene.make("scratch");
     scene.world.vfs().unlink(Ino::ROOT, &Name::new("scratch").unwrap()).unwrap();
     scene.stream(scratch, 0, 200..200 + ONE);
-    // Runs go in their order: this one is behind all that might have gone.
+    // Runs are uploaded in order, so this one completes after any that might have been sent.
     let last = scene.make("last");
     scene.stream(last.1, 0, 300..300 + ONE);
     scene.close(last);

@@ -1,4 +1,4 @@
-//! What a close and an fsync wait for, and who waits for a commit.
+//! Tests what `close` and `fsync` wait for, and which requests wait for a commit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ fn make(world: &TestVolume) -> (Ino, HandleId) {
     (ino, world.vfs().open_file(ino, WRITE).unwrap())
 }
 
-/// True when it has something to wait for.
+/// Returns whether a flush of the handle would wait.
 fn begins_to_wait(world: &TestVolume, id: HandleId) -> bool {
     match world.vfs().flush_steps(id)().unwrap() {
         Step::Done(()) => false,
@@ -53,7 +53,7 @@ fn what_is_written_while_a_close_waits_is_for_the_next_close() {
     world.vfs().write(id, 0, b"one").unwrap();
     let mut first = world.vfs().flush_steps(id);
     let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
-    // Another process that has the same descriptor.
+    // A write by another process that shares the descriptor.
     world.vfs().write(id, 3, b"two").unwrap();
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
@@ -65,7 +65,7 @@ fn a_close_beside_another_of_the_same_descriptor_waits_too() {
     let world = world();
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
-    // Of a child between its fork and its exec.
+    // The close by a child between `fork` and `exec`.
     let mut first = world.vfs().flush_steps(id);
     let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
     assert!(world.vfs().flush_waits(id));
@@ -83,7 +83,7 @@ fn a_file_that_nobody_waits_for_is_committed_and_not_before_a_pause() {
     let start = Instant::now();
     world.vfs().release(id).unwrap();
     wait_until(|| world.namespace().inode(ino).unwrap().content.is_some());
-    // A slow machine only makes it longer.
+    // A lower bound, so a slow machine cannot fail it.
     assert!(start.elapsed() >= Duration::from_millis(50), "{:?}", start.elapsed());
 }
 
@@ -154,7 +154,7 @@ fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
         }),
         wait(&mut || vfs.set_xattr(ino, b"user.a", b"b", (false, false)).map(|()| 0)),
     ];
-    // It is closed and opened meanwhile.
+    // An open and a close do not block meanwhile.
     let again = vfs.open_file(ino, OpenOptions::default()).unwrap();
     vfs.release(again).unwrap();
     vfs.clear_busy(&node);
@@ -167,7 +167,7 @@ fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
     assert_eq!(&read[..5], b"bytes");
 }
 
-/// Refuses what is larger than a delta.
+/// Rejects uploads that are larger than a checkpoint delta.
 struct SmallOnly(AtomicBool);
 
 #[async_trait]
@@ -193,7 +193,7 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
     let policy = "min=2,target=2,level=ALL,wait_on=fsync,on_degraded=fail";
     let world = TestVolume::with_backend(backend.clone(), policy);
     let (ino, id) = make(&world);
-    // Leaves that differ, and go in one call.
+    // Distinct leaves, uploaded in one call.
     let mut bytes = vec![0; 100_000];
     fastrand::Rng::with_seed(7).fill(&mut bytes);
     world.vfs().write(id, 0, &bytes).unwrap();
@@ -205,12 +205,12 @@ fn an_fsync_above_local_says_yes_only_when_names_and_contents_have_their_copies(
     let (start, pace) = (Instant::now(), Shutdown::default());
     while let Err(error) = world.vfs().fsync(id) {
         assert!(start.elapsed() < super::support::volume::TIMEOUT, "{error}");
-        // The pause of the row that failed is the clock's.
+        // The retry backoff of the failed upload runs on the test clock.
         world.clock.advance(Duration::from_secs(1));
         assert!(!pace.wait(Duration::from_millis(1)));
     }
     assert!(below.contains(&root));
-    // That it is empty is acknowledged, too: no recovery falls back on these bytes.
+    // The truncation is acknowledged too, so recovery must not roll back to the old content.
     let set = SetAttr { size: Some(0), handle: Some(id), ..SetAttr::default() };
     world.vfs().set_attributes(ino, &set).unwrap();
     world.vfs().fsync(id).unwrap();
@@ -231,7 +231,7 @@ fn a_node_that_somebody_had_in_hand_goes_with_the_next_sweep() {
     vfs.nodes.sweep();
     assert_eq!(vfs.nodes.count(), 1, "it is in hand");
     drop(node);
-    // The committer may still be letting go of it.
+    // The committer may still hold a reference.
     let pause = Shutdown::default();
     while vfs.nodes.count() > 0 {
         assert!(!pause.wait(std::time::Duration::from_millis(1)));

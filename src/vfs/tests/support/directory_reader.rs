@@ -1,4 +1,4 @@
-//! A reader of a directory that others change meanwhile.
+//! Checks a directory listing that runs concurrently with changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,9 @@ use crate::vfs::DirEntry;
 pub struct Walk {
     pub directory: Ino,
     pub cookie: u64,
-    /// There from the beginning, and not touched since.
+    /// Entries that have existed unchanged since the listing began.
     still: BTreeMap<Name, Ino>,
-    /// There at some time of the walk, and no longer or not from the beginning.
+    /// Names that were added, removed or replaced during the listing.
     touched: BTreeSet<Name>,
     seen: Vec<(Name, Ino)>,
 }
@@ -22,9 +22,8 @@ impl Walk {
         Self { directory, cookie: 0, still, touched: BTreeSet::new(), seen: Vec::new() }
     }
 
-    /// Notes what became of the directory. A name that another file took and
-    /// gave back unseen between two looks is not met here: a look follows each
-    /// operation.
+    /// Records changes to the directory. It is called after each operation, so a name cannot be
+    /// replaced and restored unnoticed.
     pub fn see(&mut self, model: &Model) {
         let Some(node) = model.nodes.get(&self.directory) else { return };
         let gone: Vec<Name> = self

@@ -1,5 +1,5 @@
-//! An engine in memory whose commits are a log: a power cut leaves any
-//! beginning of it that has all that was persisted.
+//! An in-memory engine that logs its commits. A power cut keeps a prefix of the log that includes
+//! everything persisted.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -32,7 +32,7 @@ impl LogEngine {
         Self { inner: MemoryEngine::default(), log: Mutex::default(), disk }
     }
 
-    /// What the machine finds when the power is back.
+    /// Returns the engine as recovered after a power cut.
     pub fn after_cut(&self, random: &mut fastrand::Rng) -> Self {
         let log = self.log.lock();
         let (least, most) = (log.persisted, log.commits.len());
@@ -44,7 +44,7 @@ impl LogEngine {
         self.replay(&log.commits[..kept])
     }
 
-    /// What the next process finds when this one was killed.
+    /// Returns the engine as recovered after the process is killed.
     pub fn after_kill(&self) -> Self {
         let log = self.log.lock();
         let next = self.replay(&log.commits);
@@ -82,7 +82,7 @@ impl Engine for LogEngine {
 
     fn persist(&self) -> Result<(), MetadataError> {
         let commits = self.log.lock().commits.len();
-        // One of the syncs at which the power may go.
+        // A sync point at which the power may be cut.
         self.disk.sync(Path::new("/volume/meta")).map_err(|_| off())?;
         let mut log = self.log.lock();
         log.persisted = log.persisted.max(commits);
@@ -123,7 +123,7 @@ impl Transaction for Logged<'_> {
     }
 
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
-        // The log has the order in which commits became visible.
+        // Hold the lock, so that the log order matches the order in which commits become visible.
         let mut log = self.engine.log.lock();
         if self.engine.disk.is_off() {
             return Err(off());

@@ -1,4 +1,4 @@
-//! POSIX in memory, as plainly as it can be said.
+//! A minimal in-memory reference model of POSIX semantics.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,23 +15,23 @@ pub struct Node {
     pub mode: u32,
     pub owner: (u32, u32),
     pub nlink: u32,
-    /// Of directories.
+    /// The parent directory. Maintained for directories only.
     pub parent: Ino,
     /// A file's bytes, or a symlink's target.
     pub data: Arc<Vec<u8>>,
-    /// When it was set, and nothing written since.
+    /// The explicitly set mtime, until the next write.
     pub mtime: Option<Timestamp>,
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     pub entries: BTreeMap<Name, Ino>,
 }
 
-/// All inodes that have a name or are open, by their numbers.
+/// All inodes that are linked or open, by inode number.
 #[derive(Debug, Clone)]
 pub struct Model {
     pub nodes: BTreeMap<Ino, Node>,
 }
 
-/// What a path leads to, without the bytes.
+/// The metadata of the inode at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub ino: Ino,
@@ -43,7 +43,7 @@ pub struct Entry {
     pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// A tree, by path.
+/// A tree's entries, keyed by path.
 pub type Listing = BTreeMap<Vec<u8>, Entry>;
 
 pub fn new_node(kind: FileKind, parent: Ino) -> Node {
@@ -87,7 +87,7 @@ impl Model {
         self.of(parent).entries.get(name).copied().ok_or(Errno::NOENT)
     }
 
-    /// Whether a new name can be made there.
+    /// Checks that `name` is unused in `parent`.
     pub fn free(&self, parent: Ino, name: &Name) -> Result<(), Errno> {
         if self.of(parent).entries.contains_key(name) { Err(Errno::EXIST) } else { Ok(()) }
     }
@@ -108,7 +108,7 @@ impl Model {
         Ok(())
     }
 
-    /// One name of `ino` went away.
+    /// Updates the link count after one name of `ino` is removed.
     fn drop_name(&mut self, ino: Ino) {
         let node = self.node(ino);
         node.nlink = if directory(node.kind) { 0 } else { node.nlink - 1 };
@@ -138,7 +138,7 @@ impl Model {
         Ok(())
     }
 
-    /// Whether `below` lies in `above`, or is it.
+    /// Returns whether `below` is `above` or one of its descendants.
     fn lies_in(&self, mut below: Ino, above: Ino) -> bool {
         while below != above && below != Ino::ROOT {
             below = self.of(below).parent;
@@ -232,7 +232,7 @@ impl Model {
         });
     }
 
-    /// The tree as a reader walks it.
+    /// Returns every entry that is reachable from the root.
     pub fn listing(&self) -> Listing {
         let mut listing = Listing::new();
         let mut stack = vec![(Vec::new(), Ino::ROOT)];
@@ -260,7 +260,7 @@ impl Model {
         listing
     }
 
-    /// Ends what has no name: nothing is open any more.
+    /// Drops unlinked inodes, once nothing is open.
     pub fn drop_orphans(&mut self) {
         self.nodes.retain(|_, node| node.nlink > 0);
     }

@@ -1,4 +1,4 @@
-//! A volume on a ground that can be left without warning.
+//! A test volume that can be killed or lose power at any point.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::store::{LocalStore, StoreOptions};
 use crate::types::{AccessTimes, FileKind, Timestamp, VolumeId, WriterId};
 use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 
-/// For what goes on behind a call.
+/// Polls until background work makes `is_done` true. Panics on timeout.
 #[track_caller]
 pub fn wait_until(is_done: impl Fn() -> bool) {
     let (start, pace) = (Instant::now(), Shutdown::default());
@@ -31,7 +31,7 @@ pub fn wait_until(is_done: impl Fn() -> bool) {
     }
 }
 
-/// What a new directory is made of.
+/// Returns the attributes of a new directory.
 pub fn directory(now: Timestamp) -> NewNode {
     NewNode {
         kind: FileKind::Directory,
@@ -45,15 +45,16 @@ pub fn directory(now: Timestamp) -> NewNode {
     }
 }
 
-/// Leaves of four pages, four a node: deep DAGs from little data.
+/// Four-page leaves and a fan-out of four, which give deep DAGs from little data.
 pub const SMALL: Profile = Profile { chunk_size: 16_384, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 
-/// How long threads may take to end on a busy machine.
+/// Timeout for background threads, generous enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_mins(2);
-/// The same at every opening, or the backend would seem to have lost its checkpoints.
+/// A fixed volume ID. Otherwise the backend would appear to have lost its checkpoints after a
+/// reopen.
 const VOLUME: &str = "00000000-0000-4000-8000-000000000001";
 
-/// Each look is a microsecond later than the one before.
+/// A clock that advances by one microsecond on every read.
 #[derive(Default)]
 pub struct TickingClock(AtomicI64);
 
@@ -69,12 +70,12 @@ impl Clock for TickingClock {
     }
 }
 
-/// What the volume lies on.
+/// The storage beneath a test volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Storage {
-    /// The memory engine and a disk that loses what was not synced.
+    /// The in-memory engine and a simulated disk that loses unsynced data.
     Simulated,
-    /// The embedded engine and the machine's disk.
+    /// The embedded engine on the real disk.
     Embedded,
 }
 
@@ -83,7 +84,7 @@ enum Disk {
     Real,
 }
 
-/// The open parts; dropped together.
+/// The components of an open volume, which are dropped together.
 struct Open {
     vfs: Arc<Vfs>,
     engine: Weak<dyn Engine>,
@@ -97,8 +98,8 @@ pub struct TestVolume {
     pub clock: Arc<TickingClock>,
     pub options: VfsOptions,
     disk: Disk,
-    /// A backend beside the local store; who waits for its copies is told at once
-    /// when they are not there.
+    /// An optional backend in addition to the local store. Waits for its replicas have a zero
+    /// deadline.
     backend: Option<Arc<dyn Backend>>,
     open: Option<Open>,
 }
@@ -141,7 +142,7 @@ impl TestVolume {
         world
     }
 
-    /// With another profile: for sizes as they are in use.
+    /// Returns a volume with another profile, for tests with production sizes.
     pub fn with_profile(profile: Profile, policy: &str) -> Self {
         let mut world = Self::new(Storage::Embedded, policy, 128 << 10, 64 << 20);
         world.close();
@@ -167,7 +168,7 @@ impl TestVolume {
         world
     }
 
-    /// From now on reads move times.
+    /// Reopens the volume with access-time updates enabled.
     pub fn move_access_times(&mut self) {
         self.close();
         self.options.access_times = AccessTimes::All;
@@ -189,7 +190,7 @@ impl TestVolume {
         }
     }
 
-    /// Whether the power went.
+    /// Returns whether the power has been cut.
     pub fn is_off(&self) -> bool {
         self.disk().is_some_and(SimDisk::is_off)
     }
@@ -276,7 +277,7 @@ impl TestVolume {
         self.dir.path().join(name)
     }
 
-    /// Lengths of the files in the store's staging and segments, on a real disk.
+    /// Returns the sizes of the store's staging and segment files. Requires a real disk.
     pub fn store_files(&self) -> Vec<u64> {
         let mut folders = vec![self.path("store/staging"), self.path("store/segments")];
         let mut lengths = Vec::new();
@@ -293,7 +294,7 @@ impl TestVolume {
         lengths
     }
 
-    /// The thread that let go of it last may still be closing its files.
+    /// Opens the engine, retrying while the thread that dropped it last is still closing its files.
     fn open_engine(&self) -> EmbeddedEngine {
         let (start, pace) = (Instant::now(), Shutdown::default());
         loop {
@@ -307,7 +308,7 @@ impl TestVolume {
         }
     }
 
-    /// Drops all that is in memory; returns when no thread is left.
+    /// Drops all in-memory state, and waits for the threads to exit.
     fn leave(&mut self) {
         let Some(Open { vfs, engine, namespace, shutdown }) = self.open.take() else { return };
         vfs.committer.abandon();
@@ -321,7 +322,7 @@ impl TestVolume {
         }
     }
 
-    /// A clean end.
+    /// Shuts the volume down cleanly.
     pub fn close(&mut self) {
         self.vfs().close().unwrap();
         self.namespace().engine().persist().unwrap();
@@ -333,7 +334,7 @@ impl TestVolume {
         self.open();
     }
 
-    /// The process dies; what it gave to the system stays.
+    /// Simulates a kill and reopens. Writes handed to the operating system survive.
     pub fn kill(&mut self) {
         self.leave();
         if let Disk::Simulated(_, engine) = &mut self.disk {
@@ -342,7 +343,7 @@ impl TestVolume {
         self.open();
     }
 
-    /// The machine loses its power.
+    /// Simulates a power cut and reopens.
     pub fn cut_power(&mut self, random: &mut fastrand::Rng) {
         self.disk().unwrap().cut();
         self.leave();
