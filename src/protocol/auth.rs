@@ -54,7 +54,7 @@ pub enum Access {
     User(String),
 }
 
-/// The request to [`super::Handler::extension`] that runs a command with a user's permissions.
+/// The request to `Handler::extension` that runs a command with a user's permissions.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AsUser {
     pub as_user: String,

@@ -15,7 +15,7 @@ pub enum VolumeState {
     Ok,
     /// No data is at risk, but replicas are missing or a backend is unavailable.
     Degraded,
-    /// Some files have fewer replicas than their minimum, or a serious [`super::Condition`]
+    /// Some files have fewer replicas than their minimum, or a serious [`super::safety::Condition`]
     /// applies.
     AtRisk,
 }

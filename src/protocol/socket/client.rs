@@ -41,7 +41,7 @@ pub fn connect_stream(
     Some(exchange(&stream, command, &mut |_| {}, item))
 }
 
-/// Sends a request for [`Handler::extension`]. Returns `None` if no daemon is running.
+/// Sends a request for `Handler::extension`. Returns `None` if no daemon is running.
 pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
     let (_dir, path) = short_path(volume).ok()?;
     let stream = UnixStream::connect(path).ok()?;
