@@ -26,7 +26,7 @@ pub(super) struct Http {
 pub(super) enum TokenVerb {
     /// Create a token. It is printed only once.
     #[command(
-        after_help = "Examples:\n  cairn token create grafana ~/data\n  cairn token create ann --role admin --user ann --lasts 90d --volume ~/volume\n  curl -H \"Authorization: Bearer $TOKEN\" http://127.0.0.1:7182/api/health\n\nviewer: sees all but the bytes of files; operator: heals, verifies, pauses, reads files, too;\nadmin: all."
+        after_help = "Examples:\n  cairn token create grafana ~/data\n  cairn token create ann --role admin --user ann --lasts 90d --volume ~/volume\n  curl -H \"Authorization: Bearer $TOKEN\" http://127.0.0.1:7182/api/health\n\nRoles: viewer can see everything except file contents; operator can also heal, verify, pause and\nread files; admin has full access."
     )]
     Create {
         /// Name of the token's holder, as recorded in the audit log.

@@ -46,7 +46,7 @@ pub(super) struct RequiredPinSelection {
 pub(super) enum PinVerb {
     /// List pins (the content of files) and their copies.
     #[command(
-        after_help = "Examples:\n  cairn pin ls ~/data --state below_min\n  cairn pin ls ~/data --backend disk-b --state corrupt\n  cairn pin ls --prefix ~/data/thesis\n  cairn --json pin ls ~/data --limit 1000 --after CURSOR     (`next` of the page before)\n\nStates of a pin: below_min, below_target, at_target, over_max. Of a copy: wanted, queued, sending, claimed, verified, stale, corrupt, lost, draining, blocked."
+        after_help = "Examples:\n  cairn pin ls ~/data --state below_min\n  cairn pin ls ~/data --backend disk-b --state corrupt\n  cairn pin ls --prefix ~/data/thesis\n  cairn --json pin ls ~/data --limit 1000 --after CURSOR     (`next` from the previous page)\n\nPin states: below_min, below_target, at_target, over_max. Copy states: wanted, queued, sending, claimed, verified, stale, corrupt, lost, draining, blocked."
     )]
     Ls {
         #[command(flatten)]
@@ -85,7 +85,7 @@ pub(super) enum PinVerb {
     },
     /// Show pin and copy totals, or the copies of the given files and why any are missing.
     #[command(
-        after_help = "Examples:\n  cairn pin status --volume ~/volume     (counters: the same cost whatever the number)\n  cairn pin status ~/data/thesis/chapter-1.tex"
+        after_help = "Examples:\n  cairn pin status --volume ~/volume     (reads counters, so the cost is independent of the pin count)\n  cairn pin status ~/data/thesis/chapter-1.tex"
     )]
     Status {
         #[command(flatten)]
@@ -93,7 +93,7 @@ pub(super) enum PinVerb {
     },
     /// Verify copies now by reading and hashing them, and repair bad ones.
     #[command(
-        after_help = "Examples:\n  cairn pin verify ~/data/thesis --wait\n  cairn pin verify ~/data/thesis --backend disk-b --wait\n  cairn pin verify ~/data --audit --wait\n  cairn pin verify ~/data --older-than 12h --wait     (goes on with what was cut off in that time)\n\nAn unmount or a kill ends it; what was read is recorded. Exit codes with --wait: 6 when a copy is bad and cannot be repaired, 4 when one could not be read."
+        after_help = "Examples:\n  cairn pin verify ~/data/thesis --wait\n  cairn pin verify ~/data/thesis --backend disk-b --wait\n  cairn pin verify ~/data --audit --wait\n  cairn pin verify ~/data --older-than 12h --wait     (resumes a run interrupted within that time)\n\nUnmounting or killing the daemon stops verification; results so far are kept. Exit codes with --wait: 6 if a copy is bad and cannot be repaired, 4 if a copy could not be read."
     )]
     Verify {
         #[command(flatten)]
@@ -120,7 +120,7 @@ pub(super) enum PinVerb {
     },
     /// Create missing copies now, skipping retry delays.
     #[command(
-        after_help = "Examples:\n  cairn pin replicate ~/data/thesis --wait     (exit code 4 when nothing more can be done now)\n  cairn pin replicate ~/data/thesis --to disk-c --wait"
+        after_help = "Examples:\n  cairn pin replicate ~/data/thesis --wait     (exit code 4 if no further progress is possible)\n  cairn pin replicate ~/data/thesis --to disk-c --wait"
     )]
     Replicate {
         #[command(flatten)]
@@ -134,7 +134,7 @@ pub(super) enum PinVerb {
     },
     /// Stop replicating files and keep one verified copy.
     #[command(
-        after_help = "Examples:\n  cairn pin unpin ~/data/cache --dry-run\n  cairn pin unpin ~/data/cache\n  cairn pin unpin bafk... --files --volume ~/volume --dry-run     (which files have it)\n\nIt is a policy of the path's own (min=1,target=1,max=1); `cairn policy set '' PATH` ends it. What another file asks for stays."
+        after_help = "Examples:\n  cairn pin unpin ~/data/cache --dry-run\n  cairn pin unpin ~/data/cache\n  cairn pin unpin bafk... --files --volume ~/volume --dry-run     (lists the files with this content)\n\nUnpinning sets the policy min=1,target=1,max=1 on the path; `cairn policy set '' PATH` undoes it. Copies that another file requires are kept."
     )]
     Unpin {
         #[command(flatten)]

@@ -248,22 +248,22 @@ fn explanation_lines(value: &Value) -> Vec<String> {
 }
 
 const POLICY_PARTS: &str = "\
-Parts of a TEXT, with commas between them; what is left out is inherited:
-  min=2,target=3,max=5        copies: fewer is an alarm, the aim, more are trimmed
+TEXT is a comma-separated list of these parts; omitted parts are inherited:
+  min=2,target=3,max=5        copies: alarm below min, replicate to target, trim above max
   level=QUORUM                what fsync waits for: LOCAL_DURABILITY, SINGLE, QUORUM, ALL, TIERED, PROGRESSIVE
   wait_on=close               close or fsync
-  on_degraded=queue           queue or fail, with too few places in reach
+  on_degraded=queue           queue or fail when too few locations are reachable
   distinct=device             device, host, site or provider: what two copies must not share
   strategy=balanced           balanced, performance, cost, priority, size, custom
   weights=a:3/b:1             with strategy=custom
-  prefer=a/b  exclude=c       backends; an empty list clears what is inherited
+  prefer=a/b  exclude=c       backends; an empty list clears the inherited one
   tiers=ssd:1:until=30d/disk:2/archive:1:after=90d:by=access";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyVerb {
     /// Show the effective policy.
     #[command(
-        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive --volume ~/volume     (a named one; ./archive is a path)"
+        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive --volume ~/volume     (a named policy; ./archive is a path)"
     )]
     Show {
         /// Path in a mount, or a policy name (default: the volume's policy).
@@ -275,7 +275,7 @@ pub(super) enum PolicyVerb {
     /// Set the policy of a path, or update parts of the volume's policy.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Examples:\n  cairn policy set min=2,target=3 --volume ~/volume\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (and parts over it)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (what it would change)\n--help lists the parts."
+        after_help = "Examples:\n  cairn policy set min=2,target=3 --volume ~/volume\n  cairn policy set min=3,target=4 ~/data/thesis\n  cairn policy set archive ~/data/old            (a named policy)\n  cairn policy set archive,min=3 ~/data/old/tax  (with overrides)\n  cairn policy set '' ~/data/thesis              (inherits again)\n  cairn policy set target=4 --dry-run            (previews the change)\n--help lists the parts."
     )]
     Set {
         /// Policy text, or a policy NAME followed by overrides; empty to inherit.
@@ -295,7 +295,7 @@ pub(super) enum PolicyVerb {
     /// Create or update a named policy. Changes apply to every file that uses it.
     #[command(
         after_long_help = POLICY_PARTS,
-        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site --volume ~/volume\n\nWhat the text leaves out is as in the volume's own policy. --help lists the parts."
+        after_help = "Example:\n  cairn policy define archive min=3,target=3,distinct=site --volume ~/volume\n\nOmitted parts are taken from the volume's policy. --help lists the parts."
     )]
     Define {
         /// Policy name: a letter followed by a-z, 0-9, `-`, `_` or `.`.

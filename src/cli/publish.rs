@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
 /// Arguments of `cairn publish`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nWhat changes in the volume later is published by the next call, which takes the place of this one.\nEverything below PATH becomes public, whatever its permissions."
+    after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nTo publish later changes, run the command again; it replaces the previous publication.\nEverything below PATH becomes public, whatever its permissions."
 )]
 pub(super) struct Publish {
     /// Path in a mount.

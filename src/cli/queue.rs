@@ -18,7 +18,7 @@ const NOTHING_PAUSED: &str = "nothing is paused";
 pub(super) enum QueueVerb {
     /// List pending replication, highest risk first, with its reason, age and ETA.
     #[command(
-        after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nRiskiest is: fewest verified copies first, then the oldest wish; what lacks no copy comes last. It is the order in which the work is done. An ETA is the time until the next try, and the bytes before it and its own over what the backend's workers moved lately; `unknown` says which backends it waits for."
+        after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nItems are listed in processing order, riskiest first: fewest verified copies, then oldest request. Items with no missing copies are last. The ETA is the time until the next attempt, plus the time to transfer the item and those ahead of it at the backend's recent throughput; `unknown` names the backends that the item is waiting for."
     )]
     Ls {
         #[command(flatten)]
@@ -32,7 +32,7 @@ pub(super) enum QueueVerb {
     },
     /// Pause uploads to all backends, or to one, until `cairn queue resume`.
     #[command(
-        after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause --backend disk-b --volume ~/volume\n\nIt lasts over restarts. What is being sent is finished. Who waits for copies gets what `on_degraded` says, as if the backend were away; reads go on, and so does the metadata."
+        after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause --backend disk-b --volume ~/volume\n\nA pause persists across restarts. Uploads in progress finish. Writers waiting for copies follow `on_degraded`, as if the backend were unreachable. Reads and metadata replication continue."
     )]
     Pause {
         #[command(flatten)]
@@ -59,7 +59,7 @@ pub(super) enum QueueVerb {
     },
     /// Suspend replication of the given files for a day, or until `cairn queue retry`.
     #[command(
-        after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nTheir pins stay below their targets and say so; copies that are there stay."
+        after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nCancelled pins remain below target and are reported as such. Existing copies are kept."
     )]
     Cancel {
         #[command(flatten)]

@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_mins(1);
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("what").required(true),
-    after_help = "Examples:\n  cairn serve --http 127.0.0.1:7182 --volume ~/volume     (then `cairn open --volume ~/volume`)\n  cairn serve --store /mnt/disk/cairn --tokens ~/tokens\n  cairn serve --store /mnt/disk/cairn --listen 0.0.0.0:7180 --tokens ~/tokens --cert cert.pem --key key.pem\n  cairn backend add 'cairn+https://nas.lan:7180?auth=file:/home/me/token' --volume ~/volume\n\n--http serves the API and the dashboard of a volume, mounted or not, until it is interrupted; who may\nask is for `cairn token`, and certificates for http.cert and http.key in cairn.toml. --store serves blocks\nto volumes elsewhere.\n\nThe file of tokens has lines `ROLE TOKEN` and mode 0600. read: blocks, listings, names; write: puts\nthem, too, and takes nothing away; admin: deletes. SIGHUP reads tokens and certificates anew."
+    after_help = "Examples:\n  cairn serve --http 127.0.0.1:7182 --volume ~/volume     (then `cairn open --volume ~/volume`)\n  cairn serve --store /mnt/disk/cairn --tokens ~/tokens\n  cairn serve --store /mnt/disk/cairn --listen 0.0.0.0:7180 --tokens ~/tokens --cert cert.pem --key key.pem\n  cairn backend add 'cairn+https://nas.lan:7180?auth=file:/home/me/token' --volume ~/volume\n\n--http serves the API and the dashboard of a volume, mounted or not, until interrupted. Manage\naccess with `cairn token`, and set up TLS with http.cert and http.key in cairn.toml. --store serves blocks\nto remote volumes.\n\nThe token file must have mode 0600 and one `ROLE TOKEN` per line. Roles: read can read blocks, listings\nand names; write can also store them; only admin can delete. SIGHUP reloads tokens and certificates."
 )]
 pub(super) struct ServeArguments {
     /// Block store to serve: a directory (created if necessary), <car:///path> or
@@ -66,7 +66,7 @@ struct AccessOptions {
 /// Arguments of `cairn gateway`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH is the tree as it is now: what every user may read. /ipfs/CID[/PATH] gives blocks, CARs\nor plain files: to you and root whatever the volume has, to others what they can read at /files.\nIt serves until it is interrupted or the volume is unmounted."
+    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH serves the world-readable files of the live tree. /ipfs/CID[/PATH] serves blocks, CARs\nor plain files: you and root can fetch anything in the volume, others only what they can read at /files.\nThe gateway runs until it is interrupted or the volume is unmounted."
 )]
 pub(super) struct GatewayArguments {
     #[command(flatten)]

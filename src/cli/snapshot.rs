@@ -18,7 +18,7 @@ use crate::types::ByteSize;
 pub(super) enum SnapshotVerb {
     /// Take a snapshot of a directory, including names, attributes and file content.
     #[command(
-        after_help = "Examples:\n  cairn snapshot create before-upgrade --path ~/data\n  cairn snapshot create --path ~/data/thesis     (called by the time)\n  cairn snapshot create --volume ~/volume     (all of a volume)\n\nIt takes no copy of a byte. It is read at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
+        after_help = "Examples:\n  cairn snapshot create before-upgrade --path ~/data\n  cairn snapshot create --path ~/data/thesis     (named after the current time)\n  cairn snapshot create --volume ~/volume     (the whole volume)\n\nA snapshot copies no data. It is readable at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
     )]
     Create {
         /// Snapshot name (default: derived from the current time).
@@ -53,7 +53,7 @@ pub(super) enum SnapshotVerb {
     },
     /// Restore all or part of a snapshot to a new path.
     #[command(
-        after_help = "Examples:\n  cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  cairn snapshot restore before-upgrade thesis/letter.txt --to ~/data/letter-old.txt\n\nNothing is replaced: DEST must not exist. No byte is copied."
+        after_help = "Examples:\n  cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  cairn snapshot restore before-upgrade thesis/letter.txt --to ~/data/letter-old.txt\n\nNothing is replaced: DEST must not exist. No data is copied."
     )]
     Restore {
         /// Snapshot name.

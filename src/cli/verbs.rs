@@ -31,13 +31,13 @@ use crate::telemetry::{LogFormat, init_logging};
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed
-  2  wrong use
+  0  success
+  1  failure
+  2  usage error
   3  not found: no such path, backend, volume or checkpoint
-  4  degraded: fewer copies than asked for
-  5  busy: in use, or unsafe now
-  6  damage that remains
+  4  degraded: fewer copies than required
+  5  busy: in use, or currently unsafe
+  6  unrepaired damage
 
 Examples:
   cairn mount ~/data --volume ~/volume --backend /mnt/disk-b/cairn
@@ -70,7 +70,7 @@ pub(super) enum Verb {
     Mount(Mount),
     /// Wait for pending replication, then unmount.
     #[command(
-        after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 60\n  cairn umount ~/data --force     (says what stays pending; the next mount goes on with it)"
+        after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 60\n  cairn umount ~/data --force     (reports pending work, which the next mount resumes)"
     )]
     Umount {
         /// Mountpoint to unmount.
@@ -104,7 +104,7 @@ pub(super) enum Verb {
     },
     /// Print the CIDs that `ipfs add` would give files and directories, inside or outside a mount.
     #[command(
-        after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nOutside a mount hidden files are included, as in the mount; --no-hidden leaves them out, as plain `ipfs add -r` does."
+        after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nHidden files are included outside a mount, just as inside one; --no-hidden excludes them, as plain `ipfs add -r` does."
     )]
     Cid {
         /// Files or directories.
@@ -138,7 +138,7 @@ pub(super) enum Verb {
     Heal(Heal),
     /// Release copies in excess of their policy now.
     #[command(
-        after_help = "Example:\n  cairn trim ~/data --wait\n\nIt happens by itself, too. A copy goes only while enough others are proven; those that are not are read back first."
+        after_help = "Example:\n  cairn trim ~/data --wait\n\nTrimming also runs automatically. A copy is removed only if enough other copies are verified; unverified copies are read back first."
     )]
     Trim {
         #[command(flatten)]
@@ -175,7 +175,7 @@ pub(super) enum Verb {
     },
     /// Export a file or directory to a CAR archive.
     #[command(
-        after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (modes, owners, times, xattrs, hard links too)"
+        after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)"
     )]
     Export {
         /// Path in a mount.
@@ -265,7 +265,7 @@ pub(super) enum Verb {
     Gateway(GatewayArguments),
     /// Print a sign-in link for the dashboard of a mount.
     #[command(
-        after_help = "Example:\n  cairn open ~/data\n\nThe address is good for one browser, within five minutes. The volume needs a dashboard: `cairn mount --http 127.0.0.1:7182`, or http.listen in cairn.toml."
+        after_help = "Example:\n  cairn open ~/data\n\nThe URL signs in one browser and expires after five minutes. The dashboard must be enabled: use `cairn mount --http 127.0.0.1:7182`, or set http.listen in cairn.toml."
     )]
     Open {
         #[command(flatten)]

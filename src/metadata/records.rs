@@ -222,7 +222,7 @@ pub struct ContentRecord {
 }
 
 /// Runtime state of a backend that persists across restarts.
-#[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendRecord {
     /// The time since which the backend has been unreachable.

@@ -104,7 +104,7 @@ pub struct QueueCounts {
 
 /// A backend or the local store. Fields that apply to only one of the two are absent from the
 /// other.
-#[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Backend {
     /// Id of the backend, or `local` for the local store.

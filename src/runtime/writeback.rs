@@ -45,7 +45,7 @@ impl Writeback {
 /// Starts writeback with `sync_file_range(2)`. Without the wait flags, the call does not consume
 /// the descriptor's pending error (fs/sync.c). `POSIX_FADV_DONTNEED` also starts writeback, but
 /// drops pages that still have to be hashed.
-#[expect(unsafe_code, reason = "neither rustix nor nix has this call")]
+#[expect(unsafe_code, reason = "neither rustix nor nix wraps this system call")]
 fn begin(file: &File, range: Range<u64>) {
     let (offset, len) = (range.start.cast_signed(), (range.end - range.start).cast_signed());
     // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.

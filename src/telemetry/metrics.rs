@@ -110,38 +110,38 @@ macro_rules! metrics {
 
 metrics! {
     fuse_requests: Family<Request, Counter> = Family::default(),
-        "cairn_fuse_requests", "Requests of the kernel, by operation and outcome";
+        "cairn_fuse_requests", "FUSE requests, by operation and outcome";
     fuse_seconds: Durations<Operation> = durations(),
-        "cairn_fuse_request_seconds", "Duration of requests of the kernel, in seconds";
+        "cairn_fuse_request_seconds", "Duration of FUSE requests, in seconds";
 
     daemon_memory_bytes: Family<MemoryPart, Gauge> = Family::default(),
-        "cairn_daemon_memory_bytes", "Bytes that a part of the memory's budget holds";
+        "cairn_daemon_memory_bytes", "Bytes in use, by part of the memory budget";
     daemon_memory_most_bytes: Family<MemoryPart, Gauge> = Family::default(),
-        "cairn_daemon_memory_most_bytes", "Bytes that a part of the memory's budget may hold";
+        "cairn_daemon_memory_most_bytes", "Limit in bytes, by part of the memory budget";
     daemon_workers: Family<WorkerState, Gauge> = Family::default(),
         "cairn_daemon_workers", "Background threads that are running or have panicked, by name";
     pub daemon_resident_bytes: Gauge = Gauge::default(),
         "cairn_daemon_resident_bytes", "Resident memory of the daemon";
     pub daemon_most_resident_bytes: Gauge = Gauge::default(),
-        "cairn_daemon_most_resident_bytes", "Most resident memory that the daemon has had";
+        "cairn_daemon_most_resident_bytes", "Peak resident memory of the daemon";
 
     pub metadata_conflicts: Counter = Counter::default(),
-        "cairn_metadata_conflicts", "Transactions that were done again because of others";
+        "cairn_metadata_conflicts", "Transactions retried after a conflict";
 
     pub metadata_events_written: Counter = Counter::default(),
         "cairn_metadata_events", "Events recorded";
     pub metadata_events_dropped: Counter = Counter::default(),
-        "cairn_metadata_dropped_events", "Events that there was no room for";
+        "cairn_metadata_dropped_events", "Events dropped because the buffer was full";
 
     replication_alarms: Family<AlarmLabel, Counter> = Family::default(),
         "cairn_replication_alarms", "Alarms raised, by alarm";
     pub replication_alarms_active: Gauge = Gauge::default(),
-        "cairn_replication_active_alarms", "Alarms that hold";
+        "cairn_replication_active_alarms", "Active alarms";
     daemon_hooks: Family<HookRun, Counter> = Family::default(),
-        "cairn_daemon_hook_runs", "Alarms told by hooks, by command or webhook and by outcome";
+        "cairn_daemon_hook_runs", "Alarm hook runs, by type (command or webhook) and outcome";
 
     pub fuse_passthrough_opens: Counter = Counter::default(),
-        "cairn_fuse_passthrough_opens", "Opens after which the kernel reads by itself, unverified";
+        "cairn_fuse_passthrough_opens", "Opens in passthrough mode, where reads are not verified";
     pub vfs_commits: Counter = Counter::default(),
         "cairn_vfs_commits", "Files committed";
     pub vfs_leaves_hashed: Counter = Counter::default(),
@@ -153,102 +153,102 @@ metrics! {
     pub vfs_dirty_bytes: Gauge = Gauge::default(),
         "cairn_vfs_dirty_bytes", "Bytes of files that are written and not committed";
     pub vfs_memory_bytes: Gauge = Gauge::default(),
-        "cairn_vfs_memory_bytes", "Bytes of such files that are in memory";
+        "cairn_vfs_memory_bytes", "Uncommitted file bytes held in memory";
     pub vfs_open_files: Gauge = Gauge::default(),
         "cairn_vfs_open_files", "Open file handles";
     pub vfs_nodes: Gauge = Gauge::default(),
-        "cairn_vfs_nodes", "Inodes that are held in memory: open, or not committed";
+        "cairn_vfs_nodes", "Open or uncommitted inodes held in memory";
 
     pub store_packs_appended: Counter = Counter::default(),
         "cairn_store_pack_appends", "Blocks appended to packs";
     pub store_syncs: Counter = Counter::default(),
-        "cairn_store_syncs", "Flushes of packs and segments to the medium";
+        "cairn_store_syncs", "Flushes of packs and segments to disk";
     pub store_bytes_written: Counter = Counter::default(),
         "cairn_store_written_bytes", "Bytes written to packs and segments";
     pub store_used_bytes: Gauge = Gauge::default(),
-        "cairn_store_used_bytes", "Bytes that the local store takes on its disk";
+        "cairn_store_used_bytes", "Disk space used by the local store, in bytes";
     pub store_available_bytes: Gauge = Gauge::default(),
-        "cairn_store_available_bytes", "Bytes that are free on the local store's disk";
+        "cairn_store_available_bytes", "Free space on the local store's disk, in bytes";
     pub store_capacity_bytes: Gauge = Gauge::default(),
         "cairn_store_capacity_bytes", "Size of the local store's disk, in bytes";
     pub store_collections: Counter = Counter::default(),
-        "cairn_store_collections", "Collections of the local store";
+        "cairn_store_collections", "Garbage collection runs on the local store";
     pub store_freed_bytes: Counter = Counter::default(),
-        "cairn_store_freed_bytes", "Bytes that collections gave back to the disk";
+        "cairn_store_freed_bytes", "Bytes reclaimed by garbage collection";
     pub store_cache_filled_bytes: Counter = Counter::default(),
-        "cairn_store_cache_filled_bytes", "Bytes of blocks that were brought into the cache";
+        "cairn_store_cache_filled_bytes", "Block bytes downloaded into the cache";
     pub store_cache_passed: Counter = Counter::default(),
         "cairn_store_cache_passed_blocks",
-        "Blocks that were brought and not kept: the cache had no room";
+        "Downloaded blocks that were not cached because the cache was full";
     pub store_cache_evicted_bytes: Counter = Counter::default(),
-        "cairn_store_cache_evicted_bytes", "Bytes of blocks that the cache let go of";
+        "cairn_store_cache_evicted_bytes", "Block bytes evicted from the cache";
     pub store_cache_budget_bytes: Gauge = Gauge::default(),
-        "cairn_store_cache_budget_bytes", "Bytes that the cache may take; 0: no cache";
+        "cairn_store_cache_budget_bytes", "Cache size limit in bytes; 0 if there is no cache";
     store_cache_dirty_bytes: Family<CacheWait, Gauge> = Family::default(),
         "cairn_store_cache_dirty_bytes",
-        "Bytes of contents that the cache must keep, by what they wait for";
+        "Bytes that the cache cannot evict yet, by reason";
     pub store_block_hits: Counter = Counter::default(),
-        "cairn_store_block_hits", "Reads of blocks that were here";
+        "cairn_store_block_hits", "Block reads served by the local store";
     pub store_block_misses: Counter = Counter::default(),
-        "cairn_store_block_misses", "Reads of blocks that were not here";
+        "cairn_store_block_misses", "Block reads that missed the local store";
     pub store_blocks_verified: Counter = Counter::default(),
-        "cairn_store_verified_blocks", "Blocks of the local store compared with their CID";
+        "cairn_store_verified_blocks", "Local blocks verified against their CID";
     pub store_blocks_corrupt: Counter = Counter::default(),
-        "cairn_store_corrupt_blocks", "Blocks of the local store that did not match their CID";
+        "cairn_store_corrupt_blocks", "Local blocks that did not match their CID";
 
     backend_calls: Family<BackendCall, Counter> = Family::default(),
-        "cairn_backends_calls", "Calls of backends, by kind, operation and outcome";
+        "cairn_backends_calls", "Backend calls, by kind, operation and outcome";
     backend_seconds: Durations<BackendOperation> = durations(),
-        "cairn_backends_call_seconds", "Duration of calls of backends, in seconds";
+        "cairn_backends_call_seconds", "Duration of backend calls, in seconds";
     backend_sent_bytes: Family<BackendKind, Counter> = Family::default(),
-        "cairn_backends_sent_bytes", "Bytes of blocks sent to backends";
+        "cairn_backends_sent_bytes", "Block bytes uploaded to backends";
     backend_received_bytes: Family<BackendKind, Counter> = Family::default(),
-        "cairn_backends_received_bytes", "Bytes of blocks received from backends";
+        "cairn_backends_received_bytes", "Block bytes downloaded from backends";
 
     pub replication_queue_length: Gauge = Gauge::default(),
-        "cairn_replication_queue_items", "Contents that wait for copies";
+        "cairn_replication_queue_items", "Pins waiting for replication";
     pub replication_queue_failed: Gauge = Gauge::default(),
-        "cairn_replication_queue_failed_items", "Of them, those whose last round failed";
+        "cairn_replication_queue_failed_items", "Queued pins whose last attempt failed";
     pub replication_pins_below_min: Gauge = Gauge::default(),
-        "cairn_replication_pins_below_min", "Contents with fewer copies than their policy's min";
+        "cairn_replication_pins_below_min", "Pins with fewer copies than their policy's min";
     pub replication_pins_below_target: Gauge = Gauge::default(),
         "cairn_replication_pins_below_target",
-        "Contents with at least min and fewer copies than target";
+        "Pins with at least min but fewer than target copies";
     pub replication_backends_away: Gauge = Gauge::default(),
-        "cairn_replication_backends_away", "Backends that take no writes now";
+        "cairn_replication_backends_away", "Backends that are not accepting writes";
     pub replication_contents_sent: Counter = Counter::default(),
-        "cairn_replication_sent_contents", "Contents sent to a backend";
+        "cairn_replication_sent_contents", "Pins uploaded to a backend";
     pub replication_rounds_failed: Counter = Counter::default(),
-        "cairn_replication_failed_rounds", "Rounds of a content that failed";
+        "cairn_replication_failed_rounds", "Failed attempts to replicate a pin";
     pub replication_blocks_fetched: Counter = Counter::default(),
         "cairn_replication_fetched_blocks",
-        "Blocks read from a backend because the local copy was missing or bad";
+        "Blocks read from a backend because the local copy was missing or corrupt";
     pub replication_blocks_ahead: Counter = Counter::default(),
-        "cairn_replication_ahead_blocks", "Blocks sent for before somebody asked for them";
+        "cairn_replication_ahead_blocks", "Blocks requested by prefetching";
     replication_read_bytes: Family<BackendName, Counter> = Family::default(),
-        "cairn_replication_read_bytes", "Bytes of good blocks that were read at a backend";
+        "cairn_replication_read_bytes", "Bytes of verified blocks read, by backend";
     pub replication_hedges_sent: Counter = Counter::default(),
-        "cairn_replication_hedges", "Second places asked because the first was late";
+        "cairn_replication_hedges", "Hedged reads sent because the first backend was slow";
     pub replication_hedges_won: Counter = Counter::default(),
-        "cairn_replication_hedges_won", "Of them, those that had the block sooner";
+        "cairn_replication_hedges_won", "Hedged reads that returned the block first";
     pub replication_read_failovers: Counter = Counter::default(),
         "cairn_replication_read_failovers",
-        "Next places asked because one failed, gave wrong bytes or hung";
+        "Reads that failed over after an error, corrupt data or a timeout";
     pub replication_copies_corrupt: Counter = Counter::default(),
-        "cairn_replication_corrupt_copies", "Blocks whose bytes were wrong at a backend";
+        "cairn_replication_corrupt_copies", "Corrupt blocks found on backends";
     pub replication_repairs: Counter = Counter::default(),
-        "cairn_replication_repairs", "Copies and blocks that were made whole again";
+        "cairn_replication_repairs", "Copies and blocks repaired";
 
     pub checkpoint_deltas_written: Counter = Counter::default(),
-        "cairn_checkpoint_writes", "Deltas and bases written";
+        "cairn_checkpoint_writes", "Checkpoint deltas and bases written";
     pub checkpoint_bytes_written: Counter = Counter::default(),
         "cairn_checkpoint_written_bytes", "Bytes of deltas and bases written";
     pub checkpoint_seconds: Histogram = histogram(),
-        "cairn_checkpoint_write_seconds", "Duration of writing a delta or base, in seconds";
+        "cairn_checkpoint_write_seconds", "Time to write a delta or base, in seconds";
     pub checkpoint_age_seconds: Gauge = Gauge::default(),
         "cairn_checkpoint_age_seconds", "Age of the newest checkpoint, in seconds";
     pub checkpoint_copies: Gauge = Gauge::default(),
-        "cairn_checkpoint_copies", "Places that hold the newest checkpoint whole";
+        "cairn_checkpoint_copies", "Locations with a complete copy of the newest checkpoint";
 }
 
 impl Metrics {

@@ -28,7 +28,7 @@ pub(super) struct Frame {
     pub step: i64,
 }
 
-#[expect(clippy::cast_precision_loss, reason = "seconds of some years, on a few pixels")]
+#[expect(clippy::cast_precision_loss, reason = "the error is far below one pixel")]
 fn share(part: i64, all: i64) -> f64 {
     part as f64 / all.max(1) as f64
 }

@@ -68,7 +68,7 @@ pub(super) async fn test_url(
 }
 
 /// Get a backend.
-#[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Backend)))]
+#[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Backend)))]
 pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
     let mut all = provider.value(Command::BackendList).await?;
     let found = all.as_array_mut().and_then(|all| all.iter_mut().find(|one| one["id"] == id));
@@ -91,7 +91,7 @@ pub(super) struct BackendSettings {
 }
 
 /// Change a backend's read-only state, paused state or settings (admin).
-#[utoipa::path(put, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendSettings, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(put, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendSettings, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn set(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -124,7 +124,7 @@ pub(super) struct RemoveBackendParams {
 }
 
 /// Remove a backend; fails if it holds the last verified copy of any file (admin).
-#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Its id"), RemoveBackendParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(delete, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID"), RemoveBackendParams), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -146,7 +146,7 @@ pub(super) struct DrainRequest {
 }
 
 /// Start or stop moving all copies off a backend (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = DrainRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/drain", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = DrainRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn drain(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -158,7 +158,7 @@ pub(super) async fn drain(
 }
 
 /// Return a backend to service: probe it now, clear its failures and verify its copies (operator).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/recover", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn recover(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -179,7 +179,7 @@ pub(super) struct BackendImportRequest {
 }
 
 /// Adopt the copies that are already on a backend, without uploading them again (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendImportRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/import", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendImportRequest, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn import(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -202,7 +202,7 @@ pub(super) struct BackendExportRequest {
 }
 
 /// Export all content with a good copy on a backend as a CAR archive, keyed by CID (admin).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Its id")), request_body = BackendExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/export", tag = "backends", params(("id" = String, Path, description = "Backend ID")), request_body = BackendExportRequest, responses((status = 200, body = Vec<u8>, content_type = "application/vnd.ipld.car")))]
 pub(super) async fn export(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -215,7 +215,7 @@ pub(super) async fn export(
 }
 
 /// Test and time write, read, list and delete operations on a backend (operator).
-#[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/backends/{id}/test", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn test(
     State(provider): ProviderState,
     change: ChangeRequest,

@@ -112,7 +112,7 @@ async fn problem(response: Response) -> Problem {
 /// and `next` is the query for the next page. `format=car` or `raw` returns blocks. Operators can
 /// read world-readable files, admins all files. `PATH/info` is equivalent to `/api/info?path=PATH`
 /// unless a file has that name.
-#[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"), (status = 206, description = "The part")))]
+#[utoipa::path(get, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root")), responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"), (status = 206, description = "The requested byte range")))]
 pub(super) async fn get(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -189,7 +189,7 @@ pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Pr
 
 /// Upload a file or unpack a CAR archive atomically. Responds once its policy's durability level is
 /// met (admin). An existing file is replaced only with `replace`, or if `If-Match` has its `ETag`.
-#[utoipa::path(put, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root"), PutParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "It is new", body = Info), (status = 200, description = "It replaces another one", body = Info)))]
+#[utoipa::path(put, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root"), PutParams), request_body(content = Vec<u8>, content_type = "application/octet-stream"), responses((status = 201, description = "The file was created", body = Info), (status = 200, description = "An existing file was replaced", body = Info)))]
 pub(super) async fn put(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -243,7 +243,7 @@ pub(super) struct FormUploadParams {
 
 /// Upload the files of a multipart form to a directory, each atomically. Responds once their
 /// policy's durability level is met (admin).
-#[utoipa::path(post, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "A directory, from the volume's root"), FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
+#[utoipa::path(post, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Directory path relative to the volume root"), FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "The files were uploaded", body = Vec<Info>)))]
 pub(super) async fn add(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -260,7 +260,7 @@ pub(super) async fn add(
 }
 
 /// Upload the files of a multipart form to the root directory (admin).
-#[utoipa::path(post, path = "/api/files/", tag = "files", params(FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "They are there", body = Vec<Info>)))]
+#[utoipa::path(post, path = "/api/files/", tag = "files", params(FormUploadParams), request_body(content = Vec<u8>, content_type = "multipart/form-data"), responses((status = 201, description = "The files were uploaded", body = Vec<Info>)))]
 pub(super) async fn add_to_root(
     state: ProviderState,
     caller: Extension<Caller>,
@@ -273,7 +273,7 @@ pub(super) async fn add_to_root(
 }
 
 /// Delete a file or an empty directory (admin). With `If-Match`, its `ETag` must match.
-#[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "From the volume's root")), responses((status = 204, description = "It is gone")))]
+#[utoipa::path(delete, path = "/api/files/{*path}", tag = "files", params(("path" = String, Path, description = "Path relative to the volume root")), responses((status = 204, description = "The path was deleted")))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -17,7 +17,7 @@ pub(super) async fn list(State(provider): ProviderState) -> Json<Vec<Job>> {
 }
 
 /// Get the progress or result of a job.
-#[utoipa::path(get, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Job)))]
+#[utoipa::path(get, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Job ID")), responses((status = 200, body = Job)))]
 pub(super) async fn show(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -27,7 +27,7 @@ pub(super) async fn show(
 }
 
 /// Delete the record of a finished job (operator).
-#[utoipa::path(delete, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Its id")), responses((status = 204)))]
+#[utoipa::path(delete, path = "/api/jobs/{id}", tag = "jobs", params(("id" = String, Path, description = "Job ID")), responses((status = 204)))]
 pub(super) async fn forget(
     State(provider): ProviderState,
     PathParam(id): PathParam,

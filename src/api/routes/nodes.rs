@@ -66,7 +66,7 @@ pub(super) async fn check(
 }
 
 /// Return a node to service: probe it now, clear its failures and verify its copies (operator).
-#[utoipa::path(post, path = "/api/nodes/{id}/recover", tag = "nodes", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/nodes/{id}/recover", tag = "nodes", params(("id" = String, Path, description = "Node ID")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn recover(
     state: ProviderState,
     change: ChangeRequest,

@@ -72,7 +72,7 @@ pub(super) async fn verify(
 }
 
 /// Verify the copies of one pin (operator).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/verify", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn verify_one(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -108,7 +108,7 @@ pub(super) async fn replicate(
 }
 
 /// Create the missing copies of one pin now (operator).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/replicate", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn replicate_one(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -149,7 +149,7 @@ pub(super) async fn unpin(
 }
 
 /// Unpin one CID; fails if any file uses it (admin).
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/unpin", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn unpin_one(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -185,7 +185,7 @@ pub(super) async fn register_all(
 
 /// Pin external content: one of the volume's Kubo backends fetches it, and it appears under
 /// `pinned/` (admin). `GET /psa/pins/{id}` reports the progress.
-#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/pins/{cid}/register", tag = "pins", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn register(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -208,7 +208,7 @@ pub(super) async fn retry(
 }
 
 /// Retry the replication of one pin now (operator).
-#[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/{cid}/retry", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn retry_one(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -219,7 +219,7 @@ pub(super) async fn retry_one(
 }
 
 /// Suspend the replication of one pin for a day (operator).
-#[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = Value), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/queue/{cid}/cancel", tag = "queue", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(super) async fn cancel_one(
     State(provider): ProviderState,
     change: ChangeRequest,

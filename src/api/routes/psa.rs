@@ -142,13 +142,13 @@ pub(super) async fn add(
 }
 
 /// Get the status of a pin request.
-#[utoipa::path(get, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 200, body = PinRequest)))]
+#[utoipa::path(get, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Pin request ID")), responses((status = 200, body = PinRequest)))]
 pub(super) async fn show(State(provider): ProviderState, PathParam(id): PathParam) -> JsonResult {
     send(&provider, RequestCommand::Get { id }).await
 }
 
 /// Replace a pin request and its content with a new one (admin).
-#[utoipa::path(post, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), request_body = WantedPin, responses((status = 202, body = PinRequest)))]
+#[utoipa::path(post, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Pin request ID")), request_body = WantedPin, responses((status = 202, body = PinRequest)))]
 pub(super) async fn replace(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -159,7 +159,7 @@ pub(super) async fn replace(
 }
 
 /// Remove a pin request and its content, unless the content was modified since (admin).
-#[utoipa::path(delete, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Its id")), responses((status = 202, description = "It is gone")))]
+#[utoipa::path(delete, path = "/psa/pins/{id}", tag = "pinning service", params(("id" = String, Path, description = "Pin request ID")), responses((status = 202, description = "The pin request was deleted")))]
 pub(super) async fn remove(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -122,7 +122,7 @@ pub(super) async fn pins(
 }
 
 /// Get the copies of a pin and the reason any are missing.
-#[utoipa::path(get, path = "/api/replication/pins/{cid}/status", tag = "replication", params(("cid" = String, Path, description = "The content's root")), responses((status = 200, body = PinsOf)))]
+#[utoipa::path(get, path = "/api/replication/pins/{cid}/status", tag = "replication", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsOf)))]
 pub(super) async fn pin_status(
     State(provider): ProviderState,
     PathParam(cid): PathParam,

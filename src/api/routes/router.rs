@@ -18,9 +18,9 @@ use crate::api::provider::Provider;
 #[openapi(
     info(
         title = "Cairn",
-        description = "A volume's state, copies and files. Answers are those of `cairn --json`. \
-                       Errors are RFC 9457 problems with a stable `code` and a `hint`. Lists go \
-                       on with `next` of the page before as `after`."
+        description = "Access to a volume's state, copies and files. Responses match `cairn --json`. \
+                       Errors are RFC 9457 problems with a stable `code` and a `hint`. To fetch \
+                       the next page of a list, pass its `next` value as `after`."
     ),
     components(schemas(Problem)),
     security(("token" = []), ("session" = []))

@@ -108,7 +108,7 @@ async fn append(
 }
 
 /// Get the supported tus version (1.0.0) and extensions.
-#[utoipa::path(options, path = "/api/uploads", tag = "files", responses((status = 204, description = "In the headers")))]
+#[utoipa::path(options, path = "/api/uploads", tag = "files", responses((status = 204, description = "The result is in the response headers")))]
 pub(crate) async fn options() -> Response {
     let mut response = tus_response(StatusCode::NO_CONTENT, None);
     let headers = response.headers_mut();
@@ -120,7 +120,7 @@ pub(crate) async fn options() -> Response {
 
 /// Create a resumable upload (tus 1.0.0; admin). `Upload-Metadata` gives the destination as `path`,
 /// or as a `filename` in the root. Use `If-Match` or `replace true` to replace an existing file.
-#[utoipa::path(post, path = "/api/uploads", tag = "files", params(("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Length" = u64, Header, description = "In bytes"), ("Upload-Metadata" = String, Header, description = "`path BASE64`")), responses((status = 201, description = "`Location` takes its pieces")))]
+#[utoipa::path(post, path = "/api/uploads", tag = "files", params(("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Length" = u64, Header, description = "Total size in bytes"), ("Upload-Metadata" = String, Header, description = "`path BASE64`")), responses((status = 201, description = "The upload was created; send its chunks to the URL in `Location`")))]
 pub(crate) async fn begin(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -158,7 +158,7 @@ pub(crate) async fn begin(
 }
 
 /// Get the number of bytes received (`Upload-Offset`). A completed upload no longer exists.
-#[utoipa::path(head, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 200, description = "In the headers")))]
+#[utoipa::path(head, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Upload ID"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 200, description = "The result is in the response headers")))]
 pub(crate) async fn show(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -172,7 +172,7 @@ pub(crate) async fn show(
 
 /// Append a chunk at `Upload-Offset` (admin). The last chunk creates the file and waits for its
 /// policy's durability level.
-#[utoipa::path(patch, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Offset" = u64, Header, description = "In bytes")), request_body(content = Vec<u8>, content_type = "application/offset+octet-stream"), responses((status = 204, description = "It is here")))]
+#[utoipa::path(patch, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Upload ID"), ("Tus-Resumable" = String, Header, description = "1.0.0"), ("Upload-Offset" = u64, Header, description = "Offset of the chunk in bytes")), request_body(content = Vec<u8>, content_type = "application/offset+octet-stream"), responses((status = 204, description = "The chunk was stored")))]
 pub(crate) async fn send(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
@@ -190,7 +190,7 @@ pub(crate) async fn send(
 }
 
 /// Abort an upload (admin).
-#[utoipa::path(delete, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Its id"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 204, description = "It is gone")))]
+#[utoipa::path(delete, path = "/api/uploads/{id}", tag = "files", params(("id" = String, Path, description = "Upload ID"), ("Tus-Resumable" = String, Header, description = "1.0.0")), responses((status = 204, description = "The upload was deleted")))]
 pub(crate) async fn forget(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -7,10 +7,10 @@ use clap::Args;
 use super::local_store::Local;
 use crate::cli::http::Http;
 
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, Args)]
 #[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (a line of fstab)\n\nOptions of -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts by itself, unchecked; needs root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
+    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
 )]
 pub(crate) struct Mount {
     /// Directory to mount the volume on.

@@ -35,7 +35,7 @@ const SHOWN_FIELDS: [&str; 12] = [
 pub(crate) enum BackendVerb {
     /// Add a backend and replicate missing copies to it.
     #[command(
-        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nKeys are never in a URL: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, profile=, or auth=file:PATH (of mode 0600, with the two). The bucket must exist. All settings: src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
+        after_help = "Examples:\n  cairn backend add /mnt/b/cairn --volume ~/volume\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' --volume ~/volume\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist. For all settings, see src/docs/backends.md, kubo.md, cluster.md, pinning.md and pinata.md."
     )]
     Add {
         /// Backend URL.
@@ -60,7 +60,7 @@ pub(crate) enum BackendVerb {
     },
     /// Move all copies off a backend, to other backends that the policies allow.
     #[command(
-        after_help = "Examples:\n  cairn backend drain disk-b --wait --volume ~/volume\n  cairn backend drain disk-b --stop     (it is used again)"
+        after_help = "Examples:\n  cairn backend drain disk-b --wait --volume ~/volume\n  cairn backend drain disk-b --stop     (returns the backend to service)"
     )]
     Drain {
         /// Backend ID.
@@ -89,7 +89,7 @@ pub(crate) enum BackendVerb {
     /// Adopt data that is already on a backend. Complete content is registered as a copy and
     /// verified, without an upload.
     #[command(
-        after_help = "Examples:\n  cairn backend import disk-b --dry-run --volume ~/volume\n  cairn backend import disk-b --from /mnt/old/blocks     (files that are named by their CID)\n\nOnly contents of this volume are looked for: `cairn import` makes files of an archive. A folder or a bucket of others' files is read where it lies when it is a backend of its own, with `as_is=1` in its URL."
+        after_help = "Examples:\n  cairn backend import disk-b --dry-run --volume ~/volume\n  cairn backend import disk-b --from /mnt/old/blocks     (files named by their CID)\n\nOnly content that belongs to this volume is imported; to create files from an archive, use `cairn import`. To read a directory or bucket of external files in place, add it as a separate backend with `as_is=1` in its URL."
     )]
     Import {
         /// Backend ID.
@@ -108,7 +108,7 @@ pub(crate) enum BackendVerb {
     },
     /// Export the content stored on a backend to a CAR archive, keyed by CID.
     #[command(
-        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car --volume ~/volume\n\n`cairn export` writes files by their paths."
+        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car --volume ~/volume\n\nTo export files by path, use `cairn export`."
     )]
     Export {
         /// Backend ID.
@@ -126,7 +126,7 @@ pub(crate) enum BackendVerb {
     /// Replace a backend with a new one. The old backend is removed once all its data is on other
     /// backends.
     #[command(
-        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait --volume ~/volume\n  cairn backend replace disk-b --wait     (goes on with it)\n  cairn backend replace disk-b --stop     (disk-b is used again)"
+        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait --volume ~/volume\n  cairn backend replace disk-b --wait     (resumes the replacement)\n  cairn backend replace disk-b --stop     (returns disk-b to service)"
     )]
     Replace {
         /// ID of the backend to replace.
@@ -145,7 +145,7 @@ pub(crate) enum BackendVerb {
     },
     /// Move copies from fuller backends to emptier ones of the same tier.
     #[command(
-        after_help = "Examples:\n  cairn backend rebalance --dry-run --volume ~/volume\n  cairn backend rebalance --wait\n\nPlaces are even when none has 5 percent of its room more than its share."
+        after_help = "Examples:\n  cairn backend rebalance --dry-run --volume ~/volume\n  cairn backend rebalance --wait\n\nBackends are balanced when none exceeds its share by 5 percent of its capacity."
     )]
     Rebalance {
         #[command(flatten)]
@@ -156,7 +156,7 @@ pub(crate) enum BackendVerb {
     },
     /// Change a backend's tier, prices, limits or connection settings.
     #[command(
-        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (as if it was never set)\n\nThey are those of its URL (src/docs/backends.md), and hold at once. Another folder, bucket or host is another place: `cairn backend replace` moves the copies there."
+        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB --volume ~/volume\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (src/docs/backends.md) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
     )]
     Set {
         /// Backend ID.

@@ -47,7 +47,7 @@ fn print_heal_report(value: &Value, output: &Output) {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExit code 4 when contents stay below their min; the message says why."
+    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal --volume ~/volume --backend disk-b\n  cairn heal --path ~/data/thesis --wait\n\nExits with code 4 and reports the reason if any pins remain below their min."
 )]
 pub(crate) struct Heal {
     /// Mountpoint, or any path inside the mount.

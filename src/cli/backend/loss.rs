@@ -92,7 +92,7 @@ fn lines(value: &Value) -> Vec<String> {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (this machine and that disk at once)\n\nNothing is changed. lost: no copy is left; uncertain: none that was read back."
+    after_help = "Examples:\n  cairn simulate-loss disk-b --volume ~/volume\n  cairn simulate-loss local disk-b --json     (loses this machine and that disk together)\n\nThe simulation changes nothing. lost: no copy would remain; uncertain: no verified copy would remain."
 )]
 pub(crate) struct SimulateLoss {
     /// Backends to treat as lost at the same time; `local` is the local store.

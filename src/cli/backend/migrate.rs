@@ -46,7 +46,7 @@ pub(crate) fn migrate(request: Migrate, output: &Output) -> Result<(), Failure> 
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach content gets its new copy first, which is read back; then the old one is given up.\nWhat its policy keeps where it is stays."
+    after_help = "Examples:\n  cairn migrate disk-b disk-c --dry-run --volume ~/volume\n  cairn migrate disk-b disk-c --path ~/data/old --wait\n  cairn migrate disk-b disk-c --stop --volume ~/volume\n\nEach new copy is written and verified before the old one is released.\nCopies that a policy requires in their current location are not moved."
 )]
 pub(crate) struct Migrate {
     /// ID of the source backend.

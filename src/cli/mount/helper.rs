@@ -21,7 +21,7 @@ fn usage(problem: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorCode::Usage, format!("{problem}\n{USAGE}"))
 }
 
-#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Call {
     paths: Vec<PathBuf>,

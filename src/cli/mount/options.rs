@@ -27,7 +27,7 @@ const WITHOUT_EFFECT: &str = "relatime norelatime nostrictatime lazytime nolazyt
 const FROM_MOUNT_TABLE: &str = "user_id group_id seclabel";
 
 /// Parsed `-o` options.
-#[expect(clippy::struct_excessive_bools, reason = "each is an option")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a mount option")]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub policy: Vec<String>,

@@ -103,7 +103,7 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<(),
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (the next ones; numbers only rise)\n\nOf many copies in one second, one event has the number and the first CIDs. Kept for events.keep_days and events.keep_bytes (cairn.toml)."
+    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (later events; event numbers always increase)\n\nEvents for many copies within one second are merged into one, with the count and the first CIDs. Retention is set by events.keep_days and events.keep_bytes (cairn.toml)."
 )]
 pub(crate) struct EventsArguments {
     #[command(flatten)]
@@ -148,7 +148,7 @@ fn severity(text: &str) -> Result<Severity, String> {
 pub(crate) enum HooksVerb {
     /// Send a test alert to each hook in cairn.toml and show the responses.
     #[command(
-        after_help = "Example:\n  cairn hooks test --volume ~/volume     (exit code 1 when one failed)"
+        after_help = "Example:\n  cairn hooks test --volume ~/volume     (exit code 1 if a hook fails)"
     )]
     Test {
         /// Volume directory.

@@ -15,7 +15,7 @@ use crate::types::ByteSize;
 /// The metrics and time range to show.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn history ~/data --since 7d\n  cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\nBy the minute for a day, by the quarter of an hour for a fortnight, by half a day for two years."
+    after_help = "Examples:\n  cairn history ~/data --since 7d\n  cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\nResolution: 1 minute for the last day, 15 minutes for two weeks, 12 hours for two years."
 )]
 pub(crate) struct HistoryArguments {
     #[command(flatten)]
@@ -32,7 +32,7 @@ pub(crate) struct HistoryArguments {
     pub until: Option<String>,
 }
 
-#[expect(clippy::cast_sign_loss, reason = "nothing that is measured is below zero")]
+#[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
 fn shown(value: f64, unit: &str) -> String {
     match unit {
         "bytes" => ByteSize(value.max(0.0) as u64).to_string(),

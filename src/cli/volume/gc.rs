@@ -14,7 +14,7 @@ use crate::types::{ByteSize, Timestamp};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn gc ~/data\n  cairn gc ~/data --run\n  cairn gc --volume ~/volume --backend disk-b --run --no-grace\n\nWithout --run nothing is deleted. On a backend a block goes when two looks found it dead, replication.collect_grace_s apart (cairn.toml); a mounted volume looks each replication.collect_interval_s by itself. `cairn trash` brings a content back until then."
+    after_help = "Examples:\n  cairn gc ~/data\n  cairn gc ~/data --run\n  cairn gc --volume ~/volume --backend disk-b --run --no-grace\n\nWithout --run nothing is deleted. A block is deleted from a backend after two scans, replication.collect_grace_s apart (cairn.toml), find it unreferenced. Until then, `cairn trash` can restore the content. A mounted volume scans automatically every replication.collect_interval_s."
 )]
 pub(crate) struct GcArguments {
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub(crate) struct GcArguments {
 pub(crate) enum TrashVerb {
     /// List deleted content, ordered by CID.
     #[command(
-        after_help = "Example:\n  cairn trash ls ~/data\n\nA CID in it is that of `cairn cid` and `cairn info`. Names are not kept."
+        after_help = "Example:\n  cairn trash ls ~/data\n\nThe CIDs are the ones that `cairn cid` and `cairn info` print. File names are not kept."
     )]
     Ls {
         #[command(flatten)]

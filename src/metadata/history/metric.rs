@@ -65,15 +65,15 @@ macro_rules! metrics {
 
 metrics! {
     Files, "files", Count, "files";
-    FileBytes, "file_bytes", Bytes, "bytes of files";
-    BelowMin, "below_min", Count, "contents with fewer copies than the minimum of their policies";
-    BelowTarget, "below_target", Count, "contents with the minimum of copies and fewer than wanted";
-    Queue, "queue", Count, "contents that wait for copies";
-    BackendBytes, "backend_bytes", Bytes, "bytes of the volume at a backend";
-    BackendFreeBytes, "backend_free_bytes", Bytes, "bytes that a backend has room for, where it says so";
-    BackendReadMs, "backend_read_ms", Milliseconds, "how long a read at a backend takes, on average";
-    BackendErrors, "backend_errors", PerMinute, "calls to a backend that failed";
-    Cost, "cost", PerMonth, "what all copies cost, by the backends' prices";
+    FileBytes, "file_bytes", Bytes, "total size of files";
+    BelowMin, "below_min", Count, "pins with fewer copies than their policy's minimum";
+    BelowTarget, "below_target", Count, "pins with at least the minimum but fewer than the target number of copies";
+    Queue, "queue", Count, "pins waiting for replication";
+    BackendBytes, "backend_bytes", Bytes, "space that the volume uses on a backend";
+    BackendFreeBytes, "backend_free_bytes", Bytes, "free space on a backend, if it reports it";
+    BackendReadMs, "backend_read_ms", Milliseconds, "average read latency of a backend";
+    BackendErrors, "backend_errors", PerMinute, "failed backend calls";
+    Cost, "cost", PerMonth, "cost of all copies at the backends' prices";
 }
 
 impl Metric {

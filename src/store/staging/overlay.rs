@@ -87,7 +87,7 @@ pub(crate) enum Body {
 ///
 /// Where the filesystem supports it, a flat base segment could be reflinked (FICLONE) when the file
 /// is created. The overlay is used because it works on every filesystem.
-#[expect(clippy::struct_excessive_bools, reason = "each is a state of its own")]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Staging {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,

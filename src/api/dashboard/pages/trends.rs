@@ -61,7 +61,7 @@ const CHARTS: &[Chart] = &[
     ("What all copies cost a month", &[("cost", "Copies")], money),
 ];
 
-#[expect(clippy::cast_sign_loss, reason = "nothing that is measured is below zero")]
+#[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
 fn whole(value: f64) -> u64 {
     value.max(0.0).round() as u64
 }
@@ -214,7 +214,7 @@ fn forecasts(history: &History, status: &Status, span: &str) -> Markup {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a forecast is no exact number")]
+#[expect(clippy::cast_precision_loss, reason = "a forecast is approximate")]
 fn size_left(limit: u64, used: f64) -> f64 {
     (limit as f64 - used).max(0.0)
 }

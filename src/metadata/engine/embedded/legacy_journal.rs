@@ -77,7 +77,7 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
 /// Flushes the rows that fjall replayed to tables, then empties the journal so that it is not
 /// replayed over newer tables. If this is interrupted, the journal is either intact or no longer
 /// needed.
-#[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a table is written")]
+#[expect(clippy::disallowed_methods, reason = "fjall does not signal a finished flush")]
 pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjall::Result<()> {
     for keyspace in all {
         keyspace.rotate_memtable()?;

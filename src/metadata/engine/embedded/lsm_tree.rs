@@ -278,7 +278,7 @@ impl LsmTree {
         Ok(())
     }
 
-    #[expect(clippy::disallowed_methods, reason = "fjall tells nobody that a compaction has ended")]
+    #[expect(clippy::disallowed_methods, reason = "fjall does not signal a finished compaction")]
     fn wait_for_compaction(&self, keyspace: &Keyspace) -> fjall::Result<()> {
         while keyspace.tree.l0_run_count() >= MAX_L0_RUNS && self.database.active_compactions() > 0
         {
