@@ -26,10 +26,10 @@ use crate::backends::kinds::kubo::{flushes, is_too_old};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// The oldest Cluster: before it, listings were no streams.
+/// Oldest supported IPFS Cluster version. Earlier versions do not stream listings.
 const MIN_VERSION: (u64, u64) = (1, 0);
 
-/// What it takes to be asked who it is.
+/// Timeout for discovering the cluster and its Kubo nodes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Default, Deserialize)]
@@ -46,7 +46,7 @@ struct Identity {
     cluster_peers: Option<Vec<String>>,
 }
 
-/// A peer's Kubo.
+/// Identity of a cluster peer's Kubo node.
 #[derive(Debug, Default, Deserialize)]
 struct IpfsIdentity {
     #[serde(default)]
@@ -60,10 +60,10 @@ struct KuboIdentity {
     pub(super) id: String,
 }
 
-/// A Kubo that is read from.
+/// A Kubo node that blocks are read from.
 pub(super) struct KuboNode {
     pub(super) rpc: Rpc,
-    /// Its id, once it said it.
+    /// The node's peer ID, once known.
     pub(super) id: Mutex<Option<String>>,
 }
 
@@ -81,17 +81,17 @@ impl KuboNode {
     }
 }
 
-/// An IPFS Cluster that stores blocks.
+/// A backend that stores blocks in an IPFS Cluster.
 pub struct ClusterBackend {
     pub(super) rpc: Rpc,
     pub(super) nodes: Vec<KuboNode>,
     pub(super) holders: Holders,
     pub(super) options: PlaceOptions,
-    /// What each pin is asked for with.
+    /// Query parameters sent with every pin request.
     pub(super) pin_options: Vec<(String, String)>,
-    /// The least and the greatest number of copies; see [`ClusterSettings`].
+    /// Minimum and maximum replication factor; see [`ClusterSettings`].
     pub(super) copies: (i64, i64),
-    /// The one peer that gets all, and counts.
+    /// If set, the only peer that receives blocks and whose replicas count.
     pub(super) peer: Option<String>,
     pub(super) fetch: bool,
     domain: String,
@@ -99,18 +99,18 @@ pub struct ClusterBackend {
     listings: Listings,
     pub(super) room: FreeSpace,
     put_locks: PutLocks,
-    /// Those of the last probe.
+    /// Cluster alerts seen by the last probe.
     pub(super) alerts: Mutex<Vec<String>>,
 }
 
-/// What is found out when it is opened.
+/// Result of the handshake.
 struct Discovery {
-    /// The one that is asked.
+    /// ID of the peer that serves the REST API.
     pub(super) id: String,
     pub(super) peers: usize,
-    /// Of each peer that is up: its id, and that of its Kubo. Asked for only where one counts.
+    /// Peer ID and Kubo ID of each live peer. Only fetched to validate `peer=`.
     members: Vec<(String, String)>,
-    /// Of each Kubo that is read from: its id, and whether it flushes; or why it is not known.
+    /// For each Kubo node to read from: its ID and whether it flushes writes, or the error.
     pub(super) kubos: Vec<Result<(String, bool), BackendError>>,
 }
 
@@ -140,7 +140,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery, 
     Ok(Discovery { id: told.id, peers, members, kubos: join_all(asks).await })
 }
 
-/// Whether the one peer that gets all is there, and its Kubo read from.
+/// Checks that the peer named by `peer=` is up and that its blocks can be read.
 fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<(), BackendError> {
     let invalid = |message| Err(BackendError::new(ErrorKind::Invalid, message));
     let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
@@ -158,12 +158,15 @@ fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()
 }
 
 impl ClusterBackend {
-    /// Opens it: reads the secrets, and asks it and its Kubos who they are. Blocks.
+    /// Opens the backend: reads the secrets and identifies the cluster and its Kubo nodes. Blocks
+    /// the calling thread.
     ///
     /// # Errors
-    /// `Unavailable` when it, or none of the Kubos, answers; `Denied` by it, or without a
-    /// secret; `Unsupported` for an old version; `Invalid` settings, also its own: with
-    /// `create` what does not survive a crash, or peers from which nothing could be read.
+    /// - `Unavailable` if the cluster does not respond, or none of the Kubo nodes does.
+    /// - `Denied` if the credentials are rejected or a secret cannot be read.
+    /// - `Unsupported` if the cluster is too old.
+    /// - `Invalid` for bad settings or, with `create`, if writes would not survive a crash or
+    ///   blocks could be allocated to peers that cannot be read from.
     pub(crate) fn open(
         settings: &ClusterSettings,
         options: PlaceOptions,
@@ -201,7 +204,7 @@ impl ClusterBackend {
             let id = match known {
                 Ok((id, _)) => Some(id),
                 Err(error) => {
-                    tracing::warn!(%error, "a Kubo of a cluster does not answer");
+                    tracing::warn!(%error, "a Kubo node of the cluster is not responding");
                     failed = Some(error);
                     None
                 }
@@ -216,7 +219,7 @@ impl ClusterBackend {
             );
             return Err(BackendError::new(error.kind, message));
         }
-        // What the peer has pinned, it has in its own set of pins, and tells the others of it.
+        // If the storing peer is not the API peer, both record the pin in their pin sets.
         let knowing = match &settings.peer {
             Some(peer) if found.peers > 1 && found.id != *peer => 2,
             _ => copies.0,
@@ -231,7 +234,7 @@ impl ClusterBackend {
             peer: settings.peer.clone(),
             holders: Holders::at_cluster(&address.folder),
             pin_options: settings.pin_options(),
-            // What ends by itself counts for nothing that has to stay.
+            // Pins that expire do not count as durable replicas.
             durable: durable && !settings.expires(),
             fetch: settings.fetch,
             rpc,
@@ -245,7 +248,8 @@ impl ClusterBackend {
         })
     }
 
-    /// Whether what was put survives a crash, as far as is known.
+    /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
+    /// are not.
     fn is_durable(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
         let why = if loses {
             "the flatfs of a Kubo has `sync: false`, Kubo's default, so a power cut may take what \
@@ -262,7 +266,7 @@ impl ClusterBackend {
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
-        tracing::warn!("{message}: they do not count now");
+        tracing::warn!("{message}; its replicas are not counted");
         Ok(false)
     }
 
@@ -270,7 +274,7 @@ impl ClusterBackend {
         self.options.refuse_writes(self.rpc.at())
     }
 
-    /// Learns the ids of Kubos that did not answer before.
+    /// Fetches the IDs of the Kubo nodes that have not responded so far.
     pub(super) async fn identify_nodes(&self) -> Result<(), BackendError> {
         for node in &self.nodes {
             node.learn().await?;
@@ -278,7 +282,7 @@ impl ClusterBackend {
         Ok(())
     }
 
-    /// The parameters of a request that pins.
+    /// Returns the query parameters for a pin request named `name`, followed by `more`.
     pub(super) fn options_with<'o>(
         &'o self,
         name: &'o str,
@@ -358,7 +362,7 @@ impl Backend for ClusterBackend {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             layout: Layout::Blocks,
-            // A range is cut out of the block that came.
+            // Ranges are sliced from the whole downloaded block.
             range_reads: false,
             list: true,
             delete: true,
@@ -432,7 +436,7 @@ impl Backend for ClusterBackend {
                 Err(error) => failed = Some(error),
             }
         }
-        // Away when there is nothing to read from; what it costs to write is told by writing.
+        // The backend is unreachable if its only Kubo node is. Write failures surface on writes.
         if self.nodes.len() == 1
             && let Some(error) = failed
         {

@@ -1,7 +1,8 @@
-//! What a failure of Cluster's REST API means, and what to do about it.
+//! Maps failures of the IPFS Cluster REST API to [`BackendError`]s with hints.
 //!
-//! It answers with `{"code": .., "message": ..}`, mostly 500 whatever happened, so the text
-//! has to do; each is of v1.1.6. What a peer's Kubo says is handed on in the same way.
+//! The API reports most failures as HTTP 500 with `{"code": .., "message": ..}`, so errors are
+//! classified by their message text. The patterns match v1.1.6. Errors from a peer's Kubo node are
+//! relayed in the same format.
 
 use reqwest::StatusCode;
 use serde::Deserialize;
@@ -28,12 +29,12 @@ struct Answer {
     message: String,
 }
 
-/// Whether a pin that was asked about or removed is not there.
+/// Returns whether `error` means that the pin being queried or removed does not exist.
 pub(super) fn is_not_pinned(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound && error.message.contains("pinset")
 }
 
-/// An error that Cluster, or a peer's Kubo, tells.
+/// Classifies an error message from the cluster or from a peer's Kubo node.
 pub(super) fn of_message(at: &str, text: &str) -> BackendError {
     let has = |what: &str| text.contains(what);
     let (kind, advice) = if has("not part of the pinset") {
@@ -72,7 +73,7 @@ pub(super) fn of_message(at: &str, text: &str) -> BackendError {
     BackendError::new(kind, format!("{at} says: {}{advice}", said(text)))
 }
 
-/// An answer that is no success.
+/// Converts an unsuccessful response to an error.
 fn of_answer(
     at: &str,
     status: StatusCode,

@@ -1,11 +1,14 @@
-//! IPFS Cluster as a backend, by its REST API.
+//! Backend for IPFS Cluster, accessed through its REST API.
 //!
-//! A block is pinned by the cluster through a holder of its own, as at a single Kubo
-//! (decision 0013); names are pins that are called by them. It counts as put when enough
-//! peers say that they have it pinned. The API gives no bytes: they are read from the Kubo
-//! of the peer, by the proxy beside its API, or from Kubos that the URL names, and never
-//! over the network unless the URL says so. One that is open has neither files nor threads;
-//! a crash leaves pins that a next put makes sure of.
+//! The cluster pins each block through its own holder, as on a single Kubo node (decision 0013).
+//! Names are stored as named pins. A put succeeds once enough peers report the block as pinned.
+//!
+//! The REST API does not serve block data. Blocks are read from the peer's Kubo node through its
+//! IPFS proxy, or from the Kubo nodes named in the URL, and are only fetched over the IPFS network
+//! if the URL allows it.
+//!
+//! An open backend owns no files or threads. A crash may leave incomplete pins, which the next put
+//! checks and completes.
 
 mod backend;
 mod error;

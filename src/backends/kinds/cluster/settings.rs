@@ -1,4 +1,4 @@
-//! `ipfs-cluster://HOST:9094/FOLDER?...`: what a URL says of an IPFS Cluster.
+//! Parses IPFS Cluster URLs: `ipfs-cluster://HOST:9094/FOLDER?...`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
 
-/// Cluster's REST API.
+/// URL scheme and defaults of the cluster's REST API.
 static CLUSTER: Scheme = Scheme {
     plain: "ipfs-cluster",
     tls: "ipfs-cluster+https",
@@ -23,15 +23,15 @@ static CLUSTER: Scheme = Scheme {
     key_header: None,
 };
 
-/// Where a peer's IPFS proxy listens by default: it hands `block/get`, `block/stat`,
-/// `block/rm`, `config`, `id` and `version` on to its Kubo.
+/// Default port of a peer's IPFS proxy, which forwards `block/get`, `block/stat`, `block/rm`,
+/// `config`, `id` and `version` to the peer's Kubo node.
 const PROXY_PORT: u16 = 9095;
-/// Kubos that are read from, at most: each is asked in turn.
+/// Maximum number of Kubo nodes to read from. Reads try them sequentially.
 const KUBOS_MAX: usize = 16;
-/// Copies of a block at most.
+/// Maximum replication factor.
 const COPIES_MAX: i64 = 1000;
 
-/// How a cluster is reached, and what is asked of it for each pin.
+/// Connection settings and pin options of an IPFS Cluster backend.
 #[derive(Debug, Clone)]
 pub struct ClusterSettings {
     pub(super) address: Address,
@@ -40,19 +40,20 @@ pub struct ClusterSettings {
     replication_min: Option<i64>,
     replication_max: Option<i64>,
     allocations: Vec<String>,
-    /// The only peer that counts, and gets anything.
+    /// If set, the only peer that receives blocks and whose replicas count.
     pub(super) peer: Option<String>,
     metadata: BTreeMap<String, String>,
     expire_in: Option<Duration>,
-    /// Blocks at peers whose Kubo is not read from may come over their network.
+    /// Whether blocks on peers that are not read directly may be fetched over the cluster's
+    /// network.
     pub(super) fetch: bool,
 }
 
 impl ClusterSettings {
-    /// Reads scheme, host, port and path.
+    /// Parses the scheme, host, port and path of `url`.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
         Ok(Self {
             address: Address::of(&CLUSTER, url)?,
@@ -68,7 +69,7 @@ impl ClusterSettings {
         })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of a cluster's.
+    /// Applies a URL parameter. Returns `None` if `key` is not a cluster parameter.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
@@ -98,10 +99,10 @@ impl ClusterSettings {
         })
     }
 
-    /// What is wrong about all of them together.
+    /// Checks that the parameters are consistent with each other.
     ///
     /// # Errors
-    /// With what to write instead.
+    /// Returns a message that describes the conflict and how to resolve it.
     pub fn check(&self) -> Result<(), String> {
         let chosen = self.replication_min.is_some()
             || self.replication_max.is_some()
@@ -121,8 +122,8 @@ impl ClusterSettings {
         Ok(())
     }
 
-    /// How many peers have to have a block, and how many get it at most: 0 leaves it to
-    /// the cluster, -1 is everywhere. One that is not given is as the other.
+    /// Returns the minimum and maximum replication factor, where 0 means the cluster's default and
+    /// -1 means every peer. If only one is set, it is used for both.
     pub(super) fn copies(&self) -> (i64, i64) {
         if self.peer.is_some() {
             return (1, 1);
@@ -131,12 +132,12 @@ impl ClusterSettings {
         (min.or(max).unwrap_or(0), max.or(min).unwrap_or(0))
     }
 
-    /// Whether pins end by themselves.
+    /// Returns whether pins expire automatically.
     pub(super) fn expires(&self) -> bool {
         self.expire_in.is_some()
     }
 
-    /// The Kubos that are read from.
+    /// Returns the Kubo nodes to read from, by default the peer's IPFS proxy.
     pub(super) fn kubos(&self) -> Vec<Address> {
         let mut all = self.kubos.clone();
         if all.is_empty() {
@@ -149,12 +150,12 @@ impl ClusterSettings {
         all
     }
 
-    /// What each pin is asked for with, but its name.
+    /// Returns the query parameters for every pin request, except the pin name.
     pub(super) fn pin_options(&self) -> Vec<(String, String)> {
         let mut options = Vec::new();
         let (min, max) = self.copies();
         if max != 0 {
-            // Everywhere is everywhere: there the cluster knows of no least number.
+            // When pinning on every peer, the cluster has no separate minimum; both must be -1.
             options.push(("replication-min".to_owned(), min.min(max).to_string()));
             options.push(("replication-max".to_owned(), max.to_string()));
         }
@@ -172,22 +173,22 @@ impl ClusterSettings {
         options
     }
 
-    /// An id for it.
+    /// Returns a default backend ID.
     pub fn slug(&self) -> &str {
         self.address.slug()
     }
 
-    /// The machine.
+    /// Returns the host of the REST API.
     pub fn host(&self) -> &str {
         self.address.host()
     }
 
-    /// Whether it is this machine's.
+    /// Returns whether the REST API is on a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.address.is_loopback()
     }
 
-    /// Whether both are one folder of one peer.
+    /// Returns whether both settings address the same folder on the same peer.
     pub fn is_same_place(&self, other: &Self) -> bool {
         self.address.is_same_place(&other.address)
     }

@@ -1,4 +1,4 @@
-//! What each peer says of a pin, and waiting for it.
+//! Queries the per-peer status of pins and polls until they settle.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -13,18 +13,16 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::listing::LENGTH;
 use crate::types::Cid;
 
-/// Pins of one request: their CIDs of 110 characters have to fit into the 4 KiB that the
-/// server takes of a head.
+/// CIDs per status request. At 110 characters each, they must fit the server's 4 KiB header limit.
 const CIDS_PER_REQUEST: usize = 30;
-/// Requests for them at the same time.
+/// Maximum number of concurrent status requests.
 const CONCURRENCY: usize = 4;
-/// A pin that is asked for is not waited for longer; the caller's own deadline is mostly
-/// shorter.
+/// Maximum time to wait for a pin or unpin to complete. The caller's deadline is usually shorter.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// First and longest time between two looks.
+/// Initial and maximum polling interval.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
 
-/// A line of `/pins`.
+/// One line of a `/pins` response.
 #[derive(Deserialize)]
 struct StatusLine {
     cid: String,
@@ -45,40 +43,40 @@ struct PeerInfo {
     error: String,
 }
 
-/// What a peer says of a pin.
+/// The state of a pin on one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// Its Kubo has it pinned, all below it being there.
+    /// The peer's Kubo node has pinned it and stores all linked blocks.
     Pinned,
-    /// It will do so.
+    /// Pinning is queued or in progress.
     Coming,
-    /// It could not.
+    /// Pinning failed.
     Failed,
-    /// Nobody knows.
+    /// The state is unknown, for example because the peer did not respond.
     Silent,
-    /// It need not.
+    /// The pin is allocated to other peers.
     Elsewhere,
-    /// The cluster knows of no such pin.
+    /// The pin does not exist or is being removed.
     None,
 }
 
-/// A peer, and what it says.
+/// One peer's report on a pin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Peer {
-    /// Its id in the cluster.
+    /// Cluster peer ID.
     id: String,
-    /// How people call it.
+    /// Human-readable name, or the ID if the peer has none.
     pub name: String,
-    /// The id of its Kubo.
+    /// Peer ID of the peer's Kubo node.
     pub kubo: String,
     pub state: State,
     error: String,
 }
 
-/// What is known of a pin.
+/// The status of a pin across the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct PinStatus {
-    /// The length of its block.
+    /// Block length in bytes, from the pin's metadata.
     pub len: Option<u64>,
     pub peers: Vec<Peer>,
 }
@@ -109,7 +107,7 @@ impl StatusLine {
 }
 
 impl PinStatus {
-    /// What one peer says, where it alone counts.
+    /// Keeps only the report of `peer`, if one is given.
     fn of(mut self, peer: Option<&str>) -> Self {
         if let Some(peer) = peer {
             self.peers.retain(|one| one.id == peer);
@@ -117,13 +115,13 @@ impl PinStatus {
         self
     }
 
-    /// Peers that say this.
+    /// Returns the number of peers in `state`.
     pub fn count(&self, state: State) -> usize {
         self.peers.iter().filter(|peer| peer.state == state).count()
     }
 
-    /// How many peers have to have it: as many as were asked for, else more than half of
-    /// those that the cluster chose.
+    /// Returns how many peers must have the pin: `copies_min` if positive, otherwise a majority of
+    /// the allocated peers.
     pub fn needed(&self, copies_min: i64) -> usize {
         if let Ok(min @ 1..) = usize::try_from(copies_min) {
             return min;
@@ -131,18 +129,18 @@ impl PinStatus {
         (self.peers.len() - self.count(State::Elsewhere)) / 2 + 1
     }
 
-    /// Whether enough peers have it.
+    /// Returns whether enough peers have the pin.
     pub fn is_enough(&self, copies_min: i64) -> bool {
         self.count(State::Pinned) >= self.needed(copies_min)
     }
 
-    /// Names of the peers that say this, for people.
+    /// Returns the comma-separated names of the peers in `state`, for messages.
     pub fn names(&self, state: State) -> String {
         let names = self.peers.iter().filter(|peer| peer.state == state);
         names.map(|peer| peer.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Why it is not enough, when waiting does not help.
+    /// Returns an error if waiting cannot bring the pin to `needed` peers.
     fn failure(&self, at: &str, needed: usize) -> Option<BackendError> {
         let hoped = self.count(State::Pinned) + self.count(State::Coming) + self.count(State::None);
         if hoped >= needed {
@@ -152,7 +150,7 @@ impl PinStatus {
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
             let told = of_message(at, &peer.error);
-            // A block that a peer could not get is no block that is not there.
+            // A peer's failure to fetch the block does not mean that the block is absent.
             let kind = if told.kind == ErrorKind::NotFound { ErrorKind::Other } else { told.kind };
             let message = format!("{} (peer {}; {have} have it)", told.message, peer.name);
             return Some(BackendError::new(kind, message));
@@ -168,7 +166,7 @@ impl PinStatus {
 }
 
 impl ClusterBackend {
-    /// What the peers say of each.
+    /// Returns the status of each holder's pin.
     pub(super) async fn statuses(
         &self,
         holders: &[Cid],
@@ -179,7 +177,7 @@ impl ClusterBackend {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    /// What the peers say of one.
+    /// Returns the status of one holder's pin.
     pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus, BackendError> {
         let mut all = self.fetch_statuses(std::slice::from_ref(holder)).await?;
         all.pop().map(|(_, seen)| seen).ok_or_else(|| self.no_status_error(1))
@@ -207,7 +205,7 @@ impl ClusterBackend {
         BackendError::new(ErrorKind::Other, message)
     }
 
-    /// Waits until enough peers have each; a pin that failed is tried once more.
+    /// Waits until enough peers have pinned every holder. Retries each failed pin once.
     pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
         let (mut left, mut recovered) = (holders.to_vec(), HashSet::new());
         let (since, mut pause) = (Instant::now(), POLL_INTERVALS.0);
@@ -223,7 +221,7 @@ impl ClusterBackend {
                 if seen.count(State::Failed) > 0 && recovered.insert(*holder) {
                     self.recover(holder).await?;
                 } else if self.peer.is_some() && seen.count(State::Elsewhere) > 0 {
-                    // Asked for again, the cluster would leave it where it is.
+                    // Remove the pin, because a repeated request would keep the wrong allocation.
                     self.end(holder).await?;
                     return Err(self.misallocated_error());
                 } else if let Some(error) = seen.failure(self.rpc.at(), seen.needed(min)) {
@@ -246,7 +244,8 @@ impl ClusterBackend {
         }
     }
 
-    /// Waits until the cluster knows of none of them: with batches it takes a while.
+    /// Waits until no peer reports any of the pins. This takes a while if the cluster batches
+    /// updates.
     pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<(), BackendError> {
         let (mut left, since, mut pause) = (holders.to_vec(), Instant::now(), POLL_INTERVALS.0);
         loop {
@@ -266,7 +265,7 @@ impl ClusterBackend {
         }
     }
 
-    /// The cluster chose another peer than the one that is to have all.
+    /// Returns the error for a pin that was allocated to a peer other than the one in `peer=`.
     fn misallocated_error(&self) -> BackendError {
         let message = format!(
             "{}: the cluster gives nothing to peer {} now: is it up, with its Kubo, and has it room?",
@@ -276,9 +275,9 @@ impl ClusterBackend {
         BackendError::new(ErrorKind::Unavailable, message)
     }
 
-    /// Has the peers try again what failed.
+    /// Makes the peers retry a failed pin.
     async fn recover(&self, holder: &Cid) -> Result<(), BackendError> {
-        tracing::warn!(backend = self.rpc.at(), %holder, "a pin that failed is tried again");
+        tracing::warn!(backend = self.rpc.at(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
         self.rpc.request(Method::POST, &path, &[], None).await?.whole(1 << 20).await.map(drop)
     }

@@ -1,9 +1,9 @@
-//! Blocks: put, read, looked for, deleted.
+//! Block uploads, reads, presence checks and deletion on IPFS Cluster.
 //!
-//! A block is put by `/add`: an archive of it alone, whose root is its holder, so that the
-//! cluster chooses peers, gives the bytes to their Kubos and pins the holder there, all by
-//! one request. Its answer says that the pin is known, and not that anybody has it: that is
-//! what the peers are asked for after it.
+//! Each block is uploaded to `/add` as a one-block CAR archive whose root is the block's holder. In
+//! that single request the cluster allocates peers, sends the data to their Kubo nodes and pins the
+//! holder. The response only confirms that the pin is registered, so the peers are then polled
+//! until they report it as pinned.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -24,22 +24,22 @@ use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{LENGTH, Pin};
 use crate::types::{Block, Cid, cid};
 
-/// Small requests at the same time.
+/// Maximum number of concurrent small requests.
 const CONCURRENCY: usize = 16;
-/// Blocks that are sent at the same time.
+/// Maximum number of concurrent block uploads.
 const UPLOAD_CONCURRENCY: usize = 8;
-/// Kubo looks for a block at other peers for so long (`fetch=1`).
+/// How long Kubo may search other peers for a block (`fetch=1`).
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A part of the answer to `/add`.
+/// One entry of an `/add` response.
 #[derive(Deserialize)]
 struct Added {
     #[serde(default)]
     cid: String,
 }
 
-/// Does all of it, some at a time, and then tells the first failure: what was done need not
-/// be done again.
+/// Runs all futures, `at_once` at a time, and then returns their results or the first error. A
+/// failure does not cancel the others, so a retry need not repeat their work.
 async fn all<T, Work>(at_once: usize, work: Vec<Work>) -> Result<Vec<T>, BackendError>
 where
     Work: Future<Output = Result<T, BackendError>>,
@@ -48,14 +48,14 @@ where
     ended.into_iter().collect()
 }
 
-/// Whether a Kubo that is away or silent is the reason.
+/// Returns whether `error` means that a Kubo node is unreachable or timed out.
 fn is_away(error: &BackendError) -> bool {
     matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
 impl ClusterBackend {
-    /// What is pinned for a block. Its length is in the pin's metadata, as who looks for a
-    /// block that lies at others does not know it.
+    /// Returns the holder to pin for a block. The length is stored in the pin's metadata instead of
+    /// the holder, because it is unknown when looking up a block that only other peers store.
     fn holder(&self, id: &Cid) -> Result<Cid, BackendError> {
         self.holders.of(id, 0)
     }
@@ -67,7 +67,7 @@ impl ClusterBackend {
         cids.into_iter().map(|id| self.holder(id)).collect()
     }
 
-    /// Stores blocks, those that others link to first.
+    /// Uploads and pins `blocks`, children before their parents.
     pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
@@ -86,7 +86,7 @@ impl ClusterBackend {
         Ok(())
     }
 
-    /// Those of the blocks that too few peers have.
+    /// Returns the blocks that need uploading: too few peers have them, or a replica is damaged.
     async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>, BackendError> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
         let seen = self.statuses(&holders).await?;
@@ -119,7 +119,8 @@ impl ClusterBackend {
                 return Ok(None);
             }
         }
-        // Bytes that others brought, or that we gave up: Kubo writes over nothing.
+        // Existing data, added by someone else or released by Cairn, may be corrupt, and Kubo never
+        // overwrites a block.
         for node in &self.nodes {
             match node.rpc.remove_if_corrupt(block).await {
                 Err(error) if !is_away(&error) => return Err(error),
@@ -129,7 +130,7 @@ impl ClusterBackend {
         Ok(Some(block))
     }
 
-    /// Sends a block; the pin that will be there for it.
+    /// Uploads a block and returns the holder that the cluster will pin.
     async fn add(&self, block: &Block) -> Result<Cid, BackendError> {
         let holder = self.holder(&block.cid)?;
         let length = (format!("meta-{LENGTH}"), block.data.len().to_string());
@@ -147,7 +148,7 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    /// Kubos that are read from and belong to peers that have it.
+    /// Returns the readable Kubo nodes whose peers report the pin as pinned.
     fn nodes_with<'s>(&'s self, seen: &'s PinStatus) -> impl Iterator<Item = &'s KuboNode> + 's {
         let has = |node: &&KuboNode| {
             let id = node.id();
@@ -158,12 +159,13 @@ impl ClusterBackend {
         self.nodes.iter().filter(has)
     }
 
-    /// Its bytes, from the first of the Kubos that has them right.
+    /// Reads a block from the first Kubo node that has an intact copy.
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let (mut wrong, mut failed) = (None, None);
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
-                // Another one may have it right: where there is none, the caller is told.
+                // Another node may have an intact copy. If none does, return the corrupt data so
+                // that the caller detects it.
                 Ok(bytes)
                     if self.nodes.len() > 1
                         && cid::verify(id, &bytes) == cid::Verdict::Mismatch =>
@@ -184,7 +186,7 @@ impl ClusterBackend {
         self.bytes_elsewhere(id).await
     }
 
-    /// Of a block that none of the Kubos that are read from has.
+    /// Reads a block that none of the readable Kubo nodes has, or reports why it is unavailable.
     async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes, BackendError> {
         self.identify_nodes().await?;
         let seen = self.status_of_one(&self.holder(id)?).await?;
@@ -233,14 +235,14 @@ impl ClusterBackend {
         all(CONCURRENCY, looks).await
     }
 
-    /// There when one peer at least has it pinned, and each Kubo of those that can be asked
-    /// has its bytes or is not the only one.
+    /// Determines a block's presence. It is present if at least one peer reports it as pinned and
+    /// that peer's Kubo node either has the data or cannot be queried.
     async fn presence_of(&self, id: &Cid, seen: &PinStatus) -> Result<Presence, BackendError> {
         let mut copies = seen.count(State::Pinned);
         let mut unsure = seen.count(State::Silent) > 0;
         let mut len = seen.len;
         if copies > 0 && len.is_none() {
-            // A peer that has not heard of it yet made the others' word be forgotten.
+            // The status omits the metadata if one peer has not learned of the pin yet.
             len = self.length_of(&self.holder(id)?).await?;
         }
         if let Some(len) = len {
@@ -253,7 +255,7 @@ impl ClusterBackend {
                         copies -= 1;
                         unsure = true;
                     }
-                    // The peer says so, and its Kubo cannot be asked.
+                    // The Kubo node is unreachable; trust the peer's report.
                     Err(error) if is_away(&error) => {}
                     Err(error) => return Err(error),
                 }
@@ -266,7 +268,7 @@ impl ClusterBackend {
         })
     }
 
-    /// The length that a pin of the set has in its metadata.
+    /// Returns the block length recorded in the metadata of a pin in the cluster's pin set.
     async fn length_of(&self, holder: &Cid) -> Result<Option<u64>, BackendError> {
         let path = format!("allocations/{holder}");
         match self.rpc.request(Method::GET, &path, &[], None).await {
@@ -276,7 +278,7 @@ impl ClusterBackend {
         }
     }
 
-    /// Ends the pins of blocks: the bytes go when the Kubos collect.
+    /// Unpins blocks. The Kubo nodes free the data at their next garbage collection.
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let holders = self.holders_of(cids)?;
         let mut seen = HashSet::new();
@@ -288,7 +290,7 @@ impl ClusterBackend {
         if ended.is_empty() { Ok(()) } else { self.wait_until_unpinned(&ended).await }
     }
 
-    /// Ends a pin; false when there was none.
+    /// Removes a pin. Returns `false` if it did not exist.
     pub(super) async fn end(&self, holder: &Cid) -> Result<bool, BackendError> {
         let path = format!("pins/{holder}");
         match self.rpc.request(Method::DELETE, &path, &[], None).await {

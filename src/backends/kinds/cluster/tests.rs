@@ -1,5 +1,5 @@
-//! What no real cluster answers on demand, from a socket that answers what it is told. All
-//! else is tested against IPFS Cluster itself (`tests/program/cluster_backend.rs`).
+//! Mock-server tests for responses that a real cluster cannot produce on demand. Everything else is
+//! tested against IPFS Cluster itself in `tests/program/backends/ipfs_cluster.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use crate::backends::{BackendSpec, open};
 use crate::types::{Block, Cid};
 
 const END: &str = "0\r\nX-Stream-Error: \r\n\r\n";
-/// As Cluster writes it: first that there was none.
+/// An error trailer as IPFS Cluster sends it: an empty value precedes the real one.
 const LATE: &str = "0\r\nX-Stream-Error: \r\nX-Stream-Error: no space left on device\r\n\r\n";
 
 fn block() -> Block {
@@ -23,7 +23,7 @@ fn holder() -> Cid {
     Holders::at_cluster("").of(&block().cid, 0).unwrap()
 }
 
-/// A line of `/pins`, with what each peer says.
+/// Builds a `/pins` line with one peer per entry of `states`.
 fn pin(states: &[&str]) -> String {
     let peers: Vec<String> = states
         .iter()
@@ -45,7 +45,7 @@ fn added() -> Vec<u8> {
     ok(&format!(r#"[{{"name":"","cid":"{}","bytes":1}}]"#, holder()))
 }
 
-/// What a well cluster, and its Kubo, say of themselves.
+/// Returns the response of a healthy cluster or its Kubo node.
 fn well(path: &str) -> Vec<u8> {
     match path {
         _ if path.contains("/api/v0/id") => ok(r#"{"ID":"k0"}"#),
@@ -69,7 +69,8 @@ fn opened(canned: &Canned) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(&url(canned), &[]).unwrap(), false).unwrap()
 }
 
-/// The error of a call to a cluster that answers `bytes` on `path` and is well otherwise.
+/// Returns the error of `call` against an otherwise healthy cluster that responds to `path` with
+/// `bytes`.
 fn fails<T>(
     path: &'static str,
     bytes: Vec<u8>,
@@ -103,7 +104,8 @@ fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
     assert_eq!(page.blocks, [(block().cid, 7)]);
 }
 
-/// A cluster whose peers say this, look by look; the last of it for ever.
+/// Starts a mock cluster that reports the next entry of `looks` on each poll and then repeats the
+/// last.
 fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
     let at = AtomicUsize::new(0);
     Canned::new(move |path| {
@@ -133,10 +135,10 @@ fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
     for part in ["format=car", "name=cairn%3Acluster", "meta-cairn-length=1"] {
         assert!(add.contains(part), "{add}");
     }
-    // No request of ours may bring anything from the network.
+    // No request may fetch from the network.
     let kubo = heads.iter().filter(|head| head.contains("/api/v0/"));
     assert!(kubo.clone().count() > 2 && kubo.clone().all(|head| head.contains("offline=true")));
-    // What failed is tried again, once.
+    // A failed pin is retried once.
     let failed = vec!["pinned", "pin_error"];
     let healed = says(vec![none.clone(), failed.clone(), vec!["pinned", "pinned"]], added());
     wait(opened(&healed).put(&block())).unwrap();
@@ -145,7 +147,7 @@ fn a_put_counts_only_when_enough_peers_say_that_they_have_it() {
     let error = wait(opened(&full).put(&block())).unwrap_err();
     assert_eq!(error.kind, ErrorKind::Full);
     assert!(error.message.contains("n1") && error.message.contains("ipfs gc"), "{error}");
-    // An answer that is none, of another block, or late.
+    // `/add` returns nothing, another block, a trailing error or an error status.
     for (add, kind) in [
         (ok("null"), ErrorKind::Other),
         (
@@ -179,7 +181,7 @@ fn presence_at_a_cluster_is_what_its_peers_and_their_kubos_say() {
     };
     let (right, wrong) = (r#"{"Key":"x","Size":1}"#, r#"{"Key":"x","Size":2}"#);
     assert_eq!(looks(&["pinned", "pinning"], right), Presence::Present(1));
-    // The first one's Kubo is ours to ask.
+    // Only the first peer's Kubo node can be queried.
     assert_eq!(looks(&["pinned", "pinning"], wrong), Presence::Absent);
     assert_eq!(looks(&["pinned", "pinning"], ""), Presence::Absent);
     assert_eq!(looks(&["pinned", "pinned"], ""), Presence::Present(1));
@@ -210,13 +212,13 @@ fn a_cluster_that_is_away_too_old_or_that_loses_blocks_is_not_opened() {
     let taken = format!("{}&durable=1", url(&loses));
     let taken = open(&BackendSpec::parse(&taken, &[]).unwrap(), true).unwrap();
     assert!(taken.capabilities().durable);
-    // Nothing could be read.
+    // No Kubo node is readable.
     let blind = Canned::new(|path| match path {
         _ if path.contains("/api/v0/") => answer("404 Not Found", "no"),
         _ => well(path),
     });
     assert!(refused(&blind, "").message.contains("kubo="));
-    // Of two peers one has each block, and one Kubo is read from.
+    // Two peers, each block on only one of them, and only one readable Kubo node.
     let well = Canned::new(well);
     let brittle = refused(&well, "");
     assert!(brittle.message.contains("replication_min=2"), "{brittle}");

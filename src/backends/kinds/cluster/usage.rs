@@ -1,4 +1,4 @@
-//! Space and health, as the cluster's own metrics have them.
+//! Derives free space and health from the cluster's metrics.
 
 use reqwest::Method;
 use serde::Deserialize;
@@ -9,10 +9,10 @@ use crate::backends::backend::Usage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
-/// What nobody has.
+/// A byte count that stands for "unlimited".
 const NO_LIMIT: u64 = 1 << 62;
 
-/// A peer's metric. Of an alert: the one that did not come any more.
+/// A peer's metric. In an alert, the metric that the peer stopped reporting.
 #[derive(Debug, Deserialize)]
 pub(super) struct Metric {
     #[serde(default)]
@@ -25,13 +25,14 @@ pub(super) struct Metric {
     valid: bool,
 }
 
-/// Bytes of which so many copies on different peers can be made, with so much free at each.
+/// Returns how many bytes can be stored with `copies` replicas on distinct peers, given each peer's
+/// free space.
 fn room(mut free: Vec<u64>, copies: usize) -> u64 {
     free.sort_unstable_by(|one, two| two.cmp(one));
     if copies == 0 || copies > free.len() {
         return 0;
     }
-    // Whatever the largest peers take, the others have to take the rest.
+    // The `largest` peers hold at most one replica each, so the others must hold the rest.
     let bound = |largest: usize| {
         let rest: u128 = free[largest..].iter().copied().map(u128::from).sum();
         rest / (copies - largest) as u128
@@ -40,7 +41,7 @@ fn room(mut free: Vec<u64>, copies: usize) -> u64 {
 }
 
 impl ClusterBackend {
-    /// One JSON value, of which nothing is written as `null`.
+    /// Fetches a JSON value, treating `null` as the default value.
     pub(super) async fn get_json<T>(&self, path: &str) -> Result<T, BackendError>
     where
         T: DeserializeOwned + Default,
@@ -60,7 +61,7 @@ impl ClusterBackend {
         let metrics = self.metrics("freespace").await?;
         let free: Vec<u64> = metrics.iter().filter_map(|one| one.value.parse().ok()).collect();
         let (_, most) = self.copies;
-        // Everywhere, or as the cluster is set: that is everywhere unless somebody said.
+        // -1 means every peer. 0 means the cluster's setting, which defaults to every peer.
         let copies = usize::try_from(most).ok().filter(|n| *n > 0).unwrap_or(free.len());
         let copies = copies.min(free.len());
         let left = (!free.is_empty()).then(|| room(free, copies));
@@ -72,7 +73,8 @@ impl ClusterBackend {
         })
     }
 
-    /// Kubos store above their `StorageMax`; we do not.
+    /// Fails with `Full` if `blocks` exceed the free space. Kubo does not enforce `StorageMax`
+    /// itself.
     pub(super) async fn refuse_beyond_capacity(
         &self,
         blocks: &[&Block],
@@ -94,7 +96,8 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
-    /// Whether enough peers are up for a block to be put; alerts are logged.
+    /// Checks that enough peers are up to accept a put, and logs the cluster's alerts when they
+    /// change.
     pub(super) async fn health(&self) -> Result<(), BackendError> {
         let alerts: Vec<Metric> = self.get_json("health/alerts").await?;
         let mut told: Vec<String> =
@@ -112,7 +115,7 @@ impl ClusterBackend {
             tracing::warn!(
                 backend = self.rpc.at(),
                 alerts = told.join(", "),
-                "alerts of its peers"
+                "the cluster reports peer alerts"
             );
         }
         let (least, _) = self.copies;

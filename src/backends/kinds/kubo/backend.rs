@@ -26,19 +26,19 @@ use crate::backends::leaves::Leaves;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// The oldest Kubo: before it, a listing kept its pins locked while it was read.
+/// Oldest supported Kubo version. Earlier versions lock the pin set while a listing is read.
 pub(super) const MIN_VERSION: (u64, u64) = (0, 41);
 
-/// What it takes to be asked who it is.
+/// Timeout for the initial version and configuration check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Begins the cursor of a listing among blocks that others share a pin with.
+/// Cursor prefix for the part of a listing that covers blocks pinned through inventories.
 const INVENTORY_CURSOR: &str = "+";
 
-/// Blocks that are known to be absent at most.
+/// Maximum number of entries in the cache of absent blocks.
 const ABSENT_CACHE_SIZE: usize = 16_384;
 
-/// Kubo's word for no limit, and what nobody reaches.
+/// Capacities of this many bytes or more mean "unlimited", which Kubo reports as a huge number.
 const NO_LIMIT: u64 = 1 << 62;
 
 #[derive(Deserialize)]
@@ -60,7 +60,7 @@ struct Setting {
     pub(super) value: Value,
 }
 
-/// A Kubo that stores blocks.
+/// A backend that stores blocks in a Kubo node.
 pub struct KuboBackend {
     pub(super) rpc: Rpc,
     pub(super) holders: Holders,
@@ -70,26 +70,27 @@ pub struct KuboBackend {
     pub(super) durable: bool,
     listings: Listings,
     room: FreeSpace,
-    /// A pin that is made twice at a time is away for a moment.
+    /// Serializes puts of the same block, because creating a pin twice briefly removes it.
     put_locks: PutLocks,
-    /// Blocks that did not lie there, and when.
+    /// Negative cache: blocks that Kubo did not have, with the time of the check.
     pub(super) absent: Cache<Cid, Instant>,
-    /// Its token allows `dag/import` and no `dag/put`.
+    /// Set once the token is found to allow `dag/import` but not `dag/put`.
     imports_only: AtomicBool,
 }
 
-/// Whether a version is before `oldest`.
+/// Returns whether `version` is older than `oldest`, given as (major, minor).
 pub(crate) fn is_too_old(version: &str, oldest: (u64, u64)) -> bool {
     let mut parts = version.split(['.', '-']).map(str::parse::<u64>);
     let number = |part: Option<Result<u64, _>>| part.and_then(Result::ok);
     match (number(parts.next()), number(parts.next())) {
         (Some(major), Some(minor)) => (major, minor) < oldest,
-        // What calls itself otherwise is taken at its word.
+        // Accept version strings that do not parse.
         _ => false,
     }
 }
 
-/// Whether blocks that were acknowledged are on the disk: `"sync": false` of a flatfs.
+/// Returns whether a `Datastore.Spec` flushes acknowledged blocks to disk, that is, whether it has
+/// no flatfs with `"sync": false`.
 pub(super) fn is_durable(spec: &Value) -> bool {
     match spec {
         Value::Object(map) => {
@@ -102,7 +103,7 @@ pub(super) fn is_durable(spec: &Value) -> bool {
     }
 }
 
-/// Whether its blocks survive a crash. A token that may not ask is no reason to doubt.
+/// Checks the node's version and privacy, and returns whether its blocks survive a crash.
 async fn handshake(rpc: &Rpc) -> Result<bool, BackendError> {
     let Version { version } = rpc.ask("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
@@ -118,25 +119,27 @@ async fn handshake(rpc: &Rpc) -> Result<bool, BackendError> {
     Ok(flushes(rpc).await)
 }
 
-/// Whether its datastore is set so that blocks survive a crash, as far as it tells.
+/// Returns whether the node's datastore is configured so that blocks survive a crash. Assumes so if
+/// the configuration cannot be read, for example because the token does not allow it.
 pub(crate) async fn flushes(rpc: &Rpc) -> bool {
     match rpc.ask::<Setting>("config", &[("arg", "Datastore.Spec")]).await {
         Ok(setting) => is_durable(&setting.value),
         Err(error) => {
-            tracing::debug!(%error, "the datastore's settings cannot be asked for");
+            tracing::debug!(%error, "cannot read Kubo's datastore settings; assuming it is durable");
             true
         }
     }
 }
 
 impl KuboBackend {
-    /// Opens it: reads the secret, and asks it for its version. Blocks. `dir`: where what is
-    /// known of its pins is kept.
+    /// Opens the backend: reads the secret and checks the Kubo version. Blocks the calling thread.
+    /// The inventory index is stored in `dir`.
     ///
     /// # Errors
-    /// `Unavailable` when it does not answer; `Denied` by it, or without the
-    /// secret; `Unsupported` for an old version; `Invalid` settings, also its own: with
-    /// `create` one that does not flush what it acknowledges.
+    /// - `Unavailable` if Kubo does not respond.
+    /// - `Denied` if Kubo rejects the credentials or the secret cannot be read.
+    /// - `Unsupported` if Kubo is too old.
+    /// - `Invalid` for bad settings or, with `create`, if Kubo does not flush acknowledged writes.
     pub(crate) fn open(
         address: &Address,
         options: PlaceOptions,
@@ -160,7 +163,7 @@ impl KuboBackend {
             if create {
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
-            tracing::warn!("{message}: they do not count now");
+            tracing::warn!("{message}; its replicas are not counted");
         }
         let domain = options.domain_or(&address.failure_domain());
         Ok(Self {
@@ -182,7 +185,8 @@ impl KuboBackend {
         self.options.refuse_writes(self.rpc.at())
     }
 
-    /// Pins one holder in the place of another, which goes; false when that was not pinned.
+    /// Replaces the pin of holder `from` with a pin of `to`. Returns `false` if `from` was not
+    /// pinned.
     pub(super) async fn move_pin(&self, from: &Cid, to: &Cid) -> Result<bool, BackendError> {
         let (from, to) = (from.to_string(), to.to_string());
         let arguments = [
@@ -199,7 +203,8 @@ impl KuboBackend {
         }
     }
 
-    /// Kubo itself stores above its `StorageMax`; we do not.
+    /// Fails with `Full` if `bytes` exceed the free space. Kubo does not enforce `StorageMax`
+    /// itself.
     pub(super) async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<(), BackendError> {
         if self.room.take(bytes) {
             return Ok(());
@@ -224,7 +229,8 @@ impl KuboBackend {
         let capacity = (most < NO_LIMIT).then_some(most);
         let left = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
         self.room.found(left.unwrap_or(NO_LIMIT));
-        // The repo is its user's, too: what of it is ours is known from the records.
+        // The repo may also hold the user's own data, so Cairn's share comes from the replica
+        // records instead.
         Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: left })
     }
 }
@@ -253,7 +259,8 @@ impl NameStore for KuboBackend {
 
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
         let filter = self.holders.pin_name(prefix);
-        // Kubo finds it anywhere in a name; what else it finds is left out here.
+        // Kubo matches the filter anywhere in a name; `as_name` drops matches that are not
+        // prefixes.
         let arguments =
             [("type", "direct"), ("stream", "true"), ("names", "true"), ("name", filter.as_str())];
         let mut answer = self.rpc.send("pin/ls", &arguments, None).await?;
@@ -307,7 +314,7 @@ impl Backend for KuboBackend {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             layout: Layout::Batches,
-            // A range is cut out of the block that came.
+            // Ranges are sliced from the whole downloaded block.
             range_reads: false,
             list: true,
             delete: true,
@@ -315,7 +322,7 @@ impl Backend for KuboBackend {
             durable: self.durable,
             read_only: self.options.read_only,
             failure_domain: self.domain.clone(),
-            // Its pins are made one at a time; the blocks of others are written meanwhile.
+            // Kubo creates pins one at a time, but writes the blocks of other puts meanwhile.
             parallel_puts: 4,
         }
     }
@@ -330,7 +337,7 @@ impl Backend for KuboBackend {
         self.put_all(blocks).await
     }
 
-    /// Smaller ones cost their flush, however they come.
+    /// Streaming does not help smaller leaves, whose cost is dominated by the flush.
     fn leaves_from(&self) -> Option<u64> {
         (!self.imports_only.load(Ordering::Relaxed)).then_some(256 << 10)
     }
@@ -369,7 +376,7 @@ impl Backend for KuboBackend {
         self.delete_all(cids).await
     }
 
-    /// First those that have a pin for themselves, then all others.
+    /// Lists individually pinned blocks first, then the blocks pinned through inventories.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         if from.is_none() || self.inventories.is_stale() {
             self.refresh().await?;

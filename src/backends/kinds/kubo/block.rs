@@ -1,4 +1,4 @@
-//! One block of a Kubo: its length, its bytes, and the removal of wrong ones.
+//! Single-block Kubo RPC calls: stat, read, and removal of corrupt data.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ struct Removed {
 }
 
 impl Rpc {
-    /// The length of a block, when its bytes are there.
+    /// Returns the length of a block, or `None` if Kubo does not store it.
     pub async fn length(&self, id: &Cid) -> Result<Option<u64>, BackendError> {
         match self.ask::<Stat>("block/stat", &[("arg", &raw(id).to_string())]).await {
             Ok(stat) => Ok(Some(stat.size)),
@@ -36,13 +36,13 @@ impl Rpc {
         }
     }
 
-    /// Its bytes, as they are there.
+    /// Reads a block from Kubo's local store, without verifying it.
     pub async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let argument = raw(id).to_string();
         self.read(id, &[("arg", &argument), ("offline", "true")]).await
     }
 
-    /// Its bytes, wherever Kubo finds them in this time.
+    /// Reads a block, letting Kubo search the network for up to `most`.
     pub async fn fetch(&self, id: &Cid, most: Duration) -> Result<Bytes, BackendError> {
         let (argument, most) = (raw(id).to_string(), format!("{}s", most.as_secs()));
         self.read(id, &[("arg", &argument), ("timeout", &most)]).await
@@ -60,7 +60,7 @@ impl Rpc {
         answer.whole(Block::MAX_LEN).await
     }
 
-    /// Sees to it that no wrong bytes lie where a block is to be put.
+    /// Removes Kubo's copy of `block` if it is corrupt, so that a put can replace it.
     pub async fn remove_if_corrupt(&self, block: &Block) -> Result<(), BackendError> {
         for _ in 0..2 {
             match self.bytes(&block.cid).await {
@@ -70,13 +70,13 @@ impl Rpc {
                 _ => {}
             }
         }
-        // Wrong, read twice: nobody loses anything by them.
+        // Both reads returned corrupt data, so removing it loses nothing.
         self.remove(&block.cid).await
     }
 
-    /// Removes bytes that are wrong, whoever has them pinned: Kubo writes over nothing.
+    /// Removes a corrupt block even if it is pinned, because Kubo never overwrites a block.
     async fn remove(&self, id: &Cid) -> Result<(), BackendError> {
-        tracing::warn!(backend = %self.at(), %id, "wrong bytes are replaced");
+        tracing::warn!(backend = %self.at(), %id, "replacing a corrupt block");
         let argument = unpinned(id).to_string();
         let mut answer =
             self.send("block/rm", &[("arg", &argument), ("force", "true")], None).await?;

@@ -1,7 +1,8 @@
-//! What a failure of the RPC means, and what to do about it.
+//! Maps Kubo RPC failures to [`BackendError`]s with hints.
 //!
-//! Kubo answers with 500 and `{"Message": .., "Code": .., "Type": "error"}` whatever
-//! happened, so for its own errors the text has to do; each is of v0.41.0.
+//! Kubo reports almost every failure as HTTP 500 with
+//! `{"Message": .., "Code": .., "Type": "error"}`, so errors are classified by their message text.
+//! The patterns match Kubo v0.41.0.
 
 use reqwest::StatusCode;
 use serde::Deserialize;
@@ -10,7 +11,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{ErrorHints, of_status};
 
-/// Kubo's.
+/// Error hints for the Kubo RPC.
 pub(crate) static HINTS: ErrorHints = ErrorHints {
     server: "a Kubo",
     message: of_message,
@@ -23,7 +24,7 @@ pub(crate) static HINTS: ErrorHints = ErrorHints {
     away: "a proxy cannot reach Kubo: start `ipfs daemon`",
 };
 
-/// Kubo's error.
+/// The body of a Kubo error response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Answer {
@@ -38,12 +39,12 @@ fn is_no_pin(text: &str) -> bool {
     text.contains("not pinned") || text.contains("was not recursively pinned")
 }
 
-/// Whether a pin that was asked about, removed or replaced is not there.
+/// Returns whether `error` means that the pin being queried, removed or replaced does not exist.
 pub(crate) fn is_not_pinned(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound && is_no_pin(&error.message)
 }
 
-/// An error that Kubo tells: the message of an answer, of a line, or of a trailer.
+/// Classifies a Kubo error message taken from a response body, a streamed line or a trailer.
 pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
     let has = |what: &str| text.contains(what);
     let (kind, advice) = if is_no_block(text) || is_no_pin(text) {
@@ -68,7 +69,7 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
     BackendError::new(kind, format!("{at} says: {}{advice}", said(text)))
 }
 
-/// An answer that is not 200.
+/// Converts a non-200 response to an error.
 pub(crate) fn of_answer(
     at: &str,
     status: StatusCode,

@@ -1,15 +1,16 @@
-//! What lists the blocks that one pin keeps.
+//! Inventories: lists of blocks that share one pin.
 //!
-//! A pin costs Kubo as much as a few small blocks, whatever hangs below it. So blocks that
-//! came together hang below one, by a node of Kubo's own store, in dag-cbor:
+//! A pin costs Kubo about as much as a few small blocks, regardless of how much it covers. Blocks
+//! that are uploaded together therefore share one pin, through a dag-cbor node in Kubo's block
+//! store:
 //!
 //! ```text
 //! {"format": 1, "id": 16 bytes, "blocks": [[link, codec, length], ..]}
 //! ```
 //!
-//! A link goes to the block *as raw* (it leads to nothing further), `codec` is that of its own
-//! CID (0: `CIDv0`). No two inventories have the same `id`: one that is pinned again would lose
-//! its pin for a moment.
+//! Each link addresses its block *as raw*, so Kubo follows no further links. `codec` is the codec
+//! of the block's real CID (0 for `CIDv0`). Every inventory has a unique `id`, because pinning an
+//! already pinned inventory would briefly remove its pin.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +21,19 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::holder::{cid_of, codec_of, raw};
 use crate::types::{Block, Cid, cid};
 
-/// Version of the record.
+/// Version of the inventory format.
 const FORMAT: i128 = 1;
-/// Blocks of one: what a pin costs is shared by so many, and what is written anew when one
-/// of them is deleted stays a few kilobytes.
+/// Maximum number of blocks per inventory. Large enough to amortize the pin, and small enough that
+/// deleting a block rewrites only a few kilobytes.
 pub(crate) const BLOCKS_MAX: usize = 128;
 
-/// A block, and its length.
+/// A block's CID and its length in bytes.
 pub(crate) type Row = (Cid, u64);
 
-/// The inventory of these blocks; `id` is its own.
+/// Encodes an inventory of `rows` with the unique identifier `id`.
 ///
 /// # Errors
-/// `Invalid` for a hash function or codec that no block has.
+/// `Invalid` if a CID uses a hash function or codec that Cairn's blocks never use.
 pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
     let row = |(id, len): &Row| {
         let codec = codec_of(id).filter(|_| id.hash().code() == cid::SHA2_256)?;
@@ -51,10 +52,10 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
     Ok(Block { cid: cid::v1(cid::DAG_CBOR, &cid::sha256(&data)), data: data.into() })
 }
 
-/// The blocks that an inventory lists.
+/// Verifies an inventory against its CID and returns the blocks it lists.
 ///
 /// # Errors
-/// `Corrupt` for what is none, `Unsupported` for one of a newer format.
+/// `Corrupt` if `data` is not a valid inventory, `Unsupported` if its format is newer.
 pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
     let wrong = || BackendError::new(ErrorKind::Corrupt, format!("{id} is no inventory"));
     if cid::verify(id, data) != cid::Verdict::Match {
@@ -105,7 +106,7 @@ mod tests {
     fn an_inventory_lists_blocks_under_their_own_cids_and_links_to_them_as_raw() {
         let block = encode(Uuid::from_u128(7), &rows()).unwrap();
         assert_eq!(decode(&block.cid, &block.data).unwrap(), rows());
-        // Of this format, for ever.
+        // The encoding of this format version must never change.
         assert_eq!(
             block.cid.to_string(),
             "bafyreicmxv2w2ohvxiwn24jfk6ehbyukqrqeojj23vuf2cmcbryknrk6b4"

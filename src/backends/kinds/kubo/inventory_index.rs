@@ -13,19 +13,21 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::pack::{Index, label};
 use crate::types::{Cid, cid};
 
-/// What is known of a folder's inventories, by the CIDs of their holders.
+/// Cached contents of a folder's inventories, keyed by holder CID.
 pub(crate) struct InventoryIndex {
     pub(super) index: Index,
     place: Uuid,
-    /// When Kubo's pins were last asked for. Held by who reads them, or changes inventories.
+    /// When Kubo's pins were last listed. The lock is held while listing pins or rewriting
+    /// inventories.
     pub(super) asked: Mutex<Option<Instant>>,
-    /// Counts what may have changed without our knowing it.
+    /// Number of events that may have changed Kubo's pins without updating the index.
     pub(super) invalidations: AtomicU64,
-    /// How many of these were there when the pins were last read.
+    /// Value of `invalidations` when the pins were last listed.
     pub(super) settled: AtomicU64,
 }
 
-/// A change at Kubo; a doubt, unless it is known how it ended.
+/// Guard for a pin change in progress. Dropping it without calling `ended` marks the index stale,
+/// because the outcome is unknown.
 pub(crate) struct Change<'t>(Option<&'t AtomicU64>);
 
 impl Change<'_> {
@@ -47,10 +49,10 @@ fn local(error: &std::io::Error) -> BackendError {
 }
 
 impl InventoryIndex {
-    /// Of a folder. `dir`: where the index is kept.
+    /// Opens the index of `folder`, stored in `dir`.
     ///
     /// # Errors
-    /// `Other` when there is no room for an index.
+    /// `Other` if the index cannot be created, for example for lack of space.
     pub fn open(folder: &str, dir: Option<&Path>) -> Result<Self, BackendError> {
         let hash = cid::sha256(format!("cairn inventories {folder}").as_bytes());
         let mut place = [0; 16];
@@ -61,17 +63,17 @@ impl InventoryIndex {
         Ok(Self { index, place, asked: Mutex::default(), invalidations, settled })
     }
 
-    /// Begins a change.
+    /// Returns a guard for a pin change that is about to start.
     pub fn change(&self) -> Change<'_> {
         Change(Some(&self.invalidations))
     }
 
-    /// Whether something may be pinned that is not known here.
+    /// Returns whether Kubo may have pins that the index does not know about.
     pub fn is_stale(&self) -> bool {
         self.settled.load(Ordering::Acquire) != self.invalidations.load(Ordering::Acquire)
     }
 
-    /// Takes in an inventory that is pinned.
+    /// Adds a pinned inventory to the index.
     pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<(), BackendError> {
         let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
@@ -80,7 +82,8 @@ impl InventoryIndex {
         self.index.add(&holder.to_string(), bytes, &label).map_err(|error| local(&error))
     }
 
-    /// The inventories that have a block of this length; of any without one.
+    /// Returns the key of each inventory that lists block `id`, with the listed length. If `len` is
+    /// given, only entries of that length match.
     pub(super) fn of(
         &self,
         id: &Cid,
@@ -91,12 +94,13 @@ impl InventoryIndex {
         Ok(all.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
     }
 
-    /// Whether one has it, as far as is known here.
+    /// Returns whether any indexed inventory lists block `id`.
     pub fn has(&self, id: &Cid) -> Result<bool, BackendError> {
         self.of(id, None).map(|all| !all.is_empty())
     }
 
-    /// Blocks after one (an empty cursor: from the first), in the order of their digests.
+    /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty
+    /// cursor starts at the first block.
     pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
         let refuse = |_| {
             let message = format!("`{}` is not where a page ends", after.escape_debug());

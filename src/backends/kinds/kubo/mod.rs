@@ -1,13 +1,16 @@
-//! Kubo, the IPFS daemon, as a backend, by its RPC.
+//! Backend for Kubo, the IPFS daemon, accessed through its RPC API.
 //!
-//! A block lies there as Kubo's own, so `ipfs cat` of a content's CID gives it; what
-//! keeps it there is the pin of a holder (`holder`, decision 0013), which no pin of the
-//! user's meets: of its own, or of all that came together (`inventories`). A name is a direct pin that is called by it. A deletion ends
-//! pins; bytes go when Kubo collects (`ipfs repo gc`). Nothing is ever fetched from the
-//! network. What Kubo says of a block that is there already is not proven: copies are
-//! read back like any other.
+//! Blocks are stored as ordinary Kubo blocks, so `ipfs cat` works on a file's CID. They are
+//! protected from garbage collection by pinning a *holder*, a small node that links to them
+//! (`ipfs::holder`, decision 0013), so Cairn's pins never collide with the user's. A holder covers
+//! either one block or a batch that was uploaded together (`inventory`). A name is stored as a
+//! named direct pin.
 //!
-//! Several volumes may use one Kubo, each with a folder of its own in the URL.
+//! Deleting only removes pins; Kubo frees the data at its next garbage collection (`ipfs repo gc`).
+//! The backend never fetches from the IPFS network. Kubo's report that it already has a block does
+//! not count as verification, so replicas are read back as on any other backend.
+//!
+//! Several volumes can share one Kubo node if each has its own folder in the URL.
 
 mod backend;
 mod block;

@@ -1,4 +1,4 @@
-//! Finds out whether a Kubo node keeps its blocks from other machines.
+//! Detects whether a Kubo node is private, that is, does not expose its blocks to other machines.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::backends::error::BackendError;
 use crate::backends::http::rpc::Rpc;
 
-/// A slow answer must not fail the opening or the probe that this check is part of.
+/// Timeout for the check, so that a slow response does not fail the enclosing open or probe.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// The locations of the open Kubo backends whose last check found the node private.
@@ -24,19 +24,19 @@ fn record(location: &str, is_private: bool) {
     }
 }
 
-/// Whether this process has opened the node at `location` and last found it private.
+/// Returns whether this process has opened the node at `location` and last found it private.
 pub(crate) fn is_known_private(location: &str) -> bool {
     PRIVATE_NODES.lock().contains(location)
 }
 
-/// Checks the node and records the result. A node that refuses to tell counts as public.
+/// Checks the node and records the result. A node that rejects the query counts as public.
 pub(crate) async fn check(rpc: &Rpc) {
     let Ok(answer) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
-        tracing::debug!("the privacy check timed out; its last result stands");
+        tracing::debug!("the privacy check timed out; keeping the previous result");
         return;
     };
     let is_private = answer.unwrap_or_else(|error| {
-        tracing::debug!(%error, "cannot tell whether the Kubo node is private");
+        tracing::debug!(%error, "cannot determine whether the Kubo node is private");
         false
     });
     record(rpc.at(), is_private);
@@ -54,8 +54,8 @@ async fn ask(rpc: &Rpc) -> Result<bool, BackendError> {
     Ok(system["net"]["online"] == false)
 }
 
-/// Whether it neither serves nor announces blocks. Without routing alone, it would still serve
-/// every peer that connects.
+/// Returns whether the node neither serves nor announces blocks. Disabling routing is not enough:
+/// the node would still serve any peer that connects.
 fn is_silent(config: &Value) -> bool {
     let bitswap = &config["Bitswap"];
     let serves = bitswap["ServerEnabled"] != false && bitswap["Libp2pEnabled"] != false;
@@ -63,7 +63,8 @@ fn is_silent(config: &Value) -> bool {
     !serves && !announces && config["Experimental"]["GatewayOverLibp2p"] != true
 }
 
-/// Whether its HTTP gateway, which serves any block by CID, is for its own machine only.
+/// Returns whether the node's HTTP gateway, which serves any block by CID, is only reachable
+/// locally.
 fn has_local_gateway(config: &Value) -> bool {
     let is_local = |address: &Value| {
         let address = address.as_str().unwrap_or("?");

@@ -1,10 +1,10 @@
-//! A tree that a Kubo shows to everybody.
+//! Publishes a file tree to the IPFS network through Kubo.
 //!
-//! Its blocks lie there as `ipfs add` would have made them, kept by one pin of ours: the link
-//! of its holder (`holder`) leads to the tree's root, and so to all below it. Its folder is that of
-//! a *publication*, which no volume has; of one publication there is one pin, and the new one is
-//! made before the old one goes. On request the root is in Kubo's MFS, too, and an IPNS name
-//! points to it.
+//! The blocks are stored as `ipfs add` would create them. One pin protects the tree: its holder
+//! (`ipfs::holder`) links to the root and thereby to every descendant. The holder's folder
+//! identifies a *publication* and never matches a volume's folder. Each publication has one pin,
+//! and the new pin is created before the old one is removed. Optionally, the root is also linked
+//! into Kubo's MFS and published under an IPNS name.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -32,12 +32,12 @@ use crate::backends::ipfs::listing::Pins;
 use crate::content::car::{CarReader, encode_header};
 use crate::types::Cid;
 
-/// Bytes of an archive that are sent at once.
+/// Size of the chunks in which an archive is uploaded.
 const CHUNK_BYTES: usize = 1 << 18;
-/// The header of an archive with one root is shorter.
+/// Upper bound, in bytes, on the header of a single-root archive.
 const HEADER_MAX: u64 = 1024;
 
-/// One publication at one Kubo.
+/// Manages one publication on one Kubo node.
 pub struct Publisher {
     rpc: Rpc,
     holders: Holders,
@@ -65,7 +65,7 @@ fn broken(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the archive of the tree breaks off: {error}"))
 }
 
-/// The root of an archive (`CARv1`), of which the header is read and no more.
+/// Reads only the header of a `CARv1` archive and returns its root.
 async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid, BackendError> {
     let mut header = Vec::new();
     let (mut len, mut shift) = (0u64, 0);
@@ -95,8 +95,8 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid, BackendError> {
     }
 }
 
-/// A form with an archive that comes through a pipe. Its end alone does not say that it is
-/// whole: whoever writes it does.
+/// A multipart body that streams an archive from a pipe. End of file does not show that the archive
+/// is complete, so the writer must confirm through `is_whole`.
 struct PipeBody {
     head: Option<Bytes>,
     archive: pipe::Receiver,
@@ -134,20 +134,21 @@ impl Body for PipeBody {
 }
 
 impl Publisher {
-    /// At this Kubo. `name` says what the next publication takes the place of.
+    /// Creates a publisher for the Kubo node at `address`. A publication replaces the previous one
+    /// with the same `name`.
     ///
     /// # Errors
-    /// `Denied` without the secret, `Invalid` for bad certificates.
+    /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
     pub(crate) fn new(address: &Address, name: &str) -> Result<Self, BackendError> {
-        // No folder of a volume has a colon.
+        // Volume folders never contain a colon, so this cannot collide with one.
         Ok(Self { rpc: Rpc::new(address)?, holders: Holders::new(&format!("publish:{name}")) })
     }
 
-    /// Takes in an archive (`CARv1`, one root) that comes through a pipe, and pins it. It counts
-    /// when `is_whole` was told after its end. Comes back with its root.
+    /// Imports a single-root `CARv1` archive from a pipe, pins it and returns its root. The import
+    /// only succeeds if the writer signals `is_whole` after the last byte.
     ///
     /// # Errors
-    /// Of Kubo, and when the archive breaks off: nothing is pinned then.
+    /// Fails if Kubo fails or the archive is truncated. Nothing is pinned in that case.
     pub async fn take_in(
         &self,
         archive: OwnedFd,
@@ -182,7 +183,7 @@ impl Publisher {
         })
     }
 
-    /// The roots that this publication has, each with what is pinned for it.
+    /// Returns the (holder, root) pairs that are pinned for this publication.
     async fn pinned_roots(&self) -> Result<Vec<(Cid, Cid)>, BackendError> {
         let arguments = [("type", "recursive"), ("stream", "true")];
         let mut pins = Pins(self.rpc.send("pin/ls", &arguments, None).await?);
@@ -193,10 +194,10 @@ impl Publisher {
         Ok(found)
     }
 
-    /// Ends the pins of all roots of this publication but one. How many there were.
+    /// Unpins every root of this publication except `root`, and returns how many were unpinned.
     ///
     /// # Errors
-    /// Of Kubo.
+    /// Fails if a Kubo request fails.
     pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize, BackendError> {
         let kept = root.map(|root| self.holder(root)).transpose()?;
         let mut ended = 0;
@@ -217,11 +218,11 @@ impl Publisher {
         answer.whole(1 << 16).await.map(drop)
     }
 
-    /// Takes a path of its MFS for a root, or gives it up. What is there has to be of this
-    /// publication.
+    /// Links `root` at `path` in Kubo's MFS, or removes the path if `root` is `None`. An existing
+    /// entry must belong to this publication.
     ///
     /// # Errors
-    /// `Invalid` when something else is there, or for a path that is none.
+    /// `Invalid` if `path` is malformed or holds something else.
     pub async fn show_at(&self, path: &str, root: Option<&Cid>) -> Result<(), BackendError> {
         let invalid = |message: String| BackendError::new(ErrorKind::Invalid, message);
         if !path.starts_with('/') || path.ends_with('/') {
@@ -251,18 +252,18 @@ impl Publisher {
         }
         let gone = [("arg", path), ("recursive", "true"), ("force", "true")];
         let Some(root) = root else { return self.files("rm", &gone).await };
-        // Lazily, and so as fast for a large tree.
+        // The copy is lazy, so its cost does not depend on the size of the tree.
         let (new, root) = (format!("{path}.{}", Uuid::new_v4().simple()), format!("/ipfs/{root}"));
         self.files("cp", &[("arg", &root), ("arg", &new), ("parents", "true")]).await?;
         self.files("rm", &gone).await?;
         self.files("mv", &[("arg", &new), ("arg", path)]).await
     }
 
-    /// Points the IPNS name of a key to a root; a key that is not there is made. Comes back with
-    /// the name. A Kubo that is offline tells the world when it is online.
+    /// Points the IPNS name of `key` at `root`, creating the key if needed, and returns the name.
+    /// An offline Kubo node announces the record once it is online.
     ///
     /// # Errors
-    /// Of Kubo.
+    /// Fails if a Kubo request fails.
     pub async fn name(&self, key: &str, root: &Cid) -> Result<String, BackendError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -277,7 +278,7 @@ impl Publisher {
         let root = format!("/ipfs/{root}");
         let arguments =
             [("arg", root.as_str()), ("key", key), ("allow-offline", "true"), ("resolve", "false")];
-        // Not offline, as everything else is: this is what the network is for.
+        // Unlike the other requests, this one needs the network and is not sent with `offline`.
         let answer = self.rpc.request(Method::POST, "name/publish", &arguments, None).await?;
         answer.json::<Entry>().await.map(|entry| entry.name)
     }

@@ -1,5 +1,5 @@
-//! Trees that a Kubo gets from other peers, for who asked that they be kept here. All else that
-//! is asked of a Kubo is `offline`.
+//! Fetches trees from other IPFS peers through Kubo, on behalf of clients that request a pin. The
+//! Kubo backend's own requests, by contrast, are `offline`.
 
 use std::io;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use crate::backends::http::address::Address;
 use crate::backends::http::rpc::Rpc;
 use crate::types::Cid;
 
-/// Addresses that are told, and gone to, at most.
+/// Maximum number of addresses to report or to dial.
 const ADDRESSES_MAX: usize = 20;
-/// To go to one.
+/// Timeout for dialing one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Nothing comes for so long: nobody who has it is found.
+/// If no data arrives for this long, no provider is assumed to exist.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// A Kubo that fetches.
+/// Downloads trees from the IPFS network through a Kubo node.
 pub struct Retriever {
     rpc: Rpc,
 }
@@ -37,18 +37,18 @@ fn written(error: &io::Error) -> BackendError {
 }
 
 impl Retriever {
-    /// By this Kubo.
+    /// Creates a retriever for the Kubo node at `address`.
     ///
     /// # Errors
-    /// `Denied` without the secret, `Invalid` for bad certificates.
+    /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
     pub(crate) fn new(address: &Address) -> Result<Self, BackendError> {
         Ok(Self { rpc: Rpc::new(address)? })
     }
 
-    /// Where other peers find it (multiaddresses), those of this machine alone last.
+    /// Returns the multiaddresses at which peers can reach the node, loopback addresses last.
     ///
     /// # Errors
-    /// Of Kubo.
+    /// Fails if the Kubo request fails.
     pub async fn addresses(&self) -> Result<Vec<String>, BackendError> {
         let told: Identity = self.rpc.ask("id", &[]).await?;
         let mut addresses = told.addresses.unwrap_or_default();
@@ -57,11 +57,11 @@ impl Retriever {
         Ok(addresses)
     }
 
-    /// Writes the archive (`CARv1`) of all below a root, which comes from the peers at `origins`
-    /// or from whoever else has it. Nothing in it is checked.
+    /// Writes the tree under `root` to `to` as a `CARv1` archive, fetching it from the peers at
+    /// `origins` or any other provider. The archive is not verified.
     ///
     /// # Errors
-    /// `NotFound` when nobody sends it, else of Kubo.
+    /// `NotFound` if no peer provides the data. Also fails if the Kubo request or the write fails.
     pub async fn archive(
         &self,
         root: &Cid,
@@ -89,7 +89,7 @@ impl Retriever {
         let arguments = [("arg", origin)];
         let asked = self.rpc.request(Method::POST, "swarm/connect", &arguments, None);
         if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, asked).await, Ok(Ok(_))) {
-            tracing::debug!(origin, "our Kubo does not reach who asks for a pin there");
+            tracing::debug!(origin, "Kubo cannot connect to an origin of the pin request");
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::error;
 use crate::backends::http::address::Scheme;
 
-/// Kubo's RPC.
+/// Scheme of `ipfs://` and `ipfs+https://` URLs, which address Kubo's RPC API.
 pub(crate) static KUBO: Scheme = Scheme {
     plain: "ipfs",
     tls: "ipfs+https",

@@ -1,15 +1,15 @@
-//! Which pin keeps which blocks, where one keeps many.
+//! Tracks and updates the pins that several blocks share through an inventory.
 //!
-//! What Kubo has pinned is the truth: its list of pins says which inventories there are, and
-//! they say which blocks. An index of them, a cache in the volume's folder, spares asking.
-//! Before a block counts as held, its inventory's pin is asked for, and its bytes are read:
-//! one that is lost keeps nothing. A pin whose answer did not come may be there all the same:
-//! then all pins are read before the next question.
+//! Kubo's pin set is the source of truth: it lists the inventories, and they list the blocks. An
+//! index in the volume directory caches this mapping. Before a block counts as pinned, its
+//! inventory's pin is checked and the inventory is read, because a lost inventory protects nothing.
+//! A pin request that got no response may still have succeeded, so all pins are listed again before
+//! the next query.
 //!
-//! A block that is deleted leaves its inventory: one without it is pinned in the place of the
-//! old one (`pin/update`), which Kubo refuses when the old one is not pinned any more; then
-//! somebody else was first, and what is there now is read again. Kubo may collect the new
-//! inventory in the moment before that; the update fails then, and is tried again.
+//! Deleting a block replaces its inventory with one that omits it (`pin/update`). Kubo rejects the
+//! update if the old inventory is no longer pinned, which means that another writer changed it
+//! first; the pins are then listed again. The update also fails if Kubo garbage-collects the new
+//! inventory before it is pinned, and is then retried.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -25,16 +25,17 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid};
 
-/// How often a change is tried that others come before.
+/// Maximum number of attempts at an update that conflicts with other writers.
 const ATTEMPTS_MAX: usize = 8;
 
-/// What the index calls an inventory is the CID of its holder.
+/// Parses an index key, which is the CID of the inventory's holder.
 fn holder(key: &str) -> Result<Cid, BackendError> {
     key.parse().map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is no CID")))
 }
 
 impl KuboBackend {
-    /// Asks Kubo which inventories are pinned, unless somebody asked since this was called.
+    /// Reloads the pinned inventories from Kubo, unless another task started a reload after this
+    /// call began.
     pub(crate) async fn refresh(&self) -> Result<(), BackendError> {
         let since = Instant::now();
         let mut asked = self.inventories.asked.lock().await;
@@ -48,7 +49,8 @@ impl KuboBackend {
         let inventories = &self.inventories;
         let (now, invalidations) =
             (Instant::now(), inventories.invalidations.load(Ordering::Acquire));
-        // What is pinned from now on is in the index, and may not be in the answer.
+        // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
+        // from the listing.
         let known = inventories.index.packs();
         let mut gone: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
         let (mut pins, mut new) = (self.pins().await?, Vec::new());
@@ -68,14 +70,14 @@ impl KuboBackend {
         iter(takes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         inventories.index.forget(gone.iter().map(String::as_str));
         if let Err(error) = inventories.index.keep() {
-            tracing::warn!(%error, "an index of what Kubo holds is not kept");
+            tracing::warn!(%error, "cannot save the Kubo inventory index");
         }
         *asked = Some(now);
         inventories.settled.store(invalidations, Ordering::Release);
         Ok(())
     }
 
-    /// What an inventory lists; `None` when it is lost or damaged.
+    /// Returns the blocks that an inventory lists, or `None` if it is lost or corrupt.
     async fn inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>, BackendError> {
         let read = match self.rpc.bytes(id).await {
             Ok(bytes) => inventory::decode(id, &bytes),
@@ -86,8 +88,8 @@ impl KuboBackend {
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
                 tracing::warn!(
                     %error, inventory = %id,
-                    "Kubo lost a list of blocks that it keeps for us: they are sent again; when \
-                     no copy is missing there, end the pin that `ipfs pin ls` shows for it"
+                    "Kubo lost an inventory; its blocks will be uploaded again. Once no replica \
+                     is missing there, remove the pin that `ipfs pin ls` shows for it"
                 );
                 Ok(None)
             }
@@ -101,8 +103,9 @@ impl KuboBackend {
         Ok(self.is_held(&holder).await? && self.inventory(&id).await?.is_some())
     }
 
-    /// Those of these blocks, which lie at Kubo, that a pin of ours keeps. `surely`: what
-    /// others pinned counts, too.
+    /// Returns which of `blocks`, whose data Kubo has, are protected by one of this folder's pins.
+    /// With `surely`, reloads the pins before omitting a block, so that pins made by other writers
+    /// count too.
     pub(crate) async fn held(
         &self,
         blocks: &[Row],
@@ -132,7 +135,7 @@ impl KuboBackend {
     }
 
     async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>, BackendError> {
-        // Each turn but the last forgets an inventory.
+        // Terminates because every iteration but the last drops an inventory from the index.
         loop {
             let (mut held, mut keys) = (HashSet::new(), BTreeSet::new());
             for (id, len) in blocks {
@@ -156,8 +159,8 @@ impl KuboBackend {
         }
     }
 
-    /// Takes blocks out of all inventories that have them. Comes back with the lengths of
-    /// those that were in one.
+    /// Removes `cids` from every inventory that lists them. Returns the lengths of the blocks that
+    /// were listed.
     pub(crate) async fn remove_from_inventories(
         &self,
         cids: &HashSet<Cid>,
@@ -187,7 +190,7 @@ impl KuboBackend {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    /// Pins inventories without these blocks in the place of some.
+    /// Replaces the inventories `keys` with ones that omit `cids`.
     async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<(), BackendError> {
         let change = self.inventories.change();
         let reads: Vec<_> = keys.iter().map(|key| self.without(key, cids)).collect();
@@ -203,14 +206,16 @@ impl KuboBackend {
                 self.inventories.add(holder, &smaller.rows)?;
             }
         }
-        // Somebody else was first with one: what is there now is asked for.
+        // If another writer changed an inventory first, leave the index stale so that it is
+        // reloaded.
         if ends.into_iter().all(|replaced| replaced) {
             change.ended();
         }
         Ok(())
     }
 
-    /// `None` for an inventory that is lost.
+    /// Builds the replacement for inventory `key` without `cids`. Returns `None` if the inventory
+    /// is lost.
     async fn without(
         &self,
         key: &str,
@@ -224,7 +229,7 @@ impl KuboBackend {
         Ok(Some(ShrunkInventory { old, new, rows }))
     }
 
-    /// An inventory, and what is pinned for it.
+    /// Encodes a new inventory of `rows` and returns its holder and its block.
     pub(crate) fn inventory_of(&self, rows: &[Row]) -> Result<(Cid, Block), BackendError> {
         let block = inventory::encode(Uuid::new_v4(), rows)?;
         let holder = self.holders.of_inventory(&block.cid, rows.len() as u64);
@@ -238,7 +243,8 @@ impl KuboBackend {
         self.import_unpinned(&new).await
     }
 
-    /// False when the old one was not pinned any more.
+    /// Swaps in the new pin, or unpins an emptied inventory. Returns `false` if the old one was no
+    /// longer pinned.
     async fn replace(&self, change: &ShrunkInventory) -> Result<bool, BackendError> {
         match &change.new {
             Some((new, _)) => self.move_pin(&change.old, new).await,
@@ -247,10 +253,10 @@ impl KuboBackend {
     }
 }
 
-/// An inventory that loses blocks.
+/// A pending replacement of an inventory by a smaller one.
 struct ShrunkInventory {
     old: Cid,
-    /// What is pinned instead, and its inventory, unless nothing is left.
+    /// The new holder and inventory, or `None` if no blocks remain.
     new: Option<(Cid, Block)>,
     pub(super) rows: Vec<Row>,
 }

@@ -1,7 +1,7 @@
-//! Blocks: put, looked for, deleted.
+//! Block uploads, presence checks and deletion on Kubo.
 //!
-//! A block is there when Kubo has its bytes *and* our holder is pinned: bytes that
-//! nothing of ours holds may be gone after the next collection.
+//! A block is present only if Kubo has its data *and* Cairn's holder for it is pinned. Data without
+//! such a pin may disappear at the next garbage collection.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -21,12 +21,12 @@ use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{NameStore, Pinned};
 use crate::types::{Block, Cid, cid};
 
-/// Small requests at the same time.
+/// Maximum number of concurrent small requests.
 pub(crate) const CONCURRENCY: usize = 16;
-/// Kubo is not asked again for so long for what it did not have.
+/// How long a block stays in the negative cache after Kubo reported it absent.
 const ABSENT_TTL: Duration = Duration::from_mins(1);
 
-/// A line of the answer to `dag/import`.
+/// One line of a `dag/import` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Imported {
@@ -47,7 +47,7 @@ pub(crate) struct Link {
     pub text: String,
 }
 
-/// Reads the answer to an import until it said that all of these are pinned.
+/// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
 pub(crate) async fn all_pinned(
     at: &str,
     mut answer: Answer,
@@ -58,7 +58,7 @@ pub(crate) async fn all_pinned(
         let Some(root) = line.root else { continue };
         if !root.pin_error_msg.is_empty() {
             let error = of_message(at, &root.pin_error_msg);
-            // A block that is not there at once after it was written is no `NotFound`.
+            // A block that is missing right after its upload is a failed put, not `NotFound`.
             let kind = if is_absent(&error) { ErrorKind::Other } else { error.kind };
             let message = format!("{} (a block was not pinned)", error.message);
             return Err(BackendError::new(kind, message));
@@ -85,18 +85,18 @@ impl KuboBackend {
         }
     }
 
-    /// Whether bytes of this name lie there, held or not.
+    /// Checks whether Kubo has data for `id`, pinned or not.
     async fn has_bytes(&self, id: &Cid) -> Result<Presence, BackendError> {
         let says_nothing =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid);
         let mut found = self.rpc.length(id).await;
         if found.as_ref().is_err_and(says_nothing) {
-            // An answer that broke off comes whole the second time.
+            // Retry once in case the response was truncated.
             found = self.rpc.length(id).await;
         }
         match found {
             Ok(found) => Ok(found.map_or(Presence::Absent, Presence::Present)),
-            // It lies there, and wrong: whoever reads it is told.
+            // The data exists but is corrupt; a read will report the error.
             Err(error) if says_nothing(&error) => {
                 tracing::debug!(%error, %id, "presence is unknown");
                 Ok(Presence::Unknown)
@@ -123,10 +123,12 @@ impl KuboBackend {
         Ok(cids.iter().zip(found).map(answer).collect())
     }
 
-    /// Stores blocks. `dag/import` and not `block/put`: one request a batch; Kubo hashes
-    /// each block, and takes one lock of its collector from before the first byte until
-    /// the last holder is pinned, so there is no moment at which a block is there and may
-    /// be collected. It pins in any order, so nodes go after what they link to is pinned.
+    /// Uploads and pins `blocks`.
+    ///
+    /// Uses `dag/import` rather than `block/put`: it takes one request per batch, and Kubo hashes
+    /// each block and holds its GC lock from the first byte until the last holder is pinned, so no
+    /// block is ever stored but collectable. Kubo pins in arbitrary order, so a node is uploaded
+    /// only after its children are pinned.
     pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
@@ -140,13 +142,15 @@ impl KuboBackend {
         Ok(())
     }
 
-    /// Those that are not there, with nothing wrong in their places. A pin is not made again:
-    /// Kubo takes the old one away first, and a crash in between would leave what others count
-    /// on without one.
+    /// Returns the blocks that need uploading, after removing any corrupt copies of them.
+    ///
+    /// Pinned blocks are skipped. Kubo removes an existing pin before recreating it, and a crash in
+    /// between would unpin data that others rely on.
     async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>, BackendError> {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
-        // One by itself has a pin by its name, which is not to be made twice.
+        // A single block gets a holder derived from its CID, which must not be pinned twice, so
+        // bypass the negative cache.
         let is_alone = blocks.len() == 1;
         let check_block = |block: &&Block| {
             let (id, known) = (block.cid, self.absent.remove(&block.cid));
@@ -170,7 +174,7 @@ impl KuboBackend {
             .filter(|(block, _)| !held.contains(&block.cid))
             .map(|(block, has_bytes)| async move {
                 if has_bytes != Presence::Absent {
-                    // Bytes that others brought, or that we gave up.
+                    // Unpinned data, added by someone else or released by Cairn, may be corrupt.
                     self.rpc.remove_if_corrupt(block).await?;
                 }
                 Ok::<_, BackendError>(block)
@@ -179,7 +183,8 @@ impl KuboBackend {
         iter(due).buffered(CONCURRENCY).try_collect().await
     }
 
-    /// One pin keeps many: it costs as much as a few small blocks.
+    /// Uploads `blocks` under shared inventory pins, since a pin costs as much as a few small
+    /// blocks.
     async fn import(&self, blocks: &[&Block]) -> Result<(), BackendError> {
         let (mut holders, mut inventories) = (Vec::new(), Vec::new());
         for part in blocks.chunks(inventory::BLOCKS_MAX) {
@@ -203,7 +208,7 @@ impl KuboBackend {
         Ok(())
     }
 
-    /// Stores blocks, and pins what keeps them.
+    /// Uploads `blocks` and pins `holders` in one request.
     async fn import_pinned(&self, holders: &[Cid], blocks: &[&Block]) -> Result<(), BackendError> {
         let arguments = [
             ("pin-roots", "true"),
@@ -217,9 +222,10 @@ impl KuboBackend {
         all_pinned(self.rpc.at(), answer, holders).await
     }
 
-    /// Ends the pins of blocks: Kubo's own collection takes their bytes, unless something
-    /// else of its user's needs them. Not `block/rm`: that looks at pins under this very
-    /// CID, and not at all at files of MFS.
+    /// Unpins blocks. Kubo's garbage collector frees their data unless the user's own content still
+    /// needs it.
+    ///
+    /// `block/rm` is unsafe here: it only checks pins under the exact CID, and ignores MFS files.
     pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let cids: HashSet<Cid> = cids.iter().copied().collect();
         let lengths = self.remove_from_inventories(&cids).await?;
@@ -229,7 +235,8 @@ impl KuboBackend {
         if left.is_empty() {
             return Ok(());
         }
-        // Bytes that are gone or wrong do not tell the length, so their pins are looked for.
+        // A holder's CID depends on the block's length, which missing or corrupt data does not
+        // reveal. Scan the pin list for those holders.
         let mut pins = self.pins().await?;
         while let Some((holder, id, _)) = pins.next(&self.holders).await? {
             if left.contains(&id) {
@@ -239,8 +246,8 @@ impl KuboBackend {
         Ok(())
     }
 
-    /// Ends the pin that a block has for itself; comes back with its CID when that has to be
-    /// looked for. `len`: it was in an inventory, with this length.
+    /// Removes a block's individual pin. Returns the block's CID if the pin can only be found by a
+    /// scan. `len` is the length that an inventory listed for the block, if any.
     async fn unpin_block(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>, BackendError> {
         if let Some(len) = len {
             return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
@@ -255,7 +262,7 @@ impl KuboBackend {
             return Ok(None);
         }
         match self.rpc.bytes(id).await {
-            // Whole, and not held.
+            // The block is intact, so its length was correct and it has no pin.
             Ok(bytes) if cid::verify(id, &bytes) == cid::Verdict::Match => Ok(None),
             Ok(_) => Ok(Some(*id)),
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
@@ -289,7 +296,7 @@ mod tests {
         blocks.push(Block { cid: cid::of_dag_pb(&odd), data: odd });
         let all = generations(&blocks);
         let counts: Vec<usize> = all.iter().map(Vec::len).collect();
-        // Two leaves that are the same come from each file twice.
+        // Each file yields two identical leaves.
         assert_eq!(counts[1..], [3, 1], "{counts:?}");
         assert!(all[0].iter().all(|block| block.cid.codec() == cid::RAW));
         assert_eq!(counts.iter().sum::<usize>(), blocks.len());

@@ -1,8 +1,9 @@
-//! Leaves that are read while they are sent (decision 0023).
+//! Streaming upload: reads leaf blocks while they are being sent to Kubo (decision 0023).
 //!
-//! What keeps them is pinned before they come: raw blocks link to nothing, so Kubo's collector
-//! passes over those that are not there yet, and keeps them from the moment they are. `dag/put`
-//! pins without a look at what is below, where `dag/import` reads every block once more.
+//! The inventory is pinned before its leaves arrive. Raw blocks have no links, so Kubo's garbage
+//! collector skips the missing ones and retains each as soon as it is stored. The pin is created
+//! with `dag/put`, which does not traverse the DAG, whereas pinning through `dag/import` would read
+//! every block again.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -26,11 +27,12 @@ use crate::backends::leaves::{Leaves, join_read};
 use crate::content::car::{CarError, encode_header, put_section_head};
 use crate::types::{Block, Cid};
 
-/// Blocks that are read before the connection takes them.
+/// Number of blocks to read ahead of the connection.
 const READAHEAD: usize = 2;
-/// How often a collection may come between an inventory and its pin.
+/// Maximum number of attempts when garbage collection removes an inventory before it is pinned.
 const ATTEMPTS_MAX: usize = 8;
-/// No pin and no immediate announcement. Kubo still announces blocks by its `Provide.Strategy`.
+/// `dag/import` arguments that disable pinning and immediate announcement. Kubo still announces
+/// blocks according to its `Provide.Strategy`.
 const UNPINNED: [(&str, &str); 3] =
     [("pin-roots", "false"), ("fast-provide-root", "false"), ("fast-provide-dag", "false")];
 
@@ -40,7 +42,7 @@ struct Put {
     cid: Link,
 }
 
-/// A line of the answer to `dag/import`.
+/// One line of a `dag/import` response.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Imported {
@@ -54,7 +56,7 @@ struct Stats {
 }
 
 impl KuboBackend {
-    /// Stores leaves that did not lie there: what is there already stays as it is.
+    /// Uploads leaves that are expected to be new. Data that Kubo already has is left unchanged.
     pub(crate) async fn put_streamed(&self, leaves: &Leaves) -> Result<(), BackendError> {
         self.refuse_beyond_capacity(leaves.bytes()).await?;
         for rows in leaves.rows().chunks(inventory::BLOCKS_MAX) {
@@ -62,9 +64,9 @@ impl KuboBackend {
             let (holder, inventory) = self.inventory_of(rows)?;
             self.pin_first(&holder, &inventory).await?;
             if let Err(error) = self.import_streamed(&inventory.cid, rows, leaves).await {
-                // What came is for Kubo's collector.
+                // Unpin the partial upload so that Kubo can garbage-collect it.
                 if let Err(left) = self.unpin(&holder).await {
-                    tracing::debug!(%left, %holder, "a pin of what did not come stays for now");
+                    tracing::debug!(%left, %holder, "cannot remove the pin of a failed upload");
                 }
                 return Err(error);
             }
@@ -74,13 +76,13 @@ impl KuboBackend {
         Ok(())
     }
 
-    /// Stores an inventory and pins it, whether its blocks are there or not.
+    /// Stores and pins an inventory, whether or not its blocks exist yet.
     async fn pin_first(&self, holder: &Cid, inventory: &Block) -> Result<(), BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             self.import_unpinned(&[inventory]).await?;
             self.pin(holder).await?;
-            // The collector stops at a pin whose inventory is not there: it may have come in
-            // between.
+            // Garbage collection may have removed the inventory before the pin took effect. A pin
+            // without its inventory makes later collections abort.
             if self.rpc.length(&inventory.cid).await?.is_some() {
                 return Ok(());
             }
@@ -90,7 +92,7 @@ impl KuboBackend {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    /// Pins a holder as it is: nothing below it is looked at.
+    /// Pins a holder without traversing its descendants.
     pub(crate) async fn pin(&self, holder: &Cid) -> Result<(), BackendError> {
         let arguments = [
             ("pin", "true"),
@@ -108,7 +110,7 @@ impl KuboBackend {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    /// Stores small blocks that something else keeps.
+    /// Uploads small blocks without pinning them; the caller pins them separately.
     pub(crate) async fn import_unpinned(&self, blocks: &[&Block]) -> Result<(), BackendError> {
         let Some(first) = blocks.first() else { return Ok(()) };
         let body = form(&[first.cid], blocks)
@@ -144,17 +146,17 @@ impl KuboBackend {
 
 enum Part {
     Text(Vec<u8>),
-    /// The next of those that are read.
+    /// Placeholder for the data of the next leaf in `reads`.
     Leaf,
 }
 
-/// A form with an archive of leaves.
+/// A multipart body that streams leaves as a CAR archive.
 struct Archive {
     parts: VecDeque<Part>,
     rows: VecDeque<Row>,
     reads: VecDeque<JoinHandle<Result<Bytes, BackendError>>>,
     leaves: Leaves,
-    /// Bytes that were not sent yet.
+    /// Number of bytes still to send.
     left: u64,
 }
 
@@ -195,7 +197,7 @@ impl Body for Archive {
             None => return Poll::Ready(None),
             Some(Part::Text(text)) => Ok(text.into()),
             Some(Part::Leaf) => {
-                // One is read for each.
+                // Every `Part::Leaf` has a matching read.
                 let Some(read) = self.reads.front_mut() else { return Poll::Ready(None) };
                 let Poll::Ready(read) = Pin::new(read).poll(context) else {
                     self.parts.push_front(Part::Leaf);

@@ -1,5 +1,5 @@
-//! What no real Kubo answers on demand, from a socket that answers what it is told. All
-//! else is tested against Kubo itself (`tests/program/kubo_backend.rs`).
+//! Mock-server tests for responses that a real Kubo cannot produce on demand. Everything else is
+//! tested against Kubo itself in `tests/program/backends/kubo.rs`.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -18,7 +18,7 @@ use crate::backends::{BackendSpec, open};
 use crate::runtime::Bridge;
 use crate::types::Block;
 
-/// Answers each request by its path.
+/// A mock HTTP server that chooses each response by request path and records the request heads.
 pub(crate) struct Canned {
     pub port: u16,
     pub requests: Arc<Mutex<Vec<String>>>,
@@ -57,7 +57,7 @@ impl Canned {
                 let Some(head) = request(&mut stream) else { continue };
                 let path = head.split(' ').nth(1).unwrap().to_owned();
                 seen.lock().push(head);
-                // Who was answered enough may have gone.
+                // The client may disconnect before reading the whole response.
                 drop(stream.write_all(&answer(&path)));
             }
         });
@@ -87,7 +87,7 @@ fn version() -> Vec<u8> {
     ok(r#"{"Version":"0.41.0"}"#)
 }
 
-/// In chunks, and what ends it.
+/// Builds a chunked response with `body` as its only chunk, followed by the raw terminator `end`.
 pub(crate) fn chunked(body: &str, end: &str) -> Vec<u8> {
     format!(
         "HTTP/1.1 200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\
@@ -103,7 +103,8 @@ pub(crate) fn wait<T>(
     Bridge::start(1).unwrap().wait(Duration::from_secs(20), call).unwrap()
 }
 
-/// The error of a call to a Kubo that answers `bytes` on `path` and is well otherwise.
+/// Returns the error of `call` against an otherwise healthy Kubo that responds to `path` with
+/// `bytes`.
 fn fails<T>(
     path: &'static str,
     bytes: Vec<u8>,
@@ -134,7 +135,7 @@ fn an_answer_that_ends_in_an_error_or_too_soon_is_no_listing() {
     let boom = "0\r\nX-Stream-Error: no space left on device\r\n\r\n";
     assert_eq!(fails("/pin/ls", chunked(&line, boom), list).kind, ErrorKind::Full);
     assert_eq!(fails("/pin/ls", chunked(&line, boom), names).kind, ErrorKind::Full);
-    // Cut off between two lines.
+    // The response is truncated at a line boundary.
     assert_eq!(fails("/pin/ls", chunked(&line, ""), list).kind, ErrorKind::Other);
     assert_eq!(fails("/pin/ls", chunked(&line, ""), names).kind, ErrorKind::Other);
     assert_eq!(fails("/pin/ls", ok("<html>\n"), list).kind, ErrorKind::Other);
@@ -179,11 +180,11 @@ fn a_put_counts_only_when_kubo_said_that_each_block_is_pinned() {
     });
     let backend = canned.open();
     wait(backend.put(&block)).unwrap();
-    // No request may bring anything from the network.
+    // No request may fetch from the network.
     for head in canned.requests.lock().iter() {
         assert!(head.starts_with("POST ") && head.contains("offline=true"), "{head}");
     }
-    // Above what it has room for.
+    // The block exceeds the free space.
     let large = Block::raw(vec![1; 20_000].into());
     assert_eq!(wait(backend.put(&large)).unwrap_err().kind, ErrorKind::Full);
 }
@@ -220,7 +221,7 @@ fn who_does_not_answer_or_is_too_old_is_not_opened() {
     let refused = opened(&format!("ipfs://127.0.0.1:{free}"));
     assert_eq!(refused.kind, ErrorKind::Unavailable);
     assert!(refused.message.contains("ipfs daemon"), "{refused}");
-    // TLS to who does not speak it.
+    // TLS against a plain HTTP server.
     let plain = Canned::new(|_| version());
     let no_tls = opened(&format!("ipfs+https://127.0.0.1:{}", plain.port));
     assert!(
@@ -264,7 +265,7 @@ fn a_secret_is_sent_as_a_header_never_shown_and_read_again_when_it_is_refused() 
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
     let wanted: Arc<Mutex<String>> = Arc::new(Mutex::new("first-hidden".into()));
-    // The answers are of what the last request brought.
+    // The mock bases its response on the headers of the latest request.
     let requests: Arc<Mutex<Option<Arc<Mutex<Vec<String>>>>>> = Arc::default();
     let (now, seen) = (Arc::clone(&wanted), Arc::clone(&requests));
     let canned = Canned::new(move |_| {
@@ -288,7 +289,7 @@ fn a_secret_is_sent_as_a_header_never_shown_and_read_again_when_it_is_refused() 
     write_secret(&path, "bearer:first-hidden\n");
     let backend = open(&spec, false).unwrap();
     wait(backend.probe()).unwrap();
-    // Another secret holds now, and is in the file.
+    // Rotate the secret on the server and in the file.
     *wanted.lock() = "second-hidden".into();
     write_secret(&path, "second-hidden\n");
     assert_eq!(wait(backend.probe()).unwrap_err().kind, ErrorKind::Denied);
