@@ -125,7 +125,7 @@ pub(crate) async fn flushes(rpc: &Rpc) -> bool {
     match rpc.ask::<Setting>("config", &[("arg", "Datastore.Spec")]).await {
         Ok(setting) => is_durable(&setting.value),
         Err(error) => {
-            tracing::debug!(%error, "cannot read Kubo's datastore settings; assuming it is durable");
+            tracing::debug!(%error, "cannot read Kubo's datastore settings; assuming durable");
             true
         }
     }

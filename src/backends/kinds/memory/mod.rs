@@ -14,8 +14,8 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
-/// Blocks in memory, for tests: its place can be made slow, full, read-only,
-/// unreachable, forgetful and corrupt.
+/// An in-memory backend for tests. It can simulate latency, a full or read-only disk, outages, data
+/// loss and corruption.
 #[derive(Debug)]
 pub struct MemoryBackend {
     name: String,
@@ -24,28 +24,29 @@ pub struct MemoryBackend {
 
 #[derive(Debug, Default)]
 struct State {
-    /// By CID text, which is also the cursor of a listing.
+    /// Blocks keyed by CID string, which also serves as the listing cursor.
     blocks: BTreeMap<String, (Cid, Bytes)>,
     names: BTreeMap<String, Cid>,
-    /// In the order in which they were first stored.
+    /// CIDs in the order in which they were first stored.
     order: Vec<Cid>,
     capacity: Option<u64>,
-    /// Bytes of what else lies there, which count as used.
+    /// Bytes that count as used in addition to the blocks.
     packed: u64,
     read_only: bool,
     durable: bool,
     domain: Option<String>,
     leaves_from: Option<u64>,
     delay: Option<Duration>,
-    /// Kind, and how many more times (`None`: until [`MemoryBackend::heal`]).
+    /// Error kind and remaining failure count per operation (`None`: until
+    /// [`MemoryBackend::heal`]).
     faults: HashMap<Operation, (ErrorKind, Option<u64>)>,
     calls: HashMap<Operation, u64>,
-    /// What listings leave out.
+    /// If set, selects the entries that listings omit.
     leaves_out: Option<fastrand::Rng>,
 }
 
 impl State {
-    /// Whether a listing has this entry.
+    /// Decides whether a listing includes the next entry.
     fn lists(&mut self) -> bool {
         self.leaves_out.as_mut().is_none_or(|random| random.u8(0..3) > 0)
     }
@@ -58,13 +59,13 @@ impl State {
 }
 
 impl MemoryBackend {
-    /// An empty place; its failure domain is `memory:NAME`.
+    /// Creates an empty backend whose failure domain is `memory:NAME`.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self { name: name.to_owned(), state: Mutex::new(State::default()) }
     }
 
-    /// Makes every operation fail with this kind, or (`None`) none.
+    /// Makes every operation fail with `kind`, or clears all injected errors if it is `None`.
     pub fn fail_with(&self, kind: Option<ErrorKind>) {
         match kind {
             Some(kind) => self.fail_all(kind),
@@ -89,12 +90,12 @@ impl MemoryBackend {
         }
     }
 
-    /// Lists one entry of three not, other ones each time, and says that all went well.
+    /// Makes listings silently omit a random third of their entries, different on each call.
     pub fn leave_out(&self, seed: u64) {
         self.state.lock().leaves_out = Some(fastrand::Rng::with_seed(seed));
     }
 
-    /// Ends all faults, delays and limits. Lost and corrupt blocks stay so.
+    /// Clears all faults, delays and limits. Does not restore lost or corrupt blocks.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
@@ -104,51 +105,52 @@ impl MemoryBackend {
         state.read_only = false;
     }
 
-    /// Makes every call take at least this long (tokio's clock).
+    /// Delays every call by `delay`, measured on tokio's clock.
     pub fn set_delay(&self, delay: Option<Duration>) {
         self.state.lock().delay = delay;
     }
 
-    /// So many bytes lie there beside the blocks.
+    /// Counts `bytes` as used in addition to the stored blocks.
     #[cfg(test)]
     pub(crate) fn hold(&self, bytes: u64) {
         self.state.lock().packed = bytes;
     }
 
-    /// The room that is left, or `None` without a capacity.
+    /// Returns the free space in bytes, or `None` if the capacity is unlimited.
     #[cfg(test)]
     pub(crate) fn room(&self) -> Option<u64> {
         let state = self.state.lock();
         state.capacity.map(|capacity| capacity.saturating_sub(state.used()))
     }
 
-    /// Makes the place full beyond so many bytes.
+    /// Sets the capacity in bytes. Puts that would exceed it fail with `Full`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().capacity = bytes;
     }
 
-    /// Refuses writes.
+    /// Sets whether writes fail with `ReadOnly`.
     pub fn set_read_only(&self, read_only: bool) {
         self.state.lock().read_only = read_only;
     }
 
-    /// Says that it survives: tests of replication take it for a disk.
+    /// Sets whether the backend reports itself as durable, so that replication tests can treat it
+    /// as a disk.
     pub fn set_durable(&self, durable: bool) {
         self.state.lock().durable = durable;
     }
 
-    /// Takes leaves from this length on while they are read.
+    /// Sets the minimum leaf length for streaming uploads, or disables them with `None`.
     pub fn set_leaves_from(&self, len: Option<u64>) {
         self.state.lock().leaves_from = len;
     }
 
-    /// Declares another failure domain.
+    /// Overrides the failure domain.
     pub fn set_domain(&self, domain: impl Into<String>) {
         self.state.lock().domain = Some(domain.into());
     }
 
-    /// Flips a bit of a stored block, or appends a byte to an empty one.
-    /// False when it is not there.
+    /// Flips a bit of a stored block, or appends a byte to an empty one. Returns `false` if the
+    /// block is not stored.
     pub fn corrupt(&self, cid: &Cid) -> bool {
         let mut state = self.state.lock();
         let Some((_, data)) = state.blocks.get_mut(&cid.to_string()) else { return false };
@@ -161,7 +163,7 @@ impl MemoryBackend {
         true
     }
 
-    /// Cuts a stored block to `len` bytes. False when it is not there.
+    /// Truncates a stored block to `len` bytes. Returns `false` if the block is not stored.
     pub fn truncate(&self, cid: &Cid, len: usize) -> bool {
         let mut state = self.state.lock();
         let Some((_, data)) = state.blocks.get_mut(&cid.to_string()) else { return false };
@@ -169,44 +171,44 @@ impl MemoryBackend {
         true
     }
 
-    /// Forgets a block, as a disk that lost a file does. False when it was not there.
+    /// Drops a block to simulate data loss. Returns `false` if the block was not stored.
     pub fn lose(&self, cid: &Cid) -> bool {
         self.state.lock().blocks.remove(&cid.to_string()).is_some()
     }
 
-    /// Forgets everything: a replaced disk.
+    /// Drops all blocks and names to simulate a replaced disk.
     pub fn lose_all(&self) {
         let mut state = self.state.lock();
         state.blocks.clear();
         state.names.clear();
     }
 
-    /// CIDs in the order in which they were first stored, lost ones included.
+    /// Returns the CIDs in the order in which they were first stored, including lost ones.
     pub fn stored(&self) -> Vec<Cid> {
         self.state.lock().order.clone()
     }
 
-    /// Whether the block is stored, whatever faults are set.
+    /// Returns whether the block is stored, ignoring injected faults.
     pub fn contains(&self, cid: &Cid) -> bool {
         self.state.lock().blocks.contains_key(&cid.to_string())
     }
 
-    /// Stored blocks.
+    /// Returns the number of stored blocks.
     pub fn len(&self) -> usize {
         self.state.lock().blocks.len()
     }
 
-    /// Whether no block is stored.
+    /// Returns whether no block is stored.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// How often `operation` was called, failures included.
+    /// Returns how many times `operation` was called, including failed calls.
     pub fn calls(&self, operation: Operation) -> u64 {
         self.state.lock().calls.get(&operation).copied().unwrap_or(0)
     }
 
-    /// Counts the call, waits the delay and fails if told to.
+    /// Counts the call, applies the delay and returns any injected error.
     async fn enter(&self, operation: Operation) -> Result<(), BackendError> {
         let delay = {
             let mut state = self.state.lock();

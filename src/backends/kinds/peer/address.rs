@@ -1,4 +1,4 @@
-//! `cairn://HOST:PORT` and `cairn+https://...`: what a URL says of a storage node.
+//! Parses storage node URLs: `cairn://HOST:PORT` and `cairn+https://HOST:PORT`.
 
 use std::path::PathBuf;
 
@@ -7,28 +7,28 @@ use url::{Host, Url};
 use crate::backends::http::client;
 use crate::runtime::SecretSource;
 
-/// What `auth=` gives.
+/// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the token that the node knows";
-/// Where a node listens by default.
+/// Default port of a storage node.
 pub const PORT: u16 = 7180;
 
-/// Where a node is, and how it is spoken to.
+/// Address and connection settings of a storage node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     tls: bool,
     host: Host<String>,
     port: u16,
-    /// `auth=`: where the token comes from.
+    /// Source of the token (`auth=`).
     pub(super) auth: Option<SecretSource>,
-    /// `ca=`: certificates (PEM) that are trusted instead of the system's.
+    /// PEM certificates to trust instead of the system's (`ca=`).
     pub(super) ca: Option<PathBuf>,
 }
 
 impl Address {
-    /// Reads scheme (`cairn` or `cairn+https`), host and port.
+    /// Parses the scheme (`cairn` or `cairn+https`), host and port of `url`.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
@@ -43,7 +43,7 @@ impl Address {
         Ok(Self { tls, host, port: url.port().unwrap_or(PORT), auth: None, ca: None })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of a node's.
+    /// Applies a URL parameter. Returns `None` if `key` is not a storage node parameter.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
@@ -53,34 +53,34 @@ impl Address {
         })
     }
 
-    /// Whether both are one node.
+    /// Returns whether both addresses refer to the same node.
     pub fn is_same_place(&self, other: &Self) -> bool {
         (self.machine(), self.port) == (other.machine(), other.port)
     }
 
-    /// As people write it, without parameters.
+    /// Returns the URL for display, without parameters.
     pub fn shown(&self) -> String {
         let scheme = if self.tls { "cairn+https" } else { "cairn" };
         format!("{scheme}://{}:{}", self.host, self.port)
     }
 
-    /// The root of what it serves.
+    /// Returns the HTTP base URL of the node.
     pub(super) fn base(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{}:{}/", self.host, self.port)
     }
 
-    /// An id for it.
+    /// Returns a default backend ID, derived from the host.
     pub fn slug(&self) -> String {
         self.host.to_string().replace(['.', ':', '[', ']'], "-")
     }
 
-    /// The machine.
+    /// Returns the node's host name or IP address.
     pub fn host(&self) -> String {
         self.host.to_string()
     }
 
-    /// Whether it is this machine's.
+    /// Returns whether the node is on a loopback address.
     pub fn is_loopback(&self) -> bool {
         client::is_loopback(Some(match &self.host {
             Host::Domain(name) => Host::Domain(name.as_str()),
@@ -89,12 +89,12 @@ impl Address {
         }))
     }
 
-    /// Whether who listens on the way can read what is sent.
+    /// Returns whether traffic crosses the network in plain text.
     pub(super) fn is_unencrypted(&self) -> bool {
         !self.tls && !self.is_loopback()
     }
 
-    /// One name for all ways to this machine.
+    /// Returns the host, with all loopback addresses normalized to `localhost`.
     pub(super) fn machine(&self) -> String {
         if self.is_loopback() { "localhost".to_owned() } else { self.host.to_string() }
     }

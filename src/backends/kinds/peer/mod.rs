@@ -1,8 +1,7 @@
-//! Another Cairn as a backend: a storage node (`cairn serve --store DIR`).
+//! Backend for a Cairn storage node (`cairn serve --store DIR`).
 //!
-//! Reads go by the trustless gateway specification, so any node that speaks it could be
-//! read; writes, listings and names by the node's own requests ([`wire`]). The node compares
-//! each block with its CID before it stores it.
+//! Reads follow the IPFS Trustless Gateway specification. Writes, listings and names use the node's
+//! own protocol ([`wire`]). The node verifies each block against its CID before storing it.
 
 mod address;
 pub mod wire;
@@ -30,28 +29,29 @@ use crate::backends::settings::PlaceOptions;
 use crate::content::car::{encode_header, put_section, section_len};
 use crate::types::{Block, Cid};
 
-/// A node that does not answer in this time is not in reach.
+/// A node that does not respond within this time is considered unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
-/// Answers that are no blocks: a page of a listing has some 700 KiB.
+/// Size limit for responses other than blocks. A listing page is about 700 KiB.
 const ANSWER_MAX: usize = 4 << 20;
-/// What is read of an answer that says no.
+/// Size limit for error response bodies.
 const ERROR_BODY_MAX: usize = 64 << 10;
-/// Blocks of one request.
+/// Maximum bytes of blocks per upload request.
 const BYTES_PER_REQUEST: usize = BODY_MAX / 2;
 
-/// The way to one node.
+/// HTTP client for one storage node.
 #[derive(Clone)]
 struct NodeClient {
     client: Client,
     base: Url,
     at: String,
     token: Option<HeaderValue>,
-    /// The store that was opened: another one's words say nothing of it.
+    /// ID of the store that was opened. Responses from any other store are rejected.
     store: Option<Uuid>,
 }
 
 impl NodeClient {
-    /// Reads the token (from a file or a program: this blocks) and asks for nothing.
+    /// Creates a client without contacting the node. Blocks while reading the token from a file or
+    /// a program.
     fn new(address: &Address) -> Result<Self, BackendError> {
         let at = address.shown();
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
@@ -67,7 +67,7 @@ impl NodeClient {
             value.set_sensitive(true);
             token = Some(value);
             if address.is_unencrypted() {
-                tracing::warn!(backend = %at, "the token of auth= goes there unencrypted: use cairn+https://");
+                tracing::warn!(backend = %at, "the auth= token is sent unencrypted; use cairn+https://");
             }
         }
         let base = Url::parse(&address.base()).map_err(|error| invalid(error.to_string()))?;
@@ -76,7 +76,8 @@ impl NodeClient {
         Ok(Self { client, base, at, token, store: None })
     }
 
-    /// A request; `path` with its parameters.
+    /// Sends a request and converts unsuccessful responses to errors. `path` includes the query
+    /// string.
     async fn send(
         &self,
         method: Method,
@@ -111,7 +112,7 @@ impl NodeClient {
         let status = answer.status();
         let wait = client::retry_after_ms(answer.headers());
         let total = total_of(&answer);
-        // Who cannot even tell what failed has failed all the same.
+        // The request failed even if its error body cannot be read.
         let said = self.read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
         let mut error = self.refused(status, &said);
         error.retry_after_ms = wait;
@@ -128,7 +129,7 @@ impl NodeClient {
         BackendError::new(cut.kind(), format!("{}: {text}; {}", self.at, cut.hint()))
     }
 
-    /// What an answer means that says no.
+    /// Converts an error response to a [`BackendError`].
     fn refused(&self, status: StatusCode, said: &[u8]) -> BackendError {
         if let Ok(Said { kind, message }) = serde_json::from_slice(said) {
             let message = format!("{} says: {}", self.at, client::said(&message));
@@ -147,7 +148,7 @@ impl NodeClient {
         BackendError::new(kind, format!("{} answered {status}: {advice}", self.at))
     }
 
-    /// The whole body.
+    /// Reads the whole response body. Fails if it exceeds `most` bytes.
     async fn read(&self, mut answer: Response, most: usize) -> Result<Bytes, BackendError> {
         let mut data = BytesMut::new();
         while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
@@ -181,12 +182,12 @@ impl NodeClient {
     }
 }
 
-/// Bytes of the whole, as a `Content-Range` says them (RFC 9110, 14.4).
+/// Returns the complete length from the `Content-Range` header (RFC 9110, 14.4).
 fn total_of(answer: &Response) -> Option<u64> {
     answer.headers().get(CONTENT_RANGE)?.to_str().ok()?.rsplit_once('/')?.1.parse().ok()
 }
 
-/// A storage node.
+/// A backend that stores blocks on a remote storage node.
 pub(crate) struct PeerBackend {
     way: NodeClient,
     capabilities: Capabilities,
@@ -194,15 +195,16 @@ pub(crate) struct PeerBackend {
 }
 
 impl PeerBackend {
-    /// Asks the node who it is. Blocks its thread for at most ten seconds.
+    /// Connects to the node and fetches its identity and capabilities. Blocks the calling thread
+    /// for at most ten seconds.
     ///
     /// # Errors
-    /// `Unavailable` when nobody answers, `Denied` without the right token, `Unsupported` for
-    /// a newer node.
+    /// `Unavailable` if the node does not respond, `Denied` without a valid token, `Unsupported` if
+    /// the node uses a newer protocol version.
     pub fn open(address: &Address, options: PlaceOptions) -> Result<Self, BackendError> {
         let way = NodeClient::new(address)?;
         let (known, address) = (way.clone(), address.clone());
-        // Connections end with the runtime that they were made in: a way of its own.
+        // Connections die with the runtime that created them, so the handshake uses its own client.
         let ask = move || async move {
             let client = client::client(address.ca.as_deref(), address.is_loopback());
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
@@ -211,7 +213,7 @@ impl PeerBackend {
         let (about, machine) = client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
         let capabilities = Capabilities {
-            // It compares them with their CIDs.
+            // The node verifies blocks against their CIDs.
             verifies: true,
             delete: about.capabilities.delete && about.role >= Role::Admin,
             read_only: about.capabilities.read_only
@@ -250,7 +252,7 @@ impl PeerBackend {
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
-    /// Blocks as a CAR, in their order.
+    /// Encodes `blocks` as a CAR archive, preserving their order.
     fn car(&self, blocks: &[Block]) -> Result<Bytes, BackendError> {
         let fail = |error: &dyn std::fmt::Display| {
             BackendError::new(ErrorKind::Other, format!("{}: no CAR: {error}", self.way.at))
@@ -347,7 +349,8 @@ impl Backend for PeerBackend {
         let total = total_of(&answer);
         let data = self.way.read(answer, Block::MAX_LEN).await?;
         let Some(range) = range else { return Ok(data) };
-        // What goes beyond the end is answered up to it.
+        // The server truncates a range that extends past the end, so check it against the total
+        // length.
         check::range(cid, Some(range.clone()), total.unwrap_or(data.len() as u64))?;
         if data.len() as u64 == range.end - range.start {
             return Ok(data);

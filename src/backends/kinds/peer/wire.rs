@@ -1,4 +1,4 @@
-//! What a storage node and who asks it say to each other: `src/docs/node.md`.
+//! Wire format shared by the storage node and its clients, specified in `src/docs/node.md`.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -8,31 +8,32 @@ use crate::backends::error::ErrorKind;
 
 /// Version of the protocol.
 pub const FORMAT: u32 = 1;
-/// The id of the store, in the head of every answer: what is absent is absent there.
+/// Name of the response header that carries the store's ID. It shows which store a response, such
+/// as "absent", applies to.
 pub const STORE: &str = "cairn-store";
-/// The longest body of a request: blocks are sent in CARs of about half of that.
+/// Maximum request body size in bytes. Clients upload CAR archives of about half this size.
 pub const BODY_MAX: usize = 16 << 20;
-/// CIDs in one question.
+/// Maximum number of CIDs per request.
 pub const ASKED_MAX: usize = 10_000;
-/// A CAR's media type.
+/// Media type of a CAR archive.
 pub const CAR: &str = "application/vnd.ipld.car";
-/// That of a block.
+/// Media type of a raw block.
 pub const RAW: &str = "application/vnd.ipld.raw";
 
-/// What a token allows; each also what comes before it.
+/// Access level of a token. Each role includes the preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// Blocks, listings, names.
+    /// May read blocks, listings and names.
     Read,
-    /// Put blocks and names: what is there cannot be taken away.
+    /// May also put blocks and names, but not delete them.
     Write,
-    /// Delete.
+    /// May also delete.
     Admin,
 }
 
 impl Role {
-    /// As users write it.
+    /// Returns the role's name as users write it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,47 +44,47 @@ impl Role {
     }
 }
 
-/// `GET /v1/node`.
+/// Response to `GET /v1/node`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
-    /// [`FORMAT`].
+    /// The node's protocol version; see [`FORMAT`].
     pub format: u32,
-    /// The store's id.
+    /// ID of the node's store.
     pub store: Uuid,
-    /// Of the token that asks.
+    /// Role of the token that made the request.
     pub role: Role,
-    /// Of the store.
+    /// Capabilities of the node's store.
     pub capabilities: Capabilities,
 }
 
-/// What went wrong.
+/// Body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {
-    /// A word of [`ErrorKind`].
+    /// Name of an [`ErrorKind`].
     pub kind: String,
-    /// For people.
+    /// Human-readable description.
     pub message: String,
 }
 
-/// `POST /v1/blocks`.
+/// Response to `POST /v1/blocks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stored {
-    /// The node that did it.
+    /// ID of the store that accepted the blocks.
     pub store: Uuid,
-    /// Blocks that are durable there now.
+    /// Number of blocks from the request that are durably stored.
     pub blocks: usize,
 }
 
-/// `GET /v1/blocks`.
+/// Response to `GET /v1/blocks`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// CIDs and lengths.
+    /// CID and length in bytes of each block.
     pub blocks: Vec<(String, u64)>,
-    /// For the next page.
+    /// Cursor for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// Whether a block is there, as a word: its length, `absent` or `unknown`.
+/// Encodes a block's presence as its length, `absent` or `unknown`.
 #[must_use]
 pub fn presence_text(presence: Presence) -> String {
     match presence {
@@ -93,7 +94,7 @@ pub fn presence_text(presence: Presence) -> String {
     }
 }
 
-/// Reads [`presence_text`].
+/// Parses the output of [`presence_text`].
 #[must_use]
 pub fn presence_of(text: &str) -> Option<Presence> {
     match text {
@@ -103,13 +104,13 @@ pub fn presence_of(text: &str) -> Option<Presence> {
     }
 }
 
-/// The kind that a word says; another one's words are of no known kind.
+/// Parses the name of an error kind. Unknown names map to [`ErrorKind::Other`].
 #[must_use]
 pub fn kind_of(word: &str) -> ErrorKind {
     ErrorKind::ALL.into_iter().find(|kind| kind.as_str() == word).unwrap_or(ErrorKind::Other)
 }
 
-/// The status of an answer that says no.
+/// Returns the HTTP status code for an error kind.
 #[must_use]
 pub fn status_of(kind: ErrorKind) -> u16 {
     match kind {

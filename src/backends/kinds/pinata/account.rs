@@ -26,13 +26,13 @@ use crate::backends::layout::bundle::{
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// What it takes to be asked whether it lets us in.
+/// Timeout for the initial credential check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A gateway that refuses a new archive for longer does not know the account.
+/// How long the gateway may reject a new archive before it is assumed to belong to another account.
 const GATEWAY_GRACE: Duration = Duration::from_secs(15);
 
-/// An account.
+/// Client for one folder of a Pinata account.
 pub(crate) struct PinataAccount {
     pub(super) api: Rpc,
     pub(super) uploads: Rpc,
@@ -50,12 +50,13 @@ async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
     answer.json::<serde_json::Value>().await.map(drop)
 }
 
-/// Opens it: reads the secrets, and asks whether it lets us in. Blocks. `dir`: for what is
-/// worth keeping of what is known of it.
+/// Opens the backend: reads the secrets and checks that Pinata accepts them. Blocks the calling
+/// thread. The bundle index is cached in `dir`.
 ///
 /// # Errors
-/// `Unavailable` when it does not answer; `Denied` by it, or without a secret; `Invalid`
-/// settings.
+/// - `Unavailable` if Pinata does not respond.
+/// - `Denied` if the credentials are rejected or a secret cannot be read.
+/// - `Invalid` for bad settings.
 pub(crate) fn open(
     settings: &PinataSettings,
     options: PlaceOptions,
@@ -92,7 +93,7 @@ impl PinataAccount {
         })
     }
 
-    /// Waits until the gateway gives its label.
+    /// Waits until the gateway serves the bundle's label.
     async fn served(&self, bundle: &Bundle) -> Result<(), BackendError> {
         let (mut wait, until) = Self::serve_timeout();
         let denied_until = Instant::now() + GATEWAY_GRACE;
@@ -100,7 +101,8 @@ impl PinataAccount {
             let refused = match self.read(&bundle.root, LABEL).await {
                 Ok(Some(bytes)) if bytes == bundle.label.data => return Ok(()),
                 Ok(_) => None,
-                // A restricted gateway refuses what is not the account's, as this may not be yet.
+                // A restricted gateway rejects content outside the account, and a new upload may
+                // not be registered yet.
                 Err(error) if is_refused(&error) && Instant::now() < denied_until => Some(error),
                 Err(error) => return Err(error),
             };
@@ -174,12 +176,12 @@ impl Account for PinataAccount {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             layout: Layout::Packs,
-            // A range is cut out of the block that came.
+            // Ranges are sliced from the whole downloaded block.
             range_reads: false,
             list: true,
             delete: true,
             verifies: false,
-            // What it says that it has is what it is paid for.
+            // Pinata is trusted to keep the data that it reports as stored.
             durable: true,
             read_only: self.options.read_only,
             failure_domain: self.domain.clone(),
@@ -189,7 +191,7 @@ impl Account for PinataAccount {
 
     async fn page(&self, from: Option<&str>) -> Result<EntryPage, BackendError> {
         let (files, next) = self.files(FileKind::Blocks, &[], from).await?;
-        // One without a CID is being taken in: whoever stores it waits.
+        // Skip files without a CID: Pinata is still processing them, and their uploader waits.
         let entries = files.iter().filter_map(File::entry).collect();
         Ok(EntryPage { entries, next })
     }
@@ -219,7 +221,7 @@ impl Account for PinataAccount {
 
     async fn remove(&self, entry: &Entry) -> Result<(), BackendError> {
         self.remove_file(&entry.handle).await?;
-        // The same archive may have been taken in twice.
+        // The same archive may have been uploaded twice.
         for file in self.files_of(FileKind::Blocks, &entry.root).await? {
             self.remove_file(&file.id).await?;
         }
@@ -228,7 +230,7 @@ impl Account for PinataAccount {
 
     async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>, BackendError> {
         let path = format!("ipfs/{root}/{name}");
-        // As it is, whatever it looks like: a block that is a page of HTML is no page.
+        // Request the raw block, so that the gateway does not treat HTML-like data as a web page.
         let (arguments, headers) = ([("format", "raw")], [(ACCEPT, RAW)]);
         match self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await {
             Ok(answer) => answer.whole(Block::MAX_LEN).await.map(Some),

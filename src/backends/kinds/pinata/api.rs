@@ -1,4 +1,5 @@
-//! Pinata's Files API v3 (docs.pinata.cloud, `pinata-api-v3.yaml`): files of the account.
+//! Client for Pinata's Files API v3 (docs.pinata.cloud, `pinata-api-v3.yaml`), which lists, updates
+//! and deletes an account's files.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +13,21 @@ use crate::backends::ipfs::holder::NamePin;
 use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
 
-/// Files on a page.
+/// Number of files per listing page.
 const PAGE: &str = "1000";
-/// The longest page.
+/// Size limit for a listing response.
 const PAGE_BYTES: usize = 8 << 20;
-/// Names that are read, at most.
+/// Maximum number of names to list.
 const NAMES_MAX: usize = 100_000;
 
-/// What a file of ours is: `blocks` or `name`.
+/// Metadata key for the kind of a Cairn file: `blocks` or `name`.
 const KIND: &str = "cairn";
 const FOLDER: &str = "cairn-folder";
 const LABEL: &str = "cairn-label";
 const DEAD: &str = "cairn-dead";
 const HOLDER: &str = "cairn-holder";
 
-/// What is stored of ours.
+/// The kinds of file that Cairn stores in an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FileKind {
     Blocks,
@@ -42,17 +43,17 @@ impl FileKind {
     }
 }
 
-/// The form of each answer.
+/// The envelope of every API response.
 #[derive(Deserialize)]
 pub(super) struct Data<T> {
     pub data: Option<T>,
 }
 
-/// A file of the account.
+/// A file in the account.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(super) struct File {
     pub id: String,
-    /// None, empty or `pending` until it is known.
+    /// Missing, empty or `pending` until Pinata has processed the upload.
     #[serde(default)]
     pub cid: Option<String>,
     #[serde(default)]
@@ -74,12 +75,12 @@ impl File {
         self.keyvalues.as_ref()?.get(key)?.as_str()
     }
 
-    /// `None` while it is not known.
+    /// Returns the file's CID, or `None` while Pinata is still processing it.
     pub fn root(&self) -> Option<&str> {
         self.cid.as_deref().filter(|text| !matches!(*text, "" | "pending"))
     }
 
-    /// The bundle that it is; `None` for others.
+    /// Returns the file as a bundle entry, or `None` if it is not a valid, fully processed bundle.
     pub fn entry(&self) -> Option<Entry> {
         let root: Cid = self.root()?.parse().ok()?;
         let label: Cid = self.value(LABEL)?.parse().ok()?;
@@ -88,7 +89,7 @@ impl File {
             Some(text) => match Dead::parse(text) {
                 Ok(dead) => dead,
                 Err(why) => {
-                    tracing::warn!(id = self.id, why, "what is dead in a bundle does not read");
+                    tracing::warn!(id = self.id, why, "ignoring a bundle with a bad dead list");
                     return None;
                 }
             },
@@ -97,7 +98,7 @@ impl File {
     }
 }
 
-/// A file's id in a path.
+/// Validates a file ID and returns the file's API path.
 fn path_of(id: &str) -> Result<String, BackendError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     if id.is_empty() || !id.bytes().all(plain) {
@@ -108,7 +109,7 @@ fn path_of(id: &str) -> Result<String, BackendError> {
 }
 
 impl PinataAccount {
-    /// What a file of ours says of itself.
+    /// Returns the metadata for a Cairn file of `kind`, extended with `more`.
     pub(super) fn keyvalues(&self, kind: FileKind, more: &[(&str, &str)]) -> Value {
         let mut all = json!({ KIND: kind.text(), FOLDER: self.folder_value() });
         for (key, value) in more {
@@ -117,17 +118,17 @@ impl PinataAccount {
         all
     }
 
-    /// Those of a bundle.
+    /// Returns the metadata for a bundle.
     pub(super) fn of_bundle(&self, label: &Cid, dead: &Dead) -> Value {
         self.keyvalues(FileKind::Blocks, &[(LABEL, &label.to_string()), (DEAD, &dead.text())])
     }
 
-    /// Those of a name.
+    /// Returns the metadata for a name.
     pub(super) fn of_name(&self, holder: &Cid) -> Value {
         self.keyvalues(FileKind::Name, &[(HOLDER, &holder.to_string())])
     }
 
-    /// A filter needs a value: a folder without a name has one, too.
+    /// Returns the folder's metadata value. The prefix keeps it non-empty, as filters require.
     fn folder_value(&self) -> String {
         format!(":{}", self.folder)
     }
@@ -136,8 +137,8 @@ impl PinataAccount {
         file.value(KIND) == Some(kind.text()) && file.value(FOLDER) == Some(&self.folder_value())
     }
 
-    /// Files of ours of a kind, the newest first, and where the next page begins. A service
-    /// that takes no filter lists all, of which ours are taken.
+    /// Lists one page of this folder's files of `kind`, newest first, and returns the next page's
+    /// token. Filters again locally in case the service ignores the query filters.
     pub(super) async fn files(
         &self,
         kind: FileKind,
@@ -162,7 +163,7 @@ impl PinataAccount {
         Ok((files.into_iter().filter(|file| self.is_ours(file, kind)).collect(), next))
     }
 
-    /// All of ours with this CID.
+    /// Returns this folder's files of `kind` whose CID is `root`.
     pub(super) async fn files_of(
         &self,
         kind: FileKind,
@@ -173,7 +174,7 @@ impl PinataAccount {
         Ok(files.into_iter().filter(|file| file.root() == Some(&text)).collect())
     }
 
-    /// A file as it is now; `None` when it is not there.
+    /// Fetches a file's current record, or `None` if it does not exist.
     pub(super) async fn file(&self, id: &str) -> Result<Option<File>, BackendError> {
         match self.api.request(Method::GET, &path_of(id)?, &[], None).await {
             Ok(answer) => Ok(answer.json::<Data<File>>().await?.data),
@@ -182,8 +183,8 @@ impl PinataAccount {
         }
     }
 
-    /// Writes what a file says of itself: all of it, as Pinata does not say whether the rest
-    /// would stay.
+    /// Updates a file's metadata. Sends every key, because Pinata does not document whether omitted
+    /// keys are preserved.
     pub(super) async fn update(&self, id: &str, keyvalues: &Value) -> Result<(), BackendError> {
         let text = json!({ "keyvalues": keyvalues }).to_string();
         let body = Some(("application/json", Body::from(text)));
@@ -198,7 +199,7 @@ impl PinataAccount {
         Ok(())
     }
 
-    /// Deletes a file; one that is not there is success.
+    /// Deletes a file. Succeeds if it does not exist.
     pub(super) async fn remove_file(&self, id: &str) -> Result<(), BackendError> {
         match self.api.request(Method::DELETE, &path_of(id)?, &[], None).await {
             Ok(_) => Ok(()),
@@ -207,7 +208,7 @@ impl PinataAccount {
         }
     }
 
-    /// Names that begin so, with their files.
+    /// Returns the names that start with `prefix`, each with its file.
     pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>, BackendError> {
         let (mut from, mut all) = (None::<String>, Vec::new());
         let wanted = self.holders.pin_name(prefix);
@@ -222,7 +223,7 @@ impl PinataAccount {
                 if let Some(pin) = pin {
                     all.push((file, pin));
                 } else {
-                    tracing::warn!(id = file.id, name, "a file that is no name is ignored");
+                    tracing::warn!(id = file.id, name, "ignoring a file that is not a valid name");
                 }
             }
             if all.len() > NAMES_MAX {

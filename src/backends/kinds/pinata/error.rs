@@ -1,8 +1,9 @@
-//! What a failure of Pinata's, or of the gateway of an account, means.
+//! Maps failures of Pinata's APIs and gateway to [`BackendError`]s with hints.
 //!
-//! Pinata tells of errors as `{"error": {"code": .., "message": ..}}` or `{"error": TEXT}`
-//! (docs.pinata.cloud has no list of them): the status says what to do, the text is for
-//! people.
+//! Pinata responds with `{"error": {"code": .., "message": ..}}` or `{"error": TEXT}`;
+//! docs.pinata.cloud does not list the possible errors. The HTTP status determines the error kind,
+//! except that keywords in the text can indicate a plan or quota limit. The text is passed on to
+//! the user.
 
 use reqwest::StatusCode;
 use serde_json::Value;
@@ -11,7 +12,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
 
-/// Those of the API.
+/// Error hints for the Files API.
 pub(super) static API_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's API",
     message: of_message,
@@ -25,7 +26,7 @@ pub(super) static API_HINTS: ErrorHints = ErrorHints {
     away: "a proxy cannot reach it",
 };
 
-/// Those of uploads.
+/// Error hints for the upload API.
 pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's uploads",
     refused: "nobody listens there: is uploads= right?",
@@ -35,7 +36,7 @@ pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
     ..API_HINTS
 };
 
-/// Those of a gateway.
+/// Error hints for the gateway.
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
@@ -49,12 +50,12 @@ pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     away: "a proxy cannot reach the gateway",
 };
 
-/// Whether a gateway refuses a content, and not who asks (401).
+/// Returns whether the gateway rejected the requested content, as opposed to the credentials (401).
 pub(super) fn is_refused(error: &BackendError) -> bool {
     error.kind == ErrorKind::Denied && !error.message.contains("answered 401")
 }
 
-/// What it says of an error; `None` where nothing of Pinata's answered.
+/// Extracts the error text from a response body. Returns `None` if it is not in Pinata's format.
 fn told(body: &[u8]) -> Option<String> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let error = value.get("error")?;
@@ -77,7 +78,7 @@ fn of_answer(
     let is_plan = ["plan", "paid", "upgrade", "feature"].iter().any(|word| lower.contains(word));
     let advice = match status.as_u16() {
         404 => {
-            // It is one of the account's files that is not there.
+            // The body has Pinata's error format, so the file is missing rather than the endpoint.
             error.kind = ErrorKind::NotFound;
             ""
         }

@@ -1,11 +1,13 @@
-//! Pinata as a backend: an account of its Files API v3, which takes archives.
+//! Backend for Pinata, accessed through its Files API v3.
 //!
-//! Blocks lie there in bundles (`bundle`), each one file of the account: an archive with one
-//! root, which keeps the CIDs, where a file would be cut up as Pinata likes. The account's
-//! gateway gives them back as files of that directory, as one that is restricted gives only
-//! what is below the root of a file. A name is a file that holds nothing but what it points
-//! to. A put is done when Pinata says that the archive is the root that it should be, and
-//! the gateway gives its label.
+//! Blocks are grouped into bundles (`layout::bundle`). Each bundle is uploaded as one single-root
+//! CAR archive, which preserves the CIDs; Pinata would chunk a plain file in its own way. Blocks
+//! are read through the account's gateway as entries of the bundle's root directory, because a
+//! restricted gateway only serves paths under a file's root. A name is a file that contains only
+//! its target.
+//!
+//! A put completes once Pinata reports the expected root CID and the gateway serves the bundle's
+//! label.
 
 mod account;
 mod api;

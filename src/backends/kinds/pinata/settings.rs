@@ -1,4 +1,4 @@
-//! `pinata://FOLDER?auth=..&gateway=..`: what a URL says of an account at Pinata.
+//! Parses Pinata URLs: `pinata://FOLDER?auth=..&gateway=..`.
 
 use url::Url;
 
@@ -8,7 +8,7 @@ use crate::backends::http::client;
 use crate::backends::http::error::ErrorHints;
 use crate::runtime::SecretSource;
 
-/// What `auth=` gives.
+/// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the JWT of a key of the account";
 
 const fn scheme(
@@ -28,23 +28,23 @@ const fn scheme(
     }
 }
 
-/// Files: listed, looked at, changed, deleted (Files API v3).
+/// URL scheme of the Files API v3, which lists, inspects, updates and deletes files.
 static API: Scheme =
     scheme(&API_HINTS, "write api=https://HOST/v3, the address that has `files` below it", None);
-/// Files: uploaded.
+/// URL scheme of the upload API.
 static UPLOADS: Scheme = scheme(
     &UPLOAD_HINTS,
     "write uploads=https://HOST/v3, the address that has `files` below it",
     None,
 );
-/// A gateway, at what comes before `ipfs/`.
+/// URL scheme of the gateway. The URL is the part before `ipfs/`.
 static GATEWAY: Scheme = scheme(
     &GATEWAY_HINTS,
     "write gateway=https://NAME.mypinata.cloud, the gateway of the account",
     Some("x-pinata-gateway-token"),
 );
 
-/// How an account is reached, and who gives its files back.
+/// Connection settings for a Pinata account and its gateway.
 #[derive(Debug, Clone)]
 pub struct PinataSettings {
     pub(super) folder: String,
@@ -57,10 +57,10 @@ pub struct PinataSettings {
 }
 
 impl PinataSettings {
-    /// Reads the folder.
+    /// Parses the folder from `url` and applies the default endpoints.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
@@ -83,7 +83,7 @@ impl PinataSettings {
         })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of Pinata's.
+    /// Applies a URL parameter. Returns `None` if `key` is not a Pinata parameter.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
@@ -98,10 +98,10 @@ impl PinataSettings {
         })
     }
 
-    /// What is wrong about all of them together.
+    /// Checks that the required `auth=` and `gateway=` parameters are set.
     ///
     /// # Errors
-    /// With what to write instead.
+    /// Returns a message that describes the parameter to add.
     pub fn check(&self) -> Result<(), String> {
         if self.auth.is_none() {
             return Err(format!(
@@ -134,39 +134,39 @@ impl PinataSettings {
         self.with_access(&self.uploads, self.auth.as_ref())
     }
 
-    /// `check` makes sure that there is one.
+    /// Returns the gateway that blocks are read from. `check` ensures that one is set.
     pub(super) fn gateway(&self) -> Result<Address, String> {
         let gateway = self.gateway.as_ref().ok_or_else(|| GATEWAY.usage.to_owned())?;
         Ok(self.with_access(gateway, self.gateway_auth.as_ref()))
     }
 
-    /// An id for it.
+    /// Returns a default backend ID: the folder, or `pinata` if it is empty.
     pub fn slug(&self) -> &str {
         if self.folder.is_empty() { API.id } else { &self.folder }
     }
 
-    /// The machine.
+    /// Returns the host of the Files API.
     pub fn host(&self) -> &str {
         self.api.host()
     }
 
-    /// Whether it is this machine's.
+    /// Returns whether the Files API is on a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.api.is_loopback()
     }
 
-    /// Where copies fail together.
+    /// Returns the default failure domain, derived from the API address.
     pub(super) fn failure_domain(&self) -> String {
         self.api.failure_domain()
     }
 
-    /// As people write it.
+    /// Returns the folder URL and API address for display.
     pub(super) fn shown(&self) -> String {
         format!("pinata://{} ({})", self.folder, self.api.shown())
     }
 
-    /// Whether both are one folder of one account: which account a token is of is not known,
-    /// so folders of two accounts are told apart by their names.
+    /// Returns whether both settings address the same folder at the same API endpoint. The account
+    /// behind a token is unknown, so folders in different accounts need different names.
     pub fn is_same_place(&self, other: &Self) -> bool {
         self.folder == other.folder && self.api.is_same_place(&other.api)
     }

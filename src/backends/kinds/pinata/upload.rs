@@ -1,8 +1,8 @@
-//! Uploads: an archive (CAR) in one form, or in pieces that go on where they stopped.
+//! Uploads CAR archives to Pinata, in one multipart request or in resumable chunks.
 //!
-//! docs.pinata.cloud, "Upload by CAR File" and "Resumable Uploads" (TUS 1.0.0, core protocol
-//! and creation). What an archive is, is found out after the upload: its file has no CID
-//! until then, and the gateway nothing to give.
+//! See "Upload by CAR File" and "Resumable Uploads" on docs.pinata.cloud (TUS 1.0.0, core protocol
+//! and creation extension). Pinata processes an archive after the upload; until then its file has
+//! no CID and the gateway cannot serve it.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -19,17 +19,18 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
 use crate::types::Cid;
 
-/// More goes in pieces: the limit of Pinata's own client, below the 100 MB that they tell.
+/// Archives above this size in bytes are uploaded in chunks. This is the limit in Pinata's own
+/// client, below the documented 100 MB.
 pub(super) const SINGLE_REQUEST_MAX: u64 = 94_371_840;
-/// Pieces are below 50 MB.
+/// Chunk size for resumable uploads; must be below 50 MB.
 const CHUNK_BYTES: u64 = 48_000_000;
-/// How long it may take until an archive is served.
+/// Maximum time to wait for an archive to be processed or served.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// Between looks, from the first to the last.
+/// Initial and maximum polling interval.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
-/// Pieces that fail one after the other without anything arriving.
+/// Maximum number of consecutive chunk failures.
 const ATTEMPTS_MAX: u32 = 3;
-/// Uploads that did not end and are remembered.
+/// Maximum number of unfinished uploads to remember.
 const UNFINISHED_MAX: usize = 256;
 
 const RESUMABLE: (HeaderName, &str) = (HeaderName::from_static("tus-resumable"), "1.0.0");
@@ -37,16 +38,16 @@ const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const UPLOAD_METADATA: HeaderName = HeaderName::from_static("upload-metadata");
 const UPLOAD_OFFSET: &str = "upload-offset";
 
-/// How far an upload of an earlier call came.
+/// Progress of an upload that an earlier call did not finish.
 #[derive(Debug, Clone)]
 pub(super) enum UnfinishedUpload {
-    /// It is there, as a file of this id.
+    /// The data is uploaded, as the file with this ID.
     File(String),
-    /// Where its pieces go.
+    /// A resumable upload is in progress at this URL.
     ChunkedBody(String),
 }
 
-/// An archive, and what its file says of itself.
+/// An archive to upload, with the metadata of its file.
 pub(super) struct Upload<'u> {
     pub kind: FileKind,
     pub name: &'u str,
@@ -60,7 +61,7 @@ impl Upload<'_> {
         self.archive.iter().map(|piece| piece.len() as u64).sum()
     }
 
-    /// TUS, `Upload-Metadata`: keys with values in base64.
+    /// Returns the TUS `Upload-Metadata` header: keys with base64-encoded values.
     fn metadata(&self) -> String {
         let keyvalues = self.keyvalues.to_string();
         let all = [
@@ -75,7 +76,7 @@ impl Upload<'_> {
     }
 }
 
-/// Bytes of the pieces from an offset on, without a copy.
+/// Returns up to `most` bytes of `pieces` starting at `offset`, without copying.
 fn part(pieces: &VecDeque<Bytes>, offset: u64, most: u64) -> VecDeque<Bytes> {
     let (mut skip, mut left) = (offset, most);
     let mut part = VecDeque::new();
@@ -101,8 +102,9 @@ impl PinataAccount {
         BackendError::new(ErrorKind::Other, format!("{}: {message}", self.shown))
     }
 
-    /// Uploads it, unless an earlier call did, and waits until it is what it should be. It is
-    /// served then, or soon; until [`Self::ended`] the next call goes on from here.
+    /// Uploads an archive, resuming an earlier attempt if there is one, and waits until Pinata
+    /// reports the expected root CID. The gateway may lag behind. The upload stays resumable until
+    /// [`Self::ended`] is called.
     pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File, BackendError> {
         let earlier = self.unended.lock().remove(&upload.root);
         let id = match earlier {
@@ -123,21 +125,21 @@ impl PinataAccount {
         Ok(file)
     }
 
-    /// There is nothing to go on from.
+    /// Discards the resume state of the upload of `root`.
     pub(super) fn ended(&self, root: &Cid) {
         self.unended.lock().remove(root);
     }
 
     fn remember(&self, root: Cid, how: UnfinishedUpload) {
         let mut unended = self.unended.lock();
-        // Forgotten ones are sent again, and found to be there.
+        // Forgetting is safe: a forgotten archive is just uploaded again.
         if unended.len() >= UNFINISHED_MAX {
             unended.clear();
         }
         unended.insert(root, how);
     }
 
-    /// In one form; the id of its file.
+    /// Uploads the archive in one multipart request and returns the file ID.
     async fn whole(&self, upload: &Upload<'_>) -> Result<String, BackendError> {
         let keyvalues = upload.keyvalues.to_string();
         let fields = [
@@ -153,7 +155,8 @@ impl PinataAccount {
         file.map(|file| file.id).ok_or_else(|| self.wrong("an upload was answered with nothing"))
     }
 
-    /// In pieces, from where they stopped. The file's id is found later.
+    /// Uploads the archive in chunks, resuming at the URL `earlier` if possible. TUS reports no
+    /// file ID, so the caller must look it up.
     async fn upload_resumable(
         &self,
         upload: &Upload<'_>,
@@ -182,7 +185,7 @@ impl PinataAccount {
                 Err(error) => {
                     failed += 1;
                     let is_passing = !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
-                    // The next call goes on from here.
+                    // Let the next call resume this upload.
                     if is_passing {
                         self.remember(upload.root, UnfinishedUpload::ChunkedBody(at.clone()));
                     }
@@ -198,7 +201,8 @@ impl PinataAccount {
         Ok(None)
     }
 
-    /// TUS, Creation: where the pieces go. Only of the same server: they carry the key.
+    /// Creates a TUS upload and returns its URL. The URL must have the same origin, because chunk
+    /// requests carry the API key.
     async fn begin(&self, upload: &Upload<'_>, len: u64) -> Result<String, BackendError> {
         let (len, metadata) = (len.to_string(), upload.metadata());
         let headers =
@@ -214,12 +218,13 @@ impl PinataAccount {
         })
     }
 
-    /// TUS, HEAD: how much is there; `None` when nobody knows of it.
+    /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
+    /// upload.
     async fn offset_of(&self, at: &str) -> Result<Option<u64>, BackendError> {
         let answer = self.uploads.exchange(Method::HEAD, (at, &[]), &[RESUMABLE], None).await;
         match answer {
             Ok(answer) => Ok(answer.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
-            // 404, 410, and 403 of servers that say no more: it is begun again.
+            // Servers report an unknown upload as 404, 410 or a bare 403. Restart it.
             Err(error)
                 if matches!(
                     error.kind,
@@ -232,7 +237,7 @@ impl PinataAccount {
         }
     }
 
-    /// TUS, PATCH: a piece; how much is there then.
+    /// Uploads one chunk (TUS `PATCH`) and returns the new offset.
     async fn piece(&self, at: &str, upload: &Upload<'_>, offset: u64) -> Result<u64, BackendError> {
         let from = offset.to_string();
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
@@ -258,7 +263,7 @@ impl PinataAccount {
         BackendError::new(ErrorKind::Corrupt, message)
     }
 
-    /// The file of an upload in pieces, which tell no id.
+    /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
     async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File, BackendError> {
         let mut wait = POLL_INTERVALS.0;
         loop {
@@ -270,7 +275,7 @@ impl PinataAccount {
         }
     }
 
-    /// Waits until its CID is known, which has to be this one.
+    /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
     async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File, BackendError> {
         let mut wait = POLL_INTERVALS.0;
         loop {
@@ -293,7 +298,8 @@ impl PinataAccount {
         }
     }
 
-    /// A little longer each time, until it is too long.
+    /// Sleeps for `wait` and doubles it, up to the maximum interval. Fails with `Timeout` if the
+    /// sleep would end after `until`.
     pub(super) async fn pause(
         &self,
         wait: &mut Duration,
@@ -313,13 +319,14 @@ impl PinataAccount {
         Ok(())
     }
 
-    /// How long `store` may wait for what it stored.
+    /// Returns the initial polling interval and the deadline for the gateway to serve a new
+    /// archive.
     pub(super) fn serve_timeout() -> (Duration, Instant) {
         (POLL_INTERVALS.0, Instant::now() + SETTLE_TIMEOUT)
     }
 }
 
-/// Uploads that did not end.
+/// Unfinished uploads by root CID.
 pub(super) type UnfinishedUploads = parking_lot::Mutex<HashMap<Cid, UnfinishedUpload>>;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The calls of the Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec).
+//! Client for the Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec).
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
@@ -13,25 +13,25 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::ipfs::listing::LENGTH;
 use crate::types::{Cid, Timestamp};
 
-/// All of them: without it a service tells of `pinned` only.
+/// Filter that matches every status. Without it, a service returns only `pinned` requests.
 const ALL_STATUSES: &str = "queued,pinning,pinned,failed";
-/// CIDs of one request: the most that the API allows.
+/// CIDs per request; the API's maximum.
 const CIDS_PER_REQUEST: usize = 10;
-/// Requests of one answer: the most that the API allows. Some services (IPFS Cluster) tell
-/// times in whole seconds, and all of one have to fit.
+/// Results per response; the API's maximum. Some services (IPFS Cluster) round timestamps to whole
+/// seconds, and all pins of one second must fit in one response.
 const LIST_LIMIT: usize = 1000;
-/// The longest answer: with the addresses of the service a request has some kilobytes.
+/// Response size limit. Each result takes a few kilobytes, including the service's addresses.
 const ANSWER_MAX: usize = 8 << 20;
-/// Addresses of ours that are sent: the most that the API allows.
+/// Origin addresses per pin request; the API's maximum.
 pub(super) const ORIGINS: usize = 20;
-/// As they are in a path.
+/// Characters to percent-encode in a path segment.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-/// Nanoseconds around a window of time: a service may leave its ends out, or round them.
+/// Padding of a time window in nanoseconds, because a service may exclude or round its bounds.
 const MARGIN: i64 = 1_000_000;
-/// A window that is not cut further.
+/// Width in nanoseconds below which a time window is not split.
 const WINDOW_MIN: i64 = 4 * MARGIN;
 
-/// What is to be pinned.
+/// Body of a request that creates a pin.
 #[derive(Serialize)]
 struct NewPin<'w> {
     cid: String,
@@ -40,7 +40,7 @@ struct NewPin<'w> {
     meta: BTreeMap<&'static str, String>,
 }
 
-/// A request to pin, as the service tells of it.
+/// A pin request as reported by the service.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Request {
     pub requestid: String,
@@ -63,14 +63,14 @@ struct Pinned {
     meta: Option<BTreeMap<String, serde_json::Value>>,
 }
 
-/// How far a request is.
+/// Progress of a pin request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// The service has all of it.
+    /// The service stores all of the data.
     Pinned,
-    /// It will do so.
+    /// Pinning is queued or in progress.
     Coming,
-    /// It gave up.
+    /// The service failed to pin the data.
     Failed,
 }
 
@@ -79,7 +79,7 @@ impl Request {
         match self.status.as_str() {
             "pinned" => State::Pinned,
             "failed" => State::Failed,
-            // `queued` and `pinning`; of another word nothing is known yet.
+            // `queued`, `pinning` or an unrecognized status: the outcome is not known yet.
             _ => State::Coming,
         }
     }
@@ -92,19 +92,19 @@ impl Request {
         self.pin.name.as_deref().unwrap_or_default()
     }
 
-    /// The length of its block, where the service kept what we said.
+    /// Returns the block length, if the service preserved the pin's metadata.
     pub fn length(&self) -> Option<u64> {
         self.pin.meta.as_ref()?.get(LENGTH)?.as_str()?.parse().ok()
     }
 
-    /// What the service says of it, for people.
+    /// Returns the service's human-readable status details, or an empty string.
     pub fn details(&self) -> String {
         let info = self.info.as_ref();
         let told = info.and_then(|info| info.get("status_details")?.as_str());
         told.unwrap_or_default().to_owned()
     }
 
-    /// When it was made, in nanoseconds since 1970.
+    /// Returns the creation time in nanoseconds since the Unix epoch.
     fn created(&self) -> Option<i64> {
         time(&self.created)
     }
@@ -112,14 +112,14 @@ impl Request {
 
 #[derive(Deserialize)]
 struct Listed {
-    /// All that match, on this page or not.
+    /// Total number of matches, including those beyond this page.
     #[serde(default)]
     count: u64,
     #[serde(default)]
     results: Option<Vec<Request>>,
 }
 
-/// A date of RFC 3339, with any offset, in nanoseconds since 1970.
+/// Parses an RFC 3339 timestamp with any UTC offset into nanoseconds since the Unix epoch.
 fn time(text: &str) -> Option<i64> {
     let (date, offset) = match text.char_indices().rfind(|(at, c)| *at > 10 && "+-".contains(*c)) {
         Some((at, _)) => text.split_at(at),
@@ -142,16 +142,16 @@ fn date(nanos: i64) -> String {
     humantime::format_rfc3339_nanos(time).to_string()
 }
 
-/// Which requests are listed.
+/// Selects the pin requests to list.
 pub(super) struct Filter<'w> {
     pub name: &'w str,
-    /// `exact` or `partial`.
+    /// How `name` is matched: `exact` or `partial`.
     pub matching: &'static str,
     pub status: &'static str,
 }
 
 impl PinningBackend {
-    /// Asks for a pin.
+    /// Creates a pin request for `holder`.
     pub(super) async fn request_pin(
         &self,
         holder: &Cid,
@@ -173,8 +173,10 @@ impl PinningBackend {
         Ok(request)
     }
 
-    /// Asks once more for what failed. Not in its place (`POST /pins/{requestid}`): where the
-    /// id is the CID, as at IPFS Cluster, that ends what it has just made.
+    /// Deletes a failed pin request and creates a new one.
+    ///
+    /// Avoids the replace call (`POST /pins/{requestid}`): on services whose request ID is the CID,
+    /// such as IPFS Cluster, it removes the pin that it has just created.
     pub(super) async fn retry_pin(
         &self,
         failed: &Request,
@@ -197,7 +199,7 @@ impl PinningBackend {
         })
     }
 
-    /// The requests of these, whatever they are called.
+    /// Returns the pin requests for each of `holders`, regardless of name or status.
     pub(super) async fn seen(
         &self,
         holders: &[Cid],
@@ -228,7 +230,7 @@ impl PinningBackend {
         Ok(all)
     }
 
-    /// Ends a request; one that is not there is success.
+    /// Deletes a pin request. Succeeds if it does not exist.
     pub(super) async fn end(&self, request: &Request) -> Result<(), BackendError> {
         let path = path_of(&request.requestid);
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
@@ -238,11 +240,12 @@ impl PinningBackend {
         }
     }
 
-    /// Requests that were made from `from` on, with their times, in the order of those and of
-    /// their CIDs, until there are more than `most` of those that count.
+    /// Lists the pin requests created at or after `from`, ordered by creation time and CID. Keeps
+    /// those that `counts` accepts, and stops once it has more than `most`.
     ///
-    /// A service says how many there are, and gives the newest of them, or any (IPFS
-    /// Cluster): so time is cut until all of a part come.
+    /// A service reports the total count but returns only the newest matches, or an arbitrary
+    /// subset (IPFS Cluster). The time window is therefore halved until one response covers it
+    /// completely.
     pub(super) async fn list_from(
         &self,
         which: &Filter<'_>,

@@ -29,33 +29,33 @@ use crate::backends::kinds::peer::wire::RAW;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// What it takes to be asked whether it lets us in.
+/// Timeout for the initial credential check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The longest name of a pin.
+/// Maximum length of a pin name in bytes.
 const NAME_MAX: usize = 255;
 
-/// Names that are read, at most.
+/// Maximum number of names to list.
 const NAMES_MAX: usize = 100_000;
 
-/// Our Kubo, as the place where blocks lie until the service has them.
+/// The user's Kubo node, which stages blocks until the service has fetched them.
 pub(super) struct Staging;
 
 impl Staging {
-    /// What it says, with what it is to the service.
+    /// Wraps an error from the staging node with its role for the service at `at`.
     pub(super) fn says(error: BackendError, at: &str) -> BackendError {
-        // That our Kubo lacks something is nothing that the service lacks.
+        // A block missing from the staging node may still exist on the service.
         let kind = if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
         let message = format!("{} (our Kubo, from which {at} fetches: kubo=)", error.message);
         BackendError::new(kind, message)
     }
 }
 
-/// A pinning service that stores blocks.
+/// A backend that stores blocks with a remote pinning service.
 pub struct PinningBackend {
     pub(super) rpc: Rpc,
     pub(super) gateway: Rpc,
-    /// Our Kubo, for what is not asked of a backend.
+    /// RPC client for the staging node, for calls outside the [`Backend`] trait.
     pub(super) peer: Rpc,
     pub(super) kubo: Address,
     pub(super) staging: OnceCell<Arc<KuboBackend>>,
@@ -63,9 +63,9 @@ pub struct PinningBackend {
     options: PlaceOptions,
     domain: String,
     pub(super) keep: bool,
-    /// It runs on this machine, and finds ours by addresses of loopback.
+    /// Whether the service runs on this machine and can reach the staging node over loopback.
     pub(super) is_near: bool,
-    /// When our Kubo went to the service.
+    /// When the staging node last dialed the service's delegates.
     pub(super) met: Mutex<Option<Instant>>,
     put_locks: PutLocks,
 }
@@ -76,11 +76,13 @@ async fn handshake(rpc: &Rpc) -> Result<(), BackendError> {
 }
 
 impl PinningBackend {
-    /// Opens it: reads the secrets, and asks whether it lets us in. Blocks.
+    /// Opens the backend: reads the secrets and checks that the service accepts them. Blocks the
+    /// calling thread.
     ///
     /// # Errors
-    /// `Unavailable` when it does not answer, or with `create` when our Kubo does not;
-    /// `Denied` by it, or without a secret; `Invalid` settings.
+    /// - `Unavailable` if the service or, with `create`, the staging node does not respond.
+    /// - `Denied` if the credentials are rejected or a secret cannot be read.
+    /// - `Invalid` for bad settings.
     pub(crate) fn open(
         settings: &PinningSettings,
         options: PlaceOptions,
@@ -126,7 +128,7 @@ impl PinningBackend {
         self.options.refuse_writes(self.rpc.at())
     }
 
-    /// Our Kubo, opened when it is first written to: who only reads needs none.
+    /// Returns the staging node, opening it on the first write so that readers do not need one.
     pub(super) async fn staging(&self) -> Result<&Arc<KuboBackend>, BackendError> {
         let open = || async {
             let kubo = self.kubo.clone();
@@ -148,7 +150,7 @@ impl NameStore for PinningBackend {
 
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError> {
         let filter = self.holders.pin_name(prefix);
-        // One that is asked for says already what it points to.
+        // Include pending pins: their holder already encodes the name's target.
         let which = Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
         let requests = self.list_from(&which, 0, NAMES_MAX, |_, _| true).await?;
         if requests.len() > NAMES_MAX {
@@ -193,12 +195,12 @@ impl Backend for PinningBackend {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             layout: Layout::Blocks,
-            // A range is cut out of the block that came.
+            // Ranges are sliced from the whole downloaded block.
             range_reads: false,
             list: true,
             delete: true,
             verifies: false,
-            // What it says that it has pinned is what it is paid for.
+            // The service is trusted to keep the data that it reports as pinned.
             durable: true,
             read_only: self.options.read_only,
             failure_domain: self.domain.clone(),
@@ -253,7 +255,7 @@ impl Backend for PinningBackend {
         names::forget(self, name).await
     }
 
-    /// No service tells how much there is; `capacity=` is for the alarms.
+    /// The API does not report usage. `capacity=` is only used for alerts.
     async fn usage(&self) -> Result<Usage, BackendError> {
         let capacity = self.options.capacity;
         Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: None })
@@ -264,8 +266,8 @@ impl Backend for PinningBackend {
             rpc.renew().await?;
         }
         handshake(&self.rpc).await?;
-        // The empty block in its own CID: what every gateway answers (Trustless Gateway,
-        // dedicated probe paths). Writing tells of our Kubo.
+        // Request the empty identity CID, which every gateway serves (Trustless Gateway
+        // specification, dedicated probe paths). Staging node failures surface on writes.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
         let path = ("ipfs/bafkqaaa", &[("format", "raw")][..]);
         self.gateway.exchange(Method::GET, path, &headers, None).await?.whole(1 << 16).await?;

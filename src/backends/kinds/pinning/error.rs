@@ -1,7 +1,8 @@
-//! What a failure of a pinning service, or of the gateway beside it, means.
+//! Maps failures of a pinning service and its gateway to [`BackendError`]s with hints.
 //!
-//! A service answers with `{"error": {"reason": .., "details": ..}}` (Pinning Service API
-//! 1.0.0, Failure); the status says what to do, the text is for people.
+//! A service responds with `{"error": {"reason": .., "details": ..}}` (Pinning Service API 1.0.0,
+//! Failure). The HTTP status determines the error kind, except that `reason` can indicate an
+//! exhausted quota. The text is passed on to the user.
 
 use reqwest::StatusCode;
 use serde::Deserialize;
@@ -10,7 +11,7 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
 use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of_status};
 
-/// Those of a service.
+/// Error hints for the Pinning Service API.
 pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "a pinning service",
     message: of_message,
@@ -23,7 +24,7 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
     away: "a proxy cannot reach it",
 };
 
-/// Those of a gateway.
+/// Error hints for the gateway.
 pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
@@ -48,7 +49,7 @@ struct Reason {
     details: String,
 }
 
-/// Whether a request that was asked about or ended is not there.
+/// Returns whether `error` means that the pin request being queried or deleted does not exist.
 pub(super) fn is_gone(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound
 }
@@ -66,7 +67,7 @@ fn of_answer(
     let spent = ["INSUFFICIENT_FUNDS", "QUOTA", "LIMIT", "FULL"];
     let is_spent = status.is_client_error() && spent.iter().any(|word| reason.contains(word));
     error.kind = match status.as_u16() {
-        // It is one of these, and not another server's.
+        // The body has the API's error format, so this 404 is not from an unrelated server.
         404 => ErrorKind::NotFound,
         429 => error.kind,
         _ if is_spent => ErrorKind::Full,

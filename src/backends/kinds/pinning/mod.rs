@@ -1,10 +1,12 @@
-//! A pinning service as a backend, by the Pinning Service API 1.0.0.
+//! Backend for remote pinning services that implement the Pinning Service API 1.0.0.
 //!
-//! A block is pinned through a holder of its own, as at a cluster (decision 0013); names
-//! are pins that are called by them. The service fetches what it pins from our Kubo, which
-//! has it until then, and a gateway gives it back: never our Kubo, whose word on what the
-//! service has would be worth nothing. One that is open has neither files nor threads; a
-//! crash leaves requests that a next put follows, and blocks at our Kubo that it lets go.
+//! Each block is pinned through its own holder, as on IPFS Cluster (decision 0013). Names are
+//! stored as named pins. The service fetches the data from the user's Kubo node, which stages it
+//! until then. Blocks are read back through a gateway and never from the staging node, whose copy
+//! would not show that the service has them.
+//!
+//! An open backend owns no files or threads. A crash may leave pending pin requests and staged
+//! blocks; the next put waits for those requests and releases the blocks.
 
 mod api;
 mod backend;

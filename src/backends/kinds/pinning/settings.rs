@@ -1,4 +1,4 @@
-//! `pinning+https://HOST/ROOT?kubo=..&gateway=..`: what a URL says of a pinning service.
+//! Parses pinning service URLs: `pinning+https://HOST/ROOT?kubo=..&gateway=..`.
 
 use url::Url;
 
@@ -8,7 +8,7 @@ use crate::backends::http::client;
 use crate::backends::kinds::kubo::KUBO;
 use crate::runtime::SecretSource;
 
-/// The Pinning Service API.
+/// URL scheme and defaults of the Pinning Service API.
 static SERVICE: Scheme = Scheme {
     plain: "pinning+http",
     tls: "pinning+https",
@@ -20,7 +20,7 @@ static SERVICE: Scheme = Scheme {
     key_header: None,
 };
 
-/// A gateway, at what comes before `ipfs/`.
+/// URL scheme of the gateway. The URL is the part before `ipfs/`.
 static GATEWAY: Scheme = Scheme {
     plain: "http",
     tls: "https",
@@ -32,28 +32,28 @@ static GATEWAY: Scheme = Scheme {
     key_header: None,
 };
 
-/// How a service is reached, who gives it the blocks, and who gives them back.
+/// Connection settings for a pinning service, its staging Kubo node and its gateway.
 #[derive(Debug, Clone)]
 pub struct PinningSettings {
     pub(super) address: Address,
     kubo: Option<Address>,
     kubo_auth: Option<SecretSource>,
     gateway: Option<Address>,
-    /// Our Kubo keeps what the service has pinned.
+    /// Whether the staging node keeps blocks after the service has pinned them.
     pub(super) keep: bool,
 }
 
 impl PinningSettings {
-    /// Reads scheme, host, port and root.
+    /// Parses the scheme, host, port and API root of `url`.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self, String> {
         let address = Address::with_root(&SERVICE, url)?;
         Ok(Self { address, kubo: None, kubo_auth: None, gateway: None, keep: false })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of a service's.
+    /// Applies a URL parameter. Returns `None` if `key` is not a pinning service parameter.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "folder" => folder(value)
@@ -71,16 +71,16 @@ impl PinningSettings {
                 }
                 _ => Err(format!("keep={value}: write 1 or 0")),
             },
-            // What a service does with its disks is its own.
+            // Durability is the service's responsibility and cannot be overridden.
             "durable" => return None,
             _ => return self.address.set(key, value),
         })
     }
 
-    /// What is wrong about all of them together.
+    /// Checks that the required `gateway=` parameter is set.
     ///
     /// # Errors
-    /// With what to write instead.
+    /// Returns a message that describes the parameter to add.
     pub fn check(&self) -> Result<(), String> {
         if self.gateway.is_some() {
             return Ok(());
@@ -90,43 +90,43 @@ impl PinningSettings {
             .to_owned())
     }
 
-    /// Our Kubo, in a folder of its own there.
+    /// Returns the address of the staging node, with a folder reserved for staging.
     pub(super) fn kubo(&self) -> Result<Address, String> {
         let mut kubo = match &self.kubo {
             Some(kubo) => kubo.clone(),
             None => kubo("ipfs://127.0.0.1:5001")?,
         };
-        // No folder that a user gives has a colon.
+        // User-supplied folders never contain a colon, so this cannot collide with one.
         kubo.folder = format!("service:{}", self.address.folder);
         kubo.auth.clone_from(&self.kubo_auth);
-        // What lies there lies there until the service has it.
+        // Skip the durability check: staged blocks are only needed until the service has them.
         kubo.durable = true;
         Ok(kubo)
     }
 
-    /// Who gives blocks back; `check` makes sure that there is one.
+    /// Returns the gateway that blocks are read from. `check` ensures that one is set.
     pub(super) fn gateway(&self) -> Result<Address, String> {
         let mut gateway = self.gateway.clone().ok_or_else(|| GATEWAY.usage.to_owned())?;
         gateway.ca.clone_from(&self.address.ca);
         Ok(gateway)
     }
 
-    /// An id for it.
+    /// Returns a default backend ID.
     pub fn slug(&self) -> &str {
         self.address.slug()
     }
 
-    /// The machine.
+    /// Returns the host of the service.
     pub fn host(&self) -> &str {
         self.address.host()
     }
 
-    /// Whether it is this machine's.
+    /// Returns whether the service is on a loopback address.
     pub fn is_loopback(&self) -> bool {
         self.address.is_loopback()
     }
 
-    /// Whether both are one folder of one service.
+    /// Returns whether both settings address the same folder on the same service.
     pub fn is_same_place(&self, other: &Self) -> bool {
         self.address.is_same_place(&other.address)
     }

@@ -1,8 +1,8 @@
-//! Blocks: put, read, looked for, deleted.
+//! Block uploads, reads, presence checks, deletion and listing on a pinning service.
 //!
-//! A service moves no bytes: it fetches what it is asked to pin. So a block lies at our
-//! Kubo, held there, until the service says that it has it; whether it does is then what a
-//! gateway gives, which is asked for nothing that it would have to fetch.
+//! The API transfers no data; the service fetches what it is asked to pin. A block therefore stays
+//! pinned on the staging Kubo node until the service reports it as pinned. Reads use the gateway
+//! with `only-if-cached`, so that a successful read shows that the service has the block.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -24,21 +24,21 @@ use crate::backends::ipfs::car::generations;
 use crate::backends::kinds::peer::wire::RAW;
 use crate::types::{Block, Cid, cid};
 
-/// Requests at the same time: services count them.
+/// Maximum number of concurrent requests. Kept low because services meter requests.
 const CONCURRENCY: usize = 8;
-/// A pin that is asked for is not waited for longer; it stays asked for.
+/// Maximum time to wait for a pin or unpin to complete. A pin request stays active after a timeout.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// First and longest time between two looks.
+/// Initial and maximum polling interval.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// Our Kubo keeps its connections to a service for so long at least.
+/// Minimum time between dials of the service. Kubo keeps its connections for at least this long.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
-/// To take up one.
+/// Timeout for dialing one delegate.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Addresses of a service that our Kubo goes to, at most.
+/// Maximum number of service addresses (delegates) that the staging node dials.
 const DELEGATES: usize = 8;
-/// The longest answer of a gateway.
+/// Size limit for gateway responses.
 const ANSWER_MAX: usize = Block::MAX_LEN + 1;
-/// Blocks on a page at most, whatever was asked for.
+/// Maximum number of blocks per listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 1000;
 
 #[derive(Deserialize)]
@@ -48,7 +48,7 @@ struct Identity {
     addresses: Option<Vec<String>>,
 }
 
-/// Does all of it, some at a time, and then tells the first failure.
+/// Runs all futures with bounded concurrency, and then returns their results or the first error.
 async fn all<T, Work>(work: Vec<Work>) -> Result<Vec<T>, BackendError>
 where
     Work: Future<Output = Result<T, BackendError>>,
@@ -57,7 +57,7 @@ where
     ended.into_iter().collect()
 }
 
-/// The one of several requests for a pin that says most.
+/// Returns the most advanced of several requests for the same pin.
 fn best(requests: &[Request]) -> Option<&Request> {
     let rank = |request: &&Request| match request.state() {
         State::Pinned => 2,
@@ -67,7 +67,7 @@ fn best(requests: &[Request]) -> Option<&Request> {
     requests.iter().max_by_key(rank)
 }
 
-/// Whether it is the block without bytes.
+/// Returns whether `id` is the CID of the empty block.
 fn is_empty(id: &Cid) -> bool {
     id.hash().code() == cid::SHA2_256 && id.hash().digest() == cid::sha256(b"")
 }
@@ -77,20 +77,22 @@ fn is_pinned(requests: Option<&Vec<Request>>) -> bool {
 }
 
 impl PinningBackend {
-    /// What is pinned for a block; its length is in the request's metadata. Of the empty
-    /// block it is raw, and leads nowhere: no service fetches what has no bytes (bitswap of
-    /// Kubo 0.41 waits for it for ever).
+    /// Returns the holder to pin for a block. The length is stored in the request's metadata.
+    ///
+    /// The empty block's holder is raw and so has no links, because services cannot fetch an empty
+    /// block (Bitswap in Kubo 0.41 waits for it forever).
     fn holder(&self, id: &Cid) -> Result<Cid, BackendError> {
         let holder = self.holders.of(id, 0)?;
         Ok(if is_empty(id) { Cid::new_v1(cid::RAW, *holder.hash()) } else { holder })
     }
 
-    /// The block that a holder is of, with the length that it tells, 0 for none.
+    /// Returns the block that `holder` refers to and the length that it encodes, or 0 if it has
+    /// none.
     fn block_at(&self, holder: &Cid) -> Option<(Cid, u64)> {
         self.holders.block_of(&Cid::new_v1(cid::DAG_PB, *holder.hash()))
     }
 
-    /// Addresses of our Kubo, where the service finds what it is asked to pin.
+    /// Returns the addresses of the staging node from which the service can fetch blocks.
     pub(super) async fn origins(&self) -> Vec<String> {
         let told = async {
             let answer = self.peer.request(Method::POST, "id", &[], None).await?;
@@ -99,7 +101,7 @@ impl PinningBackend {
         let known: Vec<String> = match told.await {
             Ok(told) => told.addresses.unwrap_or_default(),
             Err(error) => {
-                tracing::debug!(%error, "our Kubo does not tell its addresses");
+                tracing::debug!(%error, "cannot get the staging Kubo node's addresses");
                 Vec::new()
             }
         };
@@ -110,7 +112,7 @@ impl PinningBackend {
         reached.take(ORIGINS).collect()
     }
 
-    /// Stores blocks, those that others link to first.
+    /// Uploads and pins `blocks`, children before their parents.
     pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
@@ -157,17 +159,17 @@ impl PinningBackend {
         Ok(())
     }
 
-    /// What our Kubo held for a put that gave up waiting is not needed there any more.
+    /// Releases staged blocks left behind by a put that timed out before the service pinned them.
     async fn release_staged(&self, cids: Vec<Cid>) {
         let Some(staging) = self.staging.get().filter(|_| !self.keep && !cids.is_empty()) else {
             return;
         };
         if let Err(error) = staging.delete_many(&cids).await {
-            tracing::debug!(%error, "what our Kubo holds stays there");
+            tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
         }
     }
 
-    /// Asks for a pin, unless it is asked for already; again for one that failed.
+    /// Creates a pin request unless one exists. Replaces a failed request.
     async fn ensure_requested(
         &self,
         holder: &Cid,
@@ -184,8 +186,8 @@ impl PinningBackend {
         }
     }
 
-    /// Has our Kubo go to the addresses that the service names, so that it finds us behind
-    /// whatever is between. That it does not come about is told by pins that do not end.
+    /// Makes the staging node dial the service's delegates, so that the service can fetch through
+    /// NATs and firewalls. Failures only surface as pins that never complete.
     async fn connect_delegates(&self, requests: &[Request]) {
         {
             let mut last = self.met.lock();
@@ -203,13 +205,13 @@ impl PinningBackend {
             let asked = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
             let went = tokio::time::timeout(CONNECT_TIMEOUT, asked).await;
             if !matches!(went, Ok(Ok(_))) {
-                tracing::debug!(address, "our Kubo does not reach the service there");
+                tracing::debug!(address, "Kubo cannot connect to a delegate of the service");
             }
         });
         join_all(goes).await;
     }
 
-    /// Waits until all are pinned; one that fails is asked for once more.
+    /// Waits until every holder in `wanted` is pinned. Retries each failed pin once.
     pub(super) async fn wait_until_pinned(
         &self,
         wanted: &HashMap<Cid, u64>,
@@ -258,7 +260,7 @@ impl PinningBackend {
         }
     }
 
-    /// Its bytes, as the gateway has them.
+    /// Reads a block from the gateway.
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes, BackendError> {
         if is_empty(id) {
             let holder = self.holder(id)?;
@@ -266,7 +268,8 @@ impl PinningBackend {
             return if is_there { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
         }
         let path = format!("ipfs/{id}");
-        // Trustless Gateway: what it would have to fetch, from us maybe, proves nothing.
+        // Trustless Gateway: forbid fetching. A block fetched on demand, possibly from the staging
+        // node, would not show that the service stores it.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
         let arguments = [("format", "raw")];
         let answer = self.gateway.exchange(Method::GET, (&path, &arguments), &headers, None).await;
@@ -314,7 +317,7 @@ impl PinningBackend {
         let Some(request) = known else { return Ok(Presence::Absent) };
         match (request.state(), request.length()) {
             (State::Pinned, Some(len)) => Ok(Presence::Present(len)),
-            // A service that keeps no metadata.
+            // The service does not preserve metadata; read the block to get its length.
             (State::Pinned, None) => match self.bytes(id).await {
                 Ok(bytes) => Ok(Presence::Present(bytes.len() as u64)),
                 Err(error) if error.kind == ErrorKind::NotFound => Ok(Presence::Absent),
@@ -325,7 +328,7 @@ impl PinningBackend {
         }
     }
 
-    /// Ends the requests of blocks, and what our Kubo holds for those that never came there.
+    /// Deletes the blocks' pin requests and releases any copies on the staging node.
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let mut distinct = HashSet::new();
         let new: Vec<Cid> = cids.iter().filter(|id| distinct.insert(**id)).copied().collect();
@@ -336,13 +339,14 @@ impl PinningBackend {
                 staging.delete_many(&new).await.map_err(|e| Staging::says(e, &self.at()))
             }
             Err(error) => {
-                tracing::debug!(%error, "what our Kubo holds stays there");
+                tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
                 Ok(())
             }
         }
     }
 
-    /// Ends all requests of these; true when there was one.
+    /// Deletes all pin requests for `holders` and waits until they are gone. Returns whether any
+    /// existed.
     pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool, BackendError> {
         let (since, mut pause, mut was) = (Instant::now(), POLL_INTERVALS.0, false);
         loop {
@@ -362,7 +366,7 @@ impl PinningBackend {
         }
     }
 
-    /// A page of blocks; the cursor is the last one's time and holder.
+    /// Lists one page of blocks. The cursor is the creation time and holder of the last entry.
     pub(super) async fn page(
         &self,
         from: Option<&str>,
@@ -372,8 +376,8 @@ impl PinningBackend {
         let last = from.map(cursor).transpose()?;
         let which = Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
         let since = last.as_ref().map_or(0, |(at, _)| *at);
-        // Those of one moment, thousands maybe, come with each page that begins within it: one
-        // that was on a page before does not count, or the end would seem to be reached.
+        // Thousands of pins may share a timestamp, and every page that starts at it receives them
+        // all. Do not count those already listed, or the listing would appear to end early.
         let mut distinct = HashSet::new();
         let is_new = |at: i64, holder: &Cid| {
             let is_past = last.as_ref().is_none_or(|last| (at, holder.to_bytes()) > *last);
@@ -399,7 +403,7 @@ impl PinningBackend {
     }
 }
 
-/// What [`PinningBackend::page`] ends with.
+/// Parses a cursor returned by [`PinningBackend::page`].
 fn cursor(text: &str) -> Result<(i64, Vec<u8>), BackendError> {
     let read = || {
         let (at, holder) = text.split_once('.')?;

@@ -1,5 +1,5 @@
-//! What no real service answers on demand, from a socket that answers what it is told. All
-//! else is tested against a real one (`tests/program/pinning_backend.rs`).
+//! Mock-server tests for responses that a real pinning service cannot produce on demand. Everything
+//! else is tested against a real service in `tests/program/backends/pinning_service.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn holder() -> Cid {
     Holders::at_service("").of(&block().cid, 0).unwrap()
 }
 
-/// A request, as a service tells of it.
+/// Builds the JSON of a pin request as a service reports it.
 fn request(id: &str, status: &str, cid: &Cid, created: &str) -> String {
     format!(
         r#"{{"requestid":"{id}","status":"{status}","created":"{created}",
@@ -38,7 +38,7 @@ fn listed(count: usize, requests: &[String]) -> Vec<u8> {
     ok(&format!(r#"{{"count":{count},"results":[{}]}}"#, requests.join(",")))
 }
 
-/// What a Kubo, a gateway and a service without pins answer.
+/// Returns the response of a healthy Kubo node, gateway or empty service.
 fn well(path: &str) -> Vec<u8> {
     match path {
         _ if path.contains("/version") => ok(r#"{"Version":"0.41.0"}"#),
@@ -67,8 +67,8 @@ fn opened(canned: &Canned) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(&url, &[]).unwrap(), true).unwrap()
 }
 
-/// A service that says this of the pin, look by look (the last one for ever), and answers
-/// what is asked to be pinned with `asked`.
+/// Starts a mock service that reports the next status in `looks` on each poll and then repeats the
+/// last. It responds to new pin requests with `asked`.
 fn says(looks: &[&'static str], asked: &str) -> Canned {
     let (looks, asked, at) = (looks.to_vec(), asked.to_owned(), AtomicUsize::new(0));
     Canned::new(move |path| {
@@ -96,10 +96,10 @@ fn a_pin_is_followed_to_its_end_and_asked_for_once() {
     let told = request("r 1", "queued", &holder(), "2026-01-02T03:04:05Z");
     for (looks, wanted) in [
         (&["", "queued", "pinning", "pinned"][..], &["POST /pins"][..]),
-        // Somebody asked for it before a crash, or gave up waiting.
+        // A request remains from a put that crashed or timed out.
         (&["queued", "pinning", "pinned"], &[]),
         (&["pinned"], &[]),
-        // It failed before, or does now: once more.
+        // The pin failed earlier or fails during this put, and is retried once.
         (&["failed", "pinned"], &["DELETE /pins/r%201", "POST /pins"]),
         (&["", "failed", "queued", "pinned"], &["POST /pins", "DELETE /pins/r%201", "POST /pins"]),
     ] {
@@ -136,7 +136,8 @@ fn what_is_only_asked_for_or_failed_is_not_there() {
     }
 }
 
-/// A service of many pins, which gives any 200 of those between two times.
+/// Starts a mock service with `total` pins spread over `seconds`, which returns at most 200 per
+/// time window.
 fn many(total: u32, seconds: u32) -> Canned {
     let holders = Holders::at_service("");
     let pins: Vec<(SystemTime, String)> = (0..total)
@@ -156,7 +157,7 @@ fn many(total: u32, seconds: u32) -> Canned {
             humantime::parse_rfc3339(&date).ok()
         };
         let (Some(after), Some(before)) = (of("after"), of("before")) else { return well(path) };
-        // As the specification words it, without the ends.
+        // The specification excludes both bounds.
         let inside = |time: &SystemTime| *time > after && *time < before;
         let found: Vec<String> =
             pins.iter().rev().filter(|(time, _)| inside(time)).map(|(_, r)| r.clone()).collect();
@@ -164,7 +165,7 @@ fn many(total: u32, seconds: u32) -> Canned {
     })
 }
 
-/// All that a place lists, page by page.
+/// Returns every CID that the backend lists, following all pages.
 fn listing(place: &dyn Backend, limit: usize) -> Vec<Cid> {
     let (mut all, mut from) = (Vec::new(), None::<String>);
     loop {
@@ -180,7 +181,7 @@ fn listing(place: &dyn Backend, limit: usize) -> Vec<Cid> {
 
 #[test]
 fn pins_are_listed_by_their_times_each_once() {
-    // The last: most of each second's pins were on a page before.
+    // In the last case, most of each second's pins already appeared on an earlier page.
     for (total, seconds, limits) in [(700, 600, &[1000, 150][..]), (300, 2, &[7, 100])] {
         let service = many(total, seconds);
         let place = opened(&service);
@@ -192,7 +193,7 @@ fn pins_are_listed_by_their_times_each_once() {
         }
         assert_eq!(wait(place.list(Some("nowhere"), 10)).unwrap_err().kind, ErrorKind::Invalid);
     }
-    // So many at one time that nothing tells them apart: an error, and no part.
+    // Too many pins share one timestamp: the listing fails instead of returning a partial result.
     let crowded = opened(&many(300, 1));
     let refused = wait(crowded.list(None, 10)).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Unsupported, "{refused}");
