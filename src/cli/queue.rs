@@ -87,9 +87,9 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<(), Failure> {
             };
             let mut lines: Vec<String> = items.iter().map(line).collect();
             value["items"] = items.into();
-            let describe_pauses = describe_pauses(&value);
-            if describe_pauses != NOTHING_PAUSED {
-                lines.insert(0, describe_pauses);
+            let pauses = describe_pauses(&value);
+            if pauses != NOTHING_PAUSED {
+                lines.insert(0, pauses);
             }
             output.lines(&value, &lines);
             if let Some(next) = value["next"].as_str() {

@@ -305,9 +305,9 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<(), Failure>
 }
 
 fn parse_key_value(text: &str) -> Result<(String, String), String> {
-    let parse_key_value = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    let parse_key_value = parse_key_value.ok_or("write KEY=VALUE, such as tier=archive")?;
-    Ok((parse_key_value.0.to_owned(), parse_key_value.1.to_owned()))
+    let pair = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let pair = pair.ok_or("write KEY=VALUE, such as tier=archive")?;
+    Ok((pair.0.to_owned(), pair.1.to_owned()))
 }
 
 /// Resolves a relative backend path against the caller's working directory, which differs from the

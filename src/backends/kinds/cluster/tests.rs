@@ -116,8 +116,8 @@ fn says(looks: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
             return ok("{}");
         }
         if path.starts_with("/pins") {
-            let check_block = at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1);
-            return chunked(&pin(&looks[check_block]), END);
+            let index = at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1);
+            return chunked(&pin(&looks[index]), END);
         }
         well(path)
     })

@@ -391,13 +391,13 @@ impl Backend for KuboBackend {
                 return Ok(page);
             }
             let mut page = self.listings.page(self, from.as_deref(), limit).await?;
-            let mut lock_cids = Vec::with_capacity(page.blocks.len());
+            let mut held = Vec::with_capacity(page.blocks.len());
             for block in page.blocks {
                 if !self.inventories.has(&block.0)? {
-                    lock_cids.push(block);
+                    held.push(block);
                 }
             }
-            page.blocks = lock_cids;
+            page.blocks = held;
             if page.next.is_none() {
                 page.next = Some(INVENTORY_CURSOR.to_owned());
             }

@@ -125,8 +125,8 @@ impl KuboBackend {
                 Ok::<_, BackendError>(is_held.then_some(*id))
             })
             .collect();
-        let lock_cids: Vec<Option<Cid>> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
-        held.extend(lock_cids.into_iter().flatten());
+        let answers: Vec<Option<Cid>> = iter(asks).buffered(CONCURRENCY).try_collect().await?;
+        held.extend(answers.into_iter().flatten());
         if surely && blocks.iter().any(|(id, _)| !held.contains(id)) {
             self.refresh().await?;
             held.extend(self.held_by_inventory(blocks).await?);

@@ -44,7 +44,7 @@ pub(super) enum UnfinishedUpload {
     /// The data is uploaded, as the file with this ID.
     File(String),
     /// A resumable upload is in progress at this URL.
-    ChunkedBody(String),
+    Resumable(String),
 }
 
 /// An archive to upload, with the metadata of its file.
@@ -109,7 +109,7 @@ impl PinataAccount {
         let earlier = self.unended.lock().remove(&upload.root);
         let id = match earlier {
             Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
-            Some(UnfinishedUpload::ChunkedBody(at)) => {
+            Some(UnfinishedUpload::Resumable(at)) => {
                 self.upload_resumable(upload, Some(at)).await?
             }
             _ if upload.len() > SINGLE_REQUEST_MAX => self.upload_resumable(upload, None).await?,
@@ -187,7 +187,7 @@ impl PinataAccount {
                     let is_passing = !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
                     // Let the next call resume this upload.
                     if is_passing {
-                        self.remember(upload.root, UnfinishedUpload::ChunkedBody(at.clone()));
+                        self.remember(upload.root, UnfinishedUpload::Resumable(at.clone()));
                     }
                     if !is_passing || failed >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
                         return Err(error);

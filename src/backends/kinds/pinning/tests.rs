@@ -73,11 +73,11 @@ fn says(looks: &[&'static str], asked: &str) -> Canned {
     let (looks, asked, at) = (looks.to_vec(), asked.to_owned(), AtomicUsize::new(0));
     Canned::new(move |path| {
         if path.starts_with("/pins?cid") {
-            let check_block = looks[at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1)];
-            if check_block.is_empty() {
+            let scripted = looks[at.fetch_add(1, Ordering::Relaxed).min(looks.len() - 1)];
+            if scripted.is_empty() {
                 return listed(0, &[]);
             }
-            return listed(1, &[request("r 1", check_block, &holder(), "2026-01-02T03:04:05Z")]);
+            return listed(1, &[request("r 1", scripted, &holder(), "2026-01-02T03:04:05Z")]);
         }
         let is_asked = path == "/pins" || path.starts_with("/pins/");
         if is_asked { answer("202 Accepted", &asked) } else { well(path) }
