@@ -1,8 +1,8 @@
-//! What lies at a backend already becomes copies, without being sent.
+//! Adoption: records data that a backend already holds as replicas, without uploading it.
 //!
-//! A content is adopted when every node of its DAG was read there and matches its hash,
-//! and each leaf is there with the right length. That is a claim: the copy is read back
-//! and hashed behind everything else, as any other. Nothing is ever deleted here.
+//! A pin is adopted if every node of its DAG can be read from the backend and matches its hash, and
+//! every leaf is present with the right length. The replica starts as `Claimed`; like any other, it
+//! is read back and verified at the lowest priority. Adoption never deletes data.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -17,21 +17,21 @@ use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
 use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
 use crate::types::{BackendId, Block, Cid, cid};
 
-/// Contents that are asked about together.
+/// Number of pins per presence query.
 const PAGE: usize = 256;
 
-/// What was found.
+/// The counts reported by [`Replicator::adopt`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Adopted {
-    /// Contents that were looked for.
+    /// Pins examined.
     pub looked: u64,
-    /// They have a copy there that is known.
+    /// Pins that already have a recorded replica on the backend.
     pub known: u64,
-    /// They are there, whole, and are copies now.
+    /// Pins found complete on the backend and recorded as replicas.
     pub adopted: u64,
-    /// Their bytes.
+    /// Total size of the adopted pins, in bytes.
     pub bytes: u64,
-    /// Their root is there, and a block is missing or wrong.
+    /// Pins whose root was found, but which have a missing or corrupt block.
     pub incomplete: u64,
 }
 
@@ -39,7 +39,8 @@ fn missing(id: &Cid) -> ContentError {
     ContentError::Missing(*id)
 }
 
-/// A call that failed, which says nothing about a content; or the walk's verdict.
+/// Returns whether the walk found a complete DAG. A failed call says nothing about the DAG, so it
+/// is returned as an error.
 fn verdict(
     failure: Option<ReplicationError>,
     walked: Result<(), ContentError>,
@@ -52,7 +53,7 @@ fn verdict(
     }
 }
 
-/// Whether all of a content is there: nodes by their bytes, leaves by their lengths.
+/// Returns whether the backend holds the whole DAG. Checks nodes by hash and leaves by length.
 fn is_whole(
     backend: &dyn Backend,
     calls: &BackendCalls,
@@ -99,13 +100,13 @@ fn is_whole(
     verdict(failure.into_inner(), walked)
 }
 
-/// Where blocks are that a backend lacks, not hashed yet.
+/// Supplies blocks that a backend lacks. The returned bytes are not yet verified.
 pub type BlockSource<'s> = dyn Fn(&Cid) -> std::io::Result<Option<bytes::Bytes>> + 's;
 
-/// A block from a folder of files that are named by their CID.
+/// Reads a block from a directory whose files are named by CID.
 ///
 /// # Errors
-/// Of the disk.
+/// Fails if the directory or the file cannot be read.
 pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes::Bytes>> {
     for path in block_paths(folder, id) {
         match std::fs::metadata(&path) {
@@ -120,7 +121,8 @@ pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes:
     Ok(None)
 }
 
-/// Puts what a source has of a content, children first, where it is missing.
+/// Uploads the missing blocks of a DAG from `source`, children first. Returns false if a block is
+/// absent from `source` or corrupt.
 fn import_from(
     source: &BlockSource<'_>,
     (backend, calls): (&dyn Backend, &BackendCalls),
@@ -154,8 +156,8 @@ fn import_from(
     verdict(failure.into_inner(), walked)
 }
 
-/// A place of others' files looks through them before it lists any: pages are empty until
-/// then.
+/// Waits for a backend that serves external files to index them. Its listing returns empty pages
+/// until the scan is complete.
 fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<(), ReplicationError> {
     let mut from = None;
     loop {
@@ -168,11 +170,11 @@ fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<(), Replication
 }
 
 impl Replicator {
-    /// Finds what lies at a backend and nobody recorded; with a `source`, what it has
-    /// is put there first. A dry run changes nothing.
+    /// Finds unrecorded replicas on a backend and records them. Blocks from `source`, if given, are
+    /// uploaded first. A dry run changes nothing.
     ///
     /// # Errors
-    /// `Backend` when it does not answer: nothing is known of the rest then.
+    /// Returns `Backend` if the backend does not respond. The remaining pins are then not examined.
     pub fn adopt(
         &self,
         id: &BackendId,
@@ -196,8 +198,8 @@ impl Replicator {
                 found.looked += 1;
                 match copy.map(|copy| copy.state) {
                     None | Some(CopyState::Lost) => wanted.push(one),
-                    // What was given up is not taken back: its blocks may be on their
-                    // way out. A bad copy is for the repair.
+                    // A released replica is not adopted, because its blocks may be in the process
+                    // of deletion. A corrupt one is left to repair.
                     Some(_) => found.known += 1,
                 }
             }
@@ -246,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_block_is_found_in_a_repository_of_kubo() {
-        // What `ipfs init` puts there: the empty directory.
+        // The empty directory, which `ipfs init` stores.
         let id: Cid = "QmUNLLsPACCz1vLxQVkXqqLX5R1X345qqfHbsf67hvA3Nn".parse().unwrap();
         let data = [0x0a, 0x02, 0x08, 0x01];
         let repository = tempfile::tempdir().unwrap();

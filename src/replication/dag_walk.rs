@@ -1,4 +1,4 @@
-//! Helpers for walking the DAG of a content, shared by upload, download and verification.
+//! Helpers for walking a file's DAG, shared by upload, download and verification.
 
 use std::collections::HashSet;
 
@@ -10,7 +10,7 @@ pub(crate) fn stopped() -> ContentError {
     ContentError::Io(std::io::Error::other("stopped"))
 }
 
-/// The error that a callback kept, or the walk's own.
+/// Returns the error saved by a callback, if any, or else the result of the walk.
 pub(crate) fn outcome(
     kept: Option<ReplicationError>,
     walked: Result<(), ContentError>,
@@ -21,7 +21,7 @@ pub(crate) fn outcome(
     }
 }
 
-/// A node's children, with the length of the block where the node says it.
+/// Returns a node's non-inline children, each with its block length if the node records it.
 pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
     let outside = |id: &Cid| inline_block(id).is_none();
     match node {
@@ -34,13 +34,13 @@ pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
     }
 }
 
-/// Blocks that a walk met already: a sparse file links to one leaf of zeros a
-/// million times. Bounded: what is forgotten is read again.
+/// The blocks that a walk has visited. A sparse file can link to the same zero leaf a million
+/// times. The set is bounded, so a block may be visited again.
 #[derive(Debug, Default)]
 pub(crate) struct VisitedBlocks(HashSet<Cid>);
 
 impl VisitedBlocks {
-    /// Whether it is new.
+    /// Records `id` and returns true if it was not in the set.
     pub fn first(&mut self, id: &Cid) -> bool {
         if self.0.len() >= 65_536 {
             self.0.clear();

@@ -7,49 +7,48 @@ use crate::metadata::MetadataError;
 use crate::store::StoreError;
 use crate::types::{BackendId, Cid};
 
-/// What replication can answer instead of a result.
+/// An error from the replication layer.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
-    /// No copy in reach is good (EIO). `tried` says each backend's answer.
+    /// No reachable replica of the block is intact (EIO).
     #[error("block {cid} cannot be read from any backend: {tried}")]
     NoGoodCopy {
-        /// The block.
+        /// The block that was requested.
         cid: Cid,
-        /// `id: reason; id: reason`.
+        /// Each backend's failure, formatted as `id: reason; id: reason`.
         tried: String,
     },
-    /// The level was not reached and the policy says fail (EIO).
+    /// The consistency level was not reached, and the policy requires the write to fail (EIO).
     #[error("{have} of {want} copies are written; {reason}")]
     BelowLevel {
-        /// Durable copies now.
+        /// Number of durable replicas.
         have: usize,
-        /// Copies that the level asks for.
+        /// Number of replicas that the level requires.
         want: usize,
-        /// Why there are no more.
+        /// Why no more replicas could be written.
         reason: String,
     },
-    /// A backend failed.
+    /// A backend call failed.
     #[error(transparent)]
     Backend(#[from] BackendError),
-    /// The backend went down while a call was under way: nothing is known of
-    /// what was sent.
+    /// The backend went down during a call, so the outcome of the call is unknown.
     #[error("the backend went down, and the call was given up")]
     WentDown,
-    /// The metadata failed.
+    /// A metadata operation failed.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// The local store failed.
+    /// A local store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A block is no node, or a tree of them is none.
+    /// A block is not a valid node, or the DAG is malformed.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// No complete checkpoint was found there.
+    /// No complete checkpoint was found.
     #[error("no complete checkpoint at {location}: {reason}")]
     NoCheckpoint {
-        /// Where was looked.
+        /// The location that was searched.
         location: String,
-        /// What was found instead.
+        /// Why no checkpoint was usable.
         reason: String,
     },
     /// The metadata is older than a checkpoint of the same volume (EIO).
@@ -59,30 +58,31 @@ pub enum ReplicationError {
          --from` a backend into a new folder"
     )]
     Behind {
-        /// The newest checkpoint that the tree knows.
+        /// The newest checkpoint recorded in the metadata.
         known: u64,
-        /// The newest one that is there.
+        /// The newest checkpoint at `location`.
         found: u64,
-        /// Where.
+        /// The location that holds the newer checkpoint.
         location: String,
     },
-    /// Another session took the backend over, so this one writes and deletes nothing there (EIO).
+    /// Another session has taken over the backend, so this one must not write or delete there
+    /// (EIO).
     #[error("another mount of this volume has taken over {location} (epoch {epoch})")]
     Fenced {
-        /// Where.
+        /// The backend that was taken over.
         location: String,
-        /// The other's claim.
+        /// The fencing epoch of the other session.
         epoch: u64,
     },
-    /// Blocks of a backend cannot be collected now, and why (EAGAIN).
+    /// Garbage collection cannot run on the backend at present (EAGAIN).
     #[error("nothing is collected at {id}: {reason}")]
     NotCollected {
-        /// The backend.
+        /// The backend to be collected.
         id: BackendId,
-        /// What is in the way, and what to do.
+        /// The obstacle, and how to remove it.
         reason: String,
     },
-    /// No number is left for one more policy (ENOSPC).
+    /// All policy numbers are in use (ENOSPC).
     #[error(transparent)]
     TooManyPolicies(#[from] TooManyPolicies),
     /// The daemon is stopping (ESHUTDOWN).

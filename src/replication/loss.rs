@@ -1,7 +1,7 @@
-//! What the loss of places would mean. Pure: over rows, one at a time.
+//! Simulates the loss of one or more locations, one pin record at a time and without I/O.
 //!
-//! The places that stay are as they are now, the local store's would be an empty disk.
-//! What would be copied where is what the planner does, with the room that it uses up.
+//! Surviving locations keep their current state, and a lost local store is replaced by an empty
+//! disk. Re-replication is forecast by the planner, and consumes free space as it proceeds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use crate::backends::Price;
 use crate::metadata::{ContentRecord, CopyState};
 use crate::types::{BackendId, Cid, Timestamp};
 
-/// CIDs that are kept of what is affected, the worst first.
+/// Limit on the affected CIDs listed. The most severe cases take precedence.
 const MAX_LISTED_CIDS: usize = 4096;
-/// Millionths of the prices' money, times bytes of a gigabyte.
+/// Bytes per gigabyte, the unit in which prices are quoted.
 const GB: u128 = 1_000_000_000;
 
-/// Contents and their bytes.
+/// A count of pins and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// How many.
+    /// Number of pins.
     pub contents: u64,
-    /// Bytes that a reader gets.
+    /// Total logical size, in bytes.
     pub bytes: u64,
 }
 
@@ -34,40 +34,40 @@ impl Tally {
     }
 }
 
-/// What one place would get.
+/// The new replicas that one location would receive.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Healed {
-    /// Copies.
+    /// Number of replicas.
     pub copies: u64,
-    /// Their bytes.
+    /// Stored size of the replicas, in bytes.
     pub bytes: u64,
-    /// Their blocks: requests at most.
+    /// Number of blocks, which is an upper bound on the number of requests.
     pub blocks: u64,
 }
 
-/// How fast a place takes bytes.
+/// The upload rate of a location.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Pace {
-    /// Measured, bytes a second; `None`: nothing was sent there yet.
+    /// Measured rate in bytes per second, or `None` before the first upload.
     pub measured: Option<f64>,
-    /// Set as a limit.
+    /// Configured rate limit in bytes per second.
     pub limit: Option<u64>,
 }
 
-/// How bad it is for one content.
+/// The effect of the loss on one pin, from most to least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Harm {
-    /// No copy of it is left anywhere.
+    /// No replica remains.
     Lost,
-    /// What is left was never read back, or lies at a place that is away.
+    /// Every remaining replica is unverified or unreachable.
     Uncertain,
-    /// Fewer copies than its min are left.
+    /// Fewer replicas remain than the policy's minimum.
     BelowMin,
-    /// At least min, fewer than the target.
+    /// The remaining replicas meet the minimum but not the target.
     BelowTarget,
 }
 
-/// The loss of some places at once.
+/// The simulated effect of losing a set of locations at the same time.
 #[derive(Debug)]
 pub struct Loss {
     gone: Vec<BackendId>,
@@ -75,31 +75,31 @@ pub struct Loss {
     after: Places,
     now: Timestamp,
     proof_age: Duration,
-    /// Contents that were looked at.
+    /// Number of pins examined.
     pub contents: u64,
-    /// Nothing is left of them.
+    /// Pins with no replica left.
     pub lost: Tally,
-    /// What is left of them is not proven, or out of reach.
+    /// Pins whose remaining replicas are all unverified or unreachable.
     pub uncertain: Tally,
-    /// Had no good copy before, either.
+    /// Pins that had no good replica even before the loss.
     pub lost_before: Tally,
-    /// Fall below their min, the lost ones among them.
+    /// Pins that fall below their minimum, including lost ones.
     pub below_min: Tally,
-    /// Fall below their target, all above among them.
+    /// Pins that fall below their target, including those that also fall below the minimum.
     pub below_target: Tally,
-    /// What would be copied where.
+    /// The new replicas that each location would receive.
     pub healed: BTreeMap<BackendId, Healed>,
-    /// Copies that no place could take.
+    /// Replicas that no location could accept.
     pub unplaced: Healed,
-    /// Why places could not: how often.
+    /// How often each location was rejected, by reason.
     pub passed_over: BTreeMap<(BackendId, &'static str), u64>,
-    /// Bytes that would be read from each place to make them.
+    /// Bytes that re-replication would read from each location.
     pub read_from: BTreeMap<BackendId, u64>,
-    /// What is affected, by harm.
+    /// The affected roots, by severity.
     affected: BTreeMap<Harm, Vec<Cid>>,
 }
 
-/// The places without those that are gone; an empty local store stays one.
+/// Returns `places` without the lost backends. The local store stays, as an empty disk.
 fn without(places: &Places, gone: &[BackendId]) -> Places {
     let kept = places.all.iter().filter(|place| place.id.is_local() || !gone.contains(&place.id));
     let mut left = Places::new(kept.cloned().collect());
@@ -108,7 +108,7 @@ fn without(places: &Places, gone: &[BackendId]) -> Places {
 }
 
 impl Loss {
-    /// Of these places.
+    /// Starts a simulation in which the locations in `gone` are lost.
     #[must_use]
     pub fn new(gone: &[BackendId], moment: &Moment<'_>) -> Self {
         let places = moment.places;
@@ -132,13 +132,13 @@ impl Loss {
         }
     }
 
-    /// Looks at a content that is wanted.
+    /// Adds a referenced pin to the simulation.
     pub fn add(&mut self, root: &Cid, record: &ContentRecord, policy: &Policy) {
         self.contents += 1;
         let (min, target) = (usize::from(policy.min), usize::from(policy.target));
         let had = self.before.held(&record.copies, policy.distinct).len();
         if had == 0 {
-            // What only a cache has goes with it.
+            // Data held only by the local cache is lost with the cache.
             if self.gone.iter().any(BackendId::is_local) && self.before.is_local_cache() {
                 self.lost.add(record);
                 self.name(Harm::Lost, root);
@@ -198,7 +198,7 @@ impl Loss {
         }
     }
 
-    /// What would be copied where.
+    /// Forecasts the re-replication of one pin and adds it to the totals.
     fn heal(&mut self, root: &Cid, kept: &ContentRecord, policy: &Policy) {
         let (bytes, target) = (kept.stored_bytes(), usize::from(policy.target));
         let content = Content { root, record: kept, policy };
@@ -221,7 +221,7 @@ impl Loss {
             return;
         }
         if let Some(source) = self.source(kept) {
-            // It is brought to the local store once, and sent from there.
+            // The data is downloaded to the local store once and uploaded from there.
             *self.read_from.entry(source).or_default() += bytes;
         }
         for number in to {
@@ -236,7 +236,7 @@ impl Loss {
         }
     }
 
-    /// From where it would be read: here, or the cheapest.
+    /// Returns the location to read from: the local store, or else the cheapest backend.
     fn source(&self, kept: &ContentRecord) -> Option<BackendId> {
         let place = |copy: &crate::metadata::CopyRecord| match self.after.standing(copy) {
             Some((number, Standing::Good)) => Some(&self.after.all[number]),
@@ -247,13 +247,13 @@ impl Loss {
         best.map(|place| place.id.clone())
     }
 
-    /// What is affected, the worst first, at most so many.
+    /// Returns a bounded list of the affected roots, most severe first.
     pub fn affected(&self) -> impl Iterator<Item = (Harm, &Cid)> {
         self.affected.iter().flat_map(|(harm, roots)| roots.iter().map(|root| (*harm, root)))
     }
 
-    /// How long a place takes for its part; `None` when nothing is known of its speed.
-    /// They work at the same time: all is done when the last one is.
+    /// Returns the time that a location needs to receive its share, or `None` if its rate is
+    /// unknown. Locations upload in parallel, so the slowest one determines the total time.
     #[must_use]
     pub fn takes(healed: &Healed, pace: Pace) -> Option<Duration> {
         #[expect(clippy::cast_precision_loss, reason = "rounded for people")]
@@ -266,7 +266,8 @@ impl Loss {
         Duration::try_from_secs_f64((bytes / rate).ceil()).ok()
     }
 
-    /// Millionths of money: once (requests, and bytes read), and a month for what is new.
+    /// Returns the one-time cost (requests and egress) and the added monthly storage cost, in
+    /// millionths of the currency unit.
     #[must_use]
     pub fn cost(&self) -> (u64, u64) {
         let price = |id: &BackendId| {
@@ -285,13 +286,13 @@ impl Loss {
         (whole(once), whole(month))
     }
 
-    /// The place as it stays.
+    /// Returns the state of a location after the loss.
     #[must_use]
     pub fn place(&self, id: &BackendId) -> Option<&Candidate> {
         self.after.get(id)
     }
 
-    /// Places that would stay and are in reach.
+    /// Returns the number of surviving locations that are reachable.
     #[must_use]
     pub fn left(&self) -> usize {
         let gone = |id: &BackendId| self.gone.contains(id);
@@ -369,7 +370,7 @@ mod tests {
     type Rows = Vec<std::collections::BTreeMap<usize, usize>>;
 
     proptest! {
-        /// Against sets that are written down plainly.
+        /// Compares the counts with a simple set-based model.
         #[test]
         fn a_loss_is_counted_as_a_plain_model_counts_it(
             domains in prop::collection::vec((0usize..5, any::<bool>()), 1..7),
@@ -398,7 +399,7 @@ mod tests {
                 if good.is_empty() || !touched {
                     continue;
                 }
-                // Of a place that the volume does not have, the row still claims a copy.
+                // A record can still claim a replica on a backend that the volume does not have.
                 let claimed_anywhere = row.iter().any(|(n, s)| *s < 2 && !(known(n) && gone.contains(n)));
                 let proven = left.iter().any(|n| row[n] == 1 && !(domains[*n].1 && *n > 0));
                 lost += u64::from(!claimed_anywhere);
@@ -436,7 +437,7 @@ mod tests {
         for n in 0..40u8 {
             loss.add(&cid::of_raw(&[n]), &record(&held, 10), &policy);
         }
-        // The others have no tier: the one that is left of the tier gets all.
+        // b4 and b5 have no tier, so the surviving backend of the tier receives everything.
         let to: Vec<(&str, u64)> =
             loss.healed.iter().map(|(id, healed)| (id.as_str(), healed.copies)).collect();
         assert_eq!((to, loss.unplaced.copies), (vec![("b2", 40)], 0));
@@ -460,7 +461,7 @@ mod tests {
         for n in 0..2u8 {
             loss.add(&cid::of_raw(&[n]), &held, &policy);
         }
-        // The preferred place has room for one.
+        // The preferred backend has space for one replica.
         assert_eq!(loss.healed[&"b3".parse().unwrap()].copies, 1);
         assert_eq!(loss.healed[&"b2".parse().unwrap()].copies, 2);
         assert_eq!((loss.unplaced.copies, loss.below_min.contents, loss.lost.contents), (1, 2, 0));

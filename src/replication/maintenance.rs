@@ -1,4 +1,4 @@
-//! What an administrator asks of a backend or of contents: look now.
+//! On-demand maintenance: recovering and probing backends, and repairing pins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, open_in, wr
 use crate::metadata::BackendRecord;
 use crate::types::{BackendId, Cid};
 
-/// A place that does not open in this time hangs.
+/// Timeout for opening a backend.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
 impl Replicator {
-    /// Opens a backend anew and asks it, now.
+    /// Reopens a backend, probes it and refreshes its usage.
     fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>, ReplicationError> {
         let calls = &self.shared.calls;
         let (wanted, dir) = (spec.clone(), self.shared.options.places_dir.clone());
@@ -41,11 +41,11 @@ impl Replicator {
         Ok(self.shared.registry.spec_of(id).ok_or_else(gone)?)
     }
 
-    /// The user says that a backend is well: it is opened anew and asked now, its past
-    /// is forgotten, and its copies count again when each was read back.
+    /// Reopens and probes a backend that the user has declared healthy, and clears its failure
+    /// history. Each of its replicas counts again once it has been verified.
     ///
     /// # Errors
-    /// `Backend` when it does not answer; of the metadata.
+    /// Returns `Backend` if the backend does not respond, or a metadata error.
     pub fn recover_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
         let shared = &self.shared;
         let backend = self.reopen(&self.spec(id)?).inspect_err(|error| {
@@ -59,28 +59,28 @@ impl Replicator {
         Ok(())
     }
 
-    /// Lets nothing be written or deleted at a backend, or ends that.
+    /// Sets whether writes and deletions are forbidden on a backend.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the setting cannot be persisted.
     pub fn set_read_only(&self, id: &BackendId, on: bool) -> Result<(), ReplicationError> {
         let shared = &self.shared;
         shared.registry.set_read_only(id, on);
         self.persist_backend(id)?;
         if !on {
-            // It may have been opened without leave to write.
+            // The backend may have been opened read-only.
             match self.reopen(&self.spec(id)?) {
                 Ok(backend) => {
                     shared.registry.succeeded(id, Some(backend));
                 }
-                Err(error) => tracing::warn!(%error, backend = %id, "it is opened later"),
+                Err(error) => tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry"),
             }
         }
         self.look_at_all();
         Ok(())
     }
 
-    /// Makes what is known of a backend durable.
+    /// Persists a backend's record.
     pub(super) fn persist_backend(&self, id: &BackendId) -> Result<(), ReplicationError> {
         let shared = &self.shared;
         let record: Option<BackendRecord> =
@@ -92,8 +92,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Asks the backends that are away, at the same time; returns when each answered or
-    /// its deadline passed.
+    /// Probes all unreachable backends in parallel. Returns when each has responded or timed out.
     pub fn ask_those_away(&self) {
         let statuses = self.shared.registry.statuses();
         let away = statuses.into_iter().filter(|one| one.state == BackendState::Down);
@@ -108,7 +107,7 @@ impl Replicator {
     fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
-        // One that flaps has to answer several times.
+        // A flapping backend needs several successful probes.
         for _ in 0..MOST_ANSWERS {
             match self.reopen(&spec) {
                 Ok(backend) => registry.succeeded(id, Some(backend)),
@@ -121,8 +120,8 @@ impl Replicator {
         }
     }
 
-    /// Asks every backend in reach how much room it has; one that is not there any more
-    /// is found.
+    /// Refreshes the space usage of every reachable backend. This also detects a backend that has
+    /// disappeared.
     pub fn look_at_space(&self) {
         let shared = &self.shared;
         std::thread::scope(|scope| {
@@ -137,7 +136,7 @@ impl Replicator {
                             shared.registry.failed(&id, &error);
                         }
                         Err(error) => {
-                            tracing::debug!(%error, backend = %id, "no answer about space");
+                            tracing::debug!(%error, backend = %id, "cannot query the backend's space usage");
                         }
                     }
                 });
@@ -145,38 +144,38 @@ impl Replicator {
         });
     }
 
-    /// All contents and rows are looked at again, now.
+    /// Requests an immediate rescan of all pins and queue rows.
     pub fn look_at_all(&self) {
         self.shared.machine.request_sweep();
         self.shared.request_scan(true);
     }
 
-    /// How many of a place's copies are proven.
+    /// Returns how many of a location's replicas are verified.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn proven_at(&self, id: &BackendId) -> Result<Proven, ReplicationError> {
         Ok(self.shared.machine.proven_at(id)?)
     }
 
-    /// Looks at these contents: rows of those that lack something are due now.
+    /// Checks the given pins and makes the queue rows of those that need repair due immediately.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read or updated.
     pub fn heal(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
         Ok(self.shared.machine.heal(roots, found)?)
     }
 
-    /// As [`Replicator::heal`], and changes nothing.
+    /// Like [`Replicator::heal`], but changes nothing.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn survey(&self, roots: &[Cid], found: &mut Ailing) -> Result<(), ReplicationError> {
         Ok(self.shared.machine.survey(roots, found)?)
     }
 
-    /// Bytes a second that go to all places now, and when what waits will be there;
-    /// `None` when nothing was measured yet.
+    /// Returns the total upload rate in bytes per second and the estimated time to drain the queue,
+    /// or `None` if a required rate has not been measured yet.
     #[must_use]
     pub fn pace(&self) -> Option<(u64, Duration)> {
         let lanes = self.shared.machine.lanes().lock();

@@ -1,4 +1,4 @@
-//! Wishes that copies move, for verbs and the daemon.
+//! Starts, advances and ends migration jobs, which move replicas between backends.
 
 use super::error::ReplicationError;
 use super::machine::MoveReport;
@@ -7,11 +7,11 @@ use crate::metadata::{MoveKind, MoveRecord};
 use crate::types::BackendId;
 
 impl Replicator {
-    /// A wish that copies move; it is durable when this returns. For a replacement the
-    /// old place is drained from now on.
+    /// Starts a migration job and returns its number once the job is durable. A replacement also
+    /// starts draining the old backend.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn begin_move(&self, record: &MoveRecord) -> Result<u32, ReplicationError> {
         let shared = &self.shared;
         let number = shared.machine.begin_move(record)?;
@@ -23,10 +23,10 @@ impl Replicator {
         Ok(number)
     }
 
-    /// Ends a wish; what is under way stays where it is.
+    /// Ends a migration job. Replicas that have already been copied stay in place.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn end_move(&self, number: u32, record: &MoveRecord) -> Result<(), ReplicationError> {
         let shared = &self.shared;
         shared.machine.end_move(number)?;
@@ -38,19 +38,19 @@ impl Replicator {
         Ok(())
     }
 
-    /// All copies are to leave a backend, or not any more.
+    /// Starts or stops moving all replicas off a backend.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the setting cannot be persisted.
     pub fn set_draining(&self, id: &BackendId, draining: bool) -> Result<(), ReplicationError> {
         self.shared.registry.fleet().write().set_draining(id, draining);
         self.persist_backend(id)
     }
 
-    /// Carries wishes out by a step; how far each is.
+    /// Advances the migration jobs by one step and returns the progress of each.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read or updated.
     pub fn move_some(&self) -> Result<Vec<(u32, MoveRecord, MoveReport)>, ReplicationError> {
         let reports = self.shared.machine.move_some()?;
         self.shared.scheduler.notify();

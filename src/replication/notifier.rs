@@ -9,8 +9,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::runtime::Activity;
 use crate::types::BackendId;
 
-/// Wakes threads that found nothing to do. Who looks first asks [`Notifier::generation`],
-/// so that what rings during the look is not missed.
+/// Wakes idle threads. A thread reads [`Notifier::generation`] before it checks for work, so that
+/// it does not miss a notification sent during the check.
 #[derive(Debug, Default)]
 pub(super) struct Notifier {
     count: Mutex<u64>,
@@ -19,17 +19,18 @@ pub(super) struct Notifier {
 }
 
 impl Notifier {
-    /// A bell whose rings count as activity, and whose waiter sleeps while the volume is idle.
+    /// Creates a notifier whose notifications count as activity, and whose waiter sleeps while the
+    /// volume is idle.
     pub fn with_activity(activity: Activity) -> Self {
         Self { activity: Some(activity), ..Self::default() }
     }
 
-    /// To be asked before the look.
+    /// Returns the notification count. Call this before checking for work.
     pub fn generation(&self) -> u64 {
         *self.count.lock()
     }
 
-    /// Wakes all.
+    /// Wakes all waiters.
     pub fn notify(&self) {
         let mut count = self.count.lock();
         *count = count.wrapping_add(1);
@@ -38,7 +39,7 @@ impl Notifier {
         self.activity.iter().for_each(Activity::note);
     }
 
-    /// Returns when it rang since `generation`, or late.
+    /// Blocks until a notification newer than `generation` arrives or the timeout expires.
     pub fn wait(&self, generation: u64, timeout: Duration) {
         if self.activity.as_ref().is_some_and(Activity::sleep) {
             return;
@@ -50,7 +51,7 @@ impl Notifier {
     }
 }
 
-/// A bell for the workers of each lane: those of others sleep on.
+/// One notifier per backend queue, so that only that queue's workers are woken.
 #[derive(Debug, Default)]
 pub(super) struct WorkerNotifiers(Mutex<HashMap<BackendId, Arc<Notifier>>>);
 

@@ -6,26 +6,26 @@ use std::time::Duration;
 use super::alerts::events::Events;
 use super::machine::MachineOptions;
 
-/// Limits and times.
+/// Limits and timeouts for a replicator.
 #[derive(Debug, Clone)]
 pub struct ReplicatorOptions {
-    /// Batches that are sent at the same time to one backend (at least 2: large
-    /// contents leave one to small ones).
+    /// Concurrent upload batches per backend. At least 2, because large files leave one slot free
+    /// for small ones.
     pub parallel_rounds: usize,
-    /// Deadline of one backend call.
+    /// Timeout of one backend call.
     pub call_deadline: Duration,
-    /// How long a close or fsync waits for its level before it is degraded.
+    /// How long a close or fsync waits for its consistency level before the write is degraded.
     pub level_deadline: Duration,
-    /// Of what is decided.
+    /// Options of the replication state machine.
     pub machine: MachineOptions,
-    /// Bytes on their way to all backends.
+    /// Limit on upload bytes in flight, across all backends.
     pub sending_bytes: usize,
-    /// Bytes of blocks that are brought before somebody asks for them.
+    /// Limit on prefetch bytes in flight.
     pub ahead_bytes: u64,
-    /// Told what becomes of copies.
+    /// Emitter for replica events.
     pub events: Events,
-    /// Where is kept what is known of places with packs; without it that goes with the
-    /// process.
+    /// Directory for the cached state of backends that store packs. If `None`, that state lasts
+    /// only as long as the process.
     pub places_dir: Option<PathBuf>,
 }
 

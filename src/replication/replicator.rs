@@ -1,4 +1,4 @@
-//! The entry point of the layer: starts its threads, accepts contents and serves reads.
+//! The entry point of the layer: starts its threads, accepts new pins and serves reads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,20 +27,21 @@ use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
 use crate::store::LocalStore;
 use crate::types::{BackendId, Cid};
 
-/// How far the queue is.
+/// Progress of the replication queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Contents that still wait.
+    /// Number of queued pins.
     pub pending: u64,
-    /// Of these, those whose last round failed.
+    /// Number of queued pins whose last attempt failed.
     pub failed: u64,
-    /// Content bytes sent since the start.
+    /// Bytes of file data uploaded since startup.
     pub bytes_sent: u64,
 }
 
-/// Sends what the queue asks for; answers who waits; reads from any copy.
-/// Dropped or shut down, it cuts off the calls in flight; the durable queue
-/// goes on with them at the next start.
+/// Works through the replication queue, acknowledges writes and reads from any replica.
+///
+/// Dropping or stopping it cancels the calls in flight. The durable queue resumes that work at the
+/// next start.
 pub struct Replicator {
     pub(super) shared: Arc<Shared>,
 }
@@ -52,11 +53,10 @@ impl Drop for Replicator {
 }
 
 impl Replicator {
-    /// Starts the executor, the verifier and the probes; takes up the durable
-    /// queue.
+    /// Starts the scheduler, the verifier and the probes, and resumes the durable queue.
     ///
     /// # Errors
-    /// `Io` when the operating system refuses threads; of the metadata.
+    /// Returns `Io` if a thread cannot be spawned, or a metadata error.
     pub fn start(
         namespace: Arc<Namespace>,
         store: Arc<LocalStore>,
@@ -88,7 +88,7 @@ impl Replicator {
         let shared =
             Arc::new(Shared::new(namespace, fetcher, registry, calls, clock, options, policies));
         shared.machine.load_moves()?;
-        // Made first: what is started ends when a later start fails.
+        // Created first, so that its drop stops the running threads if a later one fails to start.
         let replicator = Arc::new(Self { shared: Arc::clone(&shared) });
         scheduler::start(&shared)?;
         verifier::start(&shared)?;
@@ -101,81 +101,84 @@ impl Replicator {
         &self.shared
     }
 
-    /// The volume's backends.
+    /// Returns the registry of the volume's backends.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.shared.registry
     }
 
-    /// Where a content with these copies stands (distinct failure domains count).
+    /// Returns the state of a pin with these replicas, counting distinct failure domains.
     pub fn judge(&self, policy: &Policy, copies: &[CopyRecord]) -> PinState {
         self.shared.judge(policy, copies)
     }
 
-    /// What happens is told here.
+    /// Returns the event emitter.
     pub fn events(&self) -> &Events {
         &self.shared.options.events
     }
 
-    /// Whether nothing is planned, sent or looked for.
+    /// Returns whether no planning, upload or scan is in progress.
     pub fn is_idle(&self) -> bool {
         self.shared.is_idle()
     }
 
-    /// What decides.
+    /// Returns the replication state machine.
     pub fn machine(&self) -> &Machine {
         &self.shared.machine
     }
 
-    /// Times are others from now on: as [`Machine::set_options`].
+    /// Changes the timing options at runtime. See [`Machine::set_options`].
     pub fn set_times(&self, grace: Duration, change: impl FnOnce(&mut MachineOptions)) {
         self.shared.machine.set_options(grace, change);
         self.shared.scheduler.notify();
     }
 
-    /// Whether copies beyond the local one are wanted at all.
+    /// Returns whether `policy` needs any replica outside the local store.
     pub fn wants_copies(&self, policy: &Policy) -> bool {
         let registry = &self.shared.registry;
         let beyond = policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
         (beyond || !registry.places().complete.is_empty()) && !registry.is_empty()
     }
 
-    /// These contents were just committed with queue rows. They are planned at the
-    /// scheduler's next look, together: who waits for one wakes it.
+    /// Submits pins that were just committed with queue rows. They are planned together at the
+    /// scheduler's next tick, or earlier if a caller waits for one of them.
     pub fn submit(&self, roots: &[Cid]) {
         self.shared.machine.ask_for(roots);
         self.shared.registry.activity().note();
     }
 
-    /// Begins to send leaves of a file that has `file_bytes` so far to those places that
-    /// take such runs, and will get the file whatever its CID is. True when these are all that
-    /// will. Never waits, and promises nothing.
+    /// Starts a streaming upload of leaves from a file that has `file_bytes` so far. The targets
+    /// are the backends that accept such runs and will receive the file whatever its CID. Returns
+    /// true if no other backend will receive the file. Never blocks, and is best effort.
     ///
-    /// `run` is held weakly, and only until it was tried everywhere: who drops it takes back
-    /// what has not begun.
+    /// `run` is held weakly, and only until every target has been tried. Dropping it cancels the
+    /// uploads that have not started.
     pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
         !self.shared.registry.is_fenced() && streaming::send(&self.shared, policy, file_bytes, run)
     }
 
-    /// Waits as [`Replicator::level`] does, on this thread.
+    /// Blocking version of [`Replicator::level`].
     ///
     /// # Errors
-    /// As there.
+    /// The same as [`Replicator::level`].
     pub fn wait(&self, root: &Cid, policy: &Policy) -> Result<WriteResult, ReplicationError> {
         self.block_on(self.level(root, policy))
     }
 
-    /// Runs a wait of this layer on the caller's thread.
+    /// Runs a future of this layer to completion on the caller's thread.
     pub fn block_on<T>(&self, wait: impl Future<Output = T>) -> T {
         self.shared.calls.bridge.block_on(wait)
     }
 
-    /// Waits until `root` has the copies of `policy`'s level, in distinct failure
-    /// domains. When it cannot (too few places are in reach, or the deadline
-    /// passed): `Ok` with what was reached, when the policy queues; then it
-    /// waits for the places that are in reach all the same. Holds no thread.
+    /// Waits until `root` has the replicas that `policy`'s level requires, in distinct failure
+    /// domains.
+    ///
+    /// If too few backends are reachable or the timeout expires, a policy that queues degraded
+    /// writes yields `Ok` with the replicas achieved. It still waits for the reachable backends.
+    /// The future does not occupy a thread.
     ///
     /// # Errors
-    /// `BelowLevel` when the policy says fail; `ShuttingDown` then, too.
+    /// Returns `BelowLevel` if the policy fails degraded writes, or `ShuttingDown` if such a write
+    /// is interrupted by shutdown.
     pub fn level(
         &self,
         root: &Cid,
@@ -184,19 +187,19 @@ impl Replicator {
         acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone())
     }
 
-    /// The way to tasks.
+    /// Returns the bridge to the async runtime.
     pub fn bridge(&self) -> &Bridge {
         &self.shared.calls.bridge
     }
 
-    /// Ends all waits: the volume is being closed.
+    /// Stops the replicator and wakes all waiters. Called when the volume is closed.
     pub fn stop(&self) {
         self.shared.stop();
     }
 
-    /// Waits until the queue is empty; false when some remain: the deadline
-    /// passed, or (without one) nothing moves any more, since what is left keeps
-    /// failing or no backend in reach can take it.
+    /// Waits until the queue is empty. Returns false if work remains when the deadline expires.
+    /// Without a deadline, gives up when progress stalls because the remaining work keeps failing
+    /// or no reachable backend can accept it.
     pub fn drain(&self, deadline: Option<Duration>, progress: &mut dyn FnMut(Progress)) -> bool {
         let shared = &self.shared;
         if shared.registry.write_refusal().is_some() {
@@ -205,16 +208,16 @@ impl Replicator {
         let start = Instant::now();
         shared.request_scan(true);
         let (mut last, mut moved) = (self.progress(), Instant::now());
-        // Two probes and two rounds have had their chance.
+        // Long enough for two probes and two upload attempts.
         let times = shared.machine.options();
         let patience = times.retry_interval * 2 + times.backoff.0 * 3;
-        // Unless the user wants none.
+        // Do not wait if the user has paused replication.
         let paused = shared.registry.fleet().read().is_paused();
         let patience = if paused { Duration::ZERO } else { patience };
         loop {
             let now = self.progress();
             progress(now);
-            // A copy that should go and cannot yet is nobody's loss.
+            // A pending release of a surplus replica puts no data at risk.
             if now.pending == 0 || (shared.is_idle() && self.is_fully_replicated()) {
                 return true;
             }
@@ -231,13 +234,13 @@ impl Replicator {
         }
     }
 
-    /// Every content has its target's copies.
+    /// Returns whether every pin has reached its target replica count.
     fn is_fully_replicated(&self) -> bool {
         let [below_min, below_target, ..] = self.shared.namespace.stats().pins_by_state;
         below_min == 0 && below_target == 0
     }
 
-    /// How far the queue is.
+    /// Returns the progress of the replication queue.
     pub fn progress(&self) -> Progress {
         let stats = self.shared.namespace.stats();
         Progress {
@@ -247,36 +250,36 @@ impl Replicator {
         }
     }
 
-    /// A verified block: the local store first, else other backends, and then
-    /// repaired locally.
+    /// Returns a verified block from the local store, or else from a backend, in which case the
+    /// local copy is repaired.
     ///
     /// # Errors
-    /// `NoGoodCopy` with each backend's answer.
+    /// Returns `NoGoodCopy` with each backend's failure.
     pub fn fetch(&self, id: &Cid) -> Result<Bytes, ReplicationError> {
         self.shared.fetcher.block(id)
     }
 
-    /// The block when it is here and good; asks no backend.
+    /// Returns the block if the local store has an intact copy. Contacts no backend.
     ///
     /// # Errors
-    /// Of the store.
+    /// Fails if the local store cannot be read.
     pub fn here(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
         self.shared.fetcher.here(id)
     }
 
-    /// Whether a block is here, without reading it.
+    /// Returns whether a block is stored locally, without reading it.
     ///
     /// # Errors
-    /// Of the store.
+    /// Fails if the local store's index cannot be read.
     pub fn is_here(&self, id: &Cid) -> Result<bool, ReplicationError> {
         self.shared.fetcher.is_here(id)
     }
 
-    /// A block that is not here, from the other backends; kept here, too. Holds
-    /// no thread.
+    /// Downloads a block from the backends and stores it locally. The future does not occupy a
+    /// thread.
     ///
     /// # Errors
-    /// `NoGoodCopy` with each backend's answer.
+    /// Returns `NoGoodCopy` with each backend's failure.
     pub fn bring(
         &self,
         wanted: Wanted,
@@ -284,35 +287,36 @@ impl Replicator {
         Arc::clone(&self.shared.fetcher).bring(wanted)
     }
 
-    /// Sends for a block that somebody will wait for. Never waits.
+    /// Starts a demand fetch of a block that a reader will wait for. Never blocks.
     pub fn begin(&self, wanted: Wanted) {
         self.shared.fetcher.begin(wanted);
     }
 
-    /// Sends for a block that somebody may ask for soon; `whole`: for a walk of a whole
-    /// content. False when memory or the disk has no room for it now. Never waits.
+    /// Starts prefetching a block. Set `whole` when walking an entire file. Returns false if memory
+    /// or disk space is insufficient. Never blocks.
     pub fn ahead(&self, wanted: &Wanted, whole: bool) -> bool {
         self.shared.fetcher.ahead(wanted, whole)
     }
 
-    /// Whether any block is on its way here.
+    /// Returns whether any download is in flight.
     #[cfg(test)]
     pub(crate) fn is_bringing(&self) -> bool {
         self.shared.fetcher.is_bringing()
     }
 
-    /// Where a content's blocks are to be looked for.
+    /// Returns the replica locations of the pin `root`.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be read.
     pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts, ReplicationError> {
         self.shared.whereabouts(root)
     }
 
-    /// Brings every block of these contents into the local store; how many blocks.
+    /// Downloads every block of the given pins into the local store. Returns the number of blocks.
     ///
     /// # Errors
-    /// `NoGoodCopy`, of the first that cannot be brought; the others are brought.
+    /// Returns `NoGoodCopy` for the first pin that cannot be downloaded. The other pins are still
+    /// downloaded.
     pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
         let (mut count, mut first, mut brought) = (0, Ok(()), Vec::new());
         for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots)) {
@@ -329,11 +333,11 @@ impl Replicator {
         first.map(|()| count)
     }
 
-    /// Policy or backends changed: judges all contents again and queues what
-    /// is missing. Returns the number of contents.
+    /// Re-evaluates all pins after a change of policy or backends, and queues the missing replicas.
+    /// Returns the number of pins.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn replan(&self) -> Result<u64, ReplicationError> {
         let places = self.shared.registry.places();
         let moment = self.shared.machine.moment(&places);
@@ -346,11 +350,11 @@ impl Replicator {
         Ok(count)
     }
 
-    /// As [`Replicator::replan`], of a tree that was just recovered, after [`Replicator::stop`]:
-    /// the next opening does what is queued.
+    /// Like [`Replicator::replan`], for a newly recovered tree. Call it after [`Replicator::stop`];
+    /// the queued work runs when the volume is next opened.
     ///
     /// # Errors
-    /// Of the metadata.
+    /// Fails if the metadata cannot be updated.
     pub fn plan_recovered(&self) -> Result<u64, ReplicationError> {
         let places = self.shared.registry.places();
         let moment = self.shared.machine.moment(&places);

@@ -1,4 +1,4 @@
-//! What the replicator's threads share.
+//! State shared by the replicator's threads.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -21,9 +21,10 @@ use crate::metadata::{CopyRecord, CopyState, Namespace, PinState};
 use crate::runtime::Clock;
 use crate::types::{BackendId, Cid};
 
-/// Shared by scheduler, workers, verifier and probes. What is decided is decided
-/// by the machine; its locks and those of `waiters` and of the registry
-/// are taken alone. None is held over a call of a backend.
+/// State shared by the scheduler, workers, verifier and probes. The machine makes all decisions.
+///
+/// The locks of the machine, `waiters` and the registry are never nested, and none is held across a
+/// backend call.
 pub(super) struct Shared {
     pub namespace: Arc<Namespace>,
     pub registry: Arc<Registry>,
@@ -32,17 +33,17 @@ pub(super) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub options: ReplicatorOptions,
     pub machine: Machine,
-    /// There may be something to plan.
+    /// Signals that there may be work to plan.
     pub scheduler: Notifier,
-    /// There is something to send.
+    /// Signals that there is work to upload.
     pub workers: WorkerNotifiers,
     pub waiters: Waiters,
-    /// What the numbers in contents' records ask for.
+    /// Resolves the policy numbers in pin records.
     pub policies: Arc<PolicyBook>,
     pub bytes_sent: AtomicU64,
-    /// Nodes that places hold with all below.
+    /// Nodes whose entire subtree a backend is known to hold.
     pub complete_nodes: CompleteNodes,
-    /// For bytes on their way.
+    /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     pub streaming_uploads: StreamingUploads,
 }
@@ -85,7 +86,7 @@ impl Shared {
         }
     }
 
-    /// Ends all threads and tasks; who waits is woken.
+    /// Stops all threads and tasks, and wakes all waiters.
     pub fn stop(&self) {
         self.calls.stop.cancel();
         self.machine.stop();
@@ -99,31 +100,31 @@ impl Shared {
         self.calls.stop.is_cancelled()
     }
 
-    /// These contents are to be planned soon.
+    /// Submits pins for planning.
     pub fn submit(&self, roots: &[Cid]) {
         self.machine.submit(roots);
         self.scheduler.notify();
     }
 
-    /// Files were written that have these contents, or somebody waits for them.
+    /// Submits pins that were just written or that a caller is waiting for.
     pub fn ask_for(&self, roots: &[Cid]) {
         self.machine.ask_for(roots);
         self.scheduler.notify();
     }
 
-    /// Wakes the workers of lanes that have something for them now.
+    /// Wakes the workers of each backend queue that has work ready.
     pub fn wake_workers(&self) {
         let ready = self.machine.lanes().lock().ready(self.clock.now());
         self.workers.notify(&ready);
     }
 
-    /// The rows are to be scanned; `hurry` ends all pauses.
+    /// Requests a scan of the queue rows. `hurry` cancels all backoffs.
     pub fn request_scan(&self, hurry: bool) {
         self.machine.lanes().lock().request_scan(hurry);
         self.scheduler.notify();
     }
 
-    /// Whether nothing is planned, sent or looked for.
+    /// Returns whether no planning, upload or scan is in progress.
     pub fn is_idle(&self) -> bool {
         self.machine.lanes().lock().is_idle() && self.machine.is_swept()
     }
@@ -133,7 +134,7 @@ impl Shared {
         judge(policy.min, policy.target, policy.max, held)
     }
 
-    /// Where a content's blocks are to be looked for. One look at the metadata.
+    /// Returns the replica locations of the pin `root`, using one metadata lookup.
     pub fn whereabouts(&self, root: &Cid) -> Result<Whereabouts, ReplicationError> {
         let Some(record) = self.namespace.content(root)? else {
             return Ok(Whereabouts::default());
@@ -148,8 +149,7 @@ impl Shared {
         Ok(Whereabouts::new(*root, copies.collect(), strategy))
     }
 
-    /// Records what became of these contents at one place, and wakes who waits for
-    /// them.
+    /// Records the outcomes of pins at one location and wakes their waiters.
     pub fn record(
         &self,
         id: &BackendId,

@@ -1,4 +1,4 @@
-//! Calls of backends from threads, cut short when the daemon stops.
+//! Blocking backend calls for worker threads, cancelled when the daemon stops.
 
 use std::time::Duration;
 
@@ -6,26 +6,26 @@ use crate::backends::{BackendError, ErrorKind};
 use crate::replication::error::ReplicationError;
 use crate::runtime::{Bridge, Cancel};
 
-/// The way of a thread to a backend.
+/// Runs async backend calls from a thread, with cancellation and a timeout.
 #[derive(Debug, Clone)]
 pub(crate) struct BackendCalls {
     pub bridge: Bridge,
-    /// Set when the replicator is to end.
+    /// Cancelled when the replicator stops.
     pub stop: Cancel,
-    /// Deadline of one call.
+    /// Timeout of one call.
     pub deadline: Duration,
-    /// Set when the backend that these calls are for went down.
+    /// Cancelled when the target backend goes down.
     pub down: Option<Cancel>,
 }
 
 impl BackendCalls {
-    /// The way to one backend, which ends when `down` is set.
+    /// Returns a handle whose calls also fail when `down` is cancelled.
     pub fn until(&self, down: Cancel) -> Self {
         Self { down: Some(down), ..self.clone() }
     }
 
-    /// Waits for a call whose backend has the standard deadlines; ours, twenty
-    /// times as long, is the last resort against one that ignores them.
+    /// Blocks on a call to a backend that has the standard timeouts. An outer timeout, twenty times
+    /// as long, guards against a backend that ignores them.
     pub fn wait<T>(
         &self,
         future: impl Future<Output = Result<T, BackendError>>,
@@ -43,7 +43,7 @@ impl BackendCalls {
         })
     }
 
-    /// Waits for a time; false when the end came first.
+    /// Sleeps for `time`. Returns false if the replicator stops first.
     pub fn pause(&self, time: Duration) -> bool {
         let stop = &self.stop;
         let waited = async { tokio::time::timeout(time, stop.cancelled()).await };

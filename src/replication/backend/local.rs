@@ -1,8 +1,8 @@
-//! The local store as a backend among others.
+//! Exposes the local store through the `Backend` trait.
 //!
-//! What a volume's own commits write goes past this, straight to the store; it
-//! is for whoever moves blocks between places and should not care which one is
-//! local. Names are files in a folder, `/` written as `%`, which no name has.
+//! The volume's own commits bypass this adapter. It serves code that moves blocks between locations
+//! without regard to which one is local. Each name is a file in one directory, with `/` encoded as
+//! `%`, which cannot occur in a name.
 
 use std::io::Write;
 use std::ops::Range;
@@ -19,10 +19,10 @@ use crate::metadata::{Engine, MetadataError};
 use crate::store::{IndexChange, LocalStore, StoreError};
 use crate::types::{Block, Cid};
 
-/// Blocks on a page at most, whatever was asked for.
+/// Upper bound on the blocks in a listing page.
 const PAGE_MAX: usize = 10_000;
 
-/// The local store, seen as a backend.
+/// A [`Backend`] backed by the local store.
 #[derive(Clone)]
 pub struct LocalBackend {
     store: Arc<LocalStore>,
@@ -33,11 +33,11 @@ pub struct LocalBackend {
 }
 
 impl LocalBackend {
-    /// Over a store whose index is in `engine`; `names` is a folder for names,
-    /// made when it is missing.
+    /// Wraps a store whose index is in `engine`. `names` is the directory that holds names, and is
+    /// created if missing.
     ///
     /// # Errors
-    /// By the folder's error.
+    /// Fails if the directory cannot be created.
     pub fn new(
         store: Arc<LocalStore>,
         engine: Arc<dyn Engine>,
@@ -79,7 +79,7 @@ impl LocalBackend {
     fn presence_of(&self, cid: &Cid) -> Presence {
         match (self.store.contains(cid), self.store.locate(cid)) {
             (Ok(true), Ok(Some(place))) => Presence::Present(place.len.into()),
-            // Being written: not durable yet.
+            // A block that is still being written is not durable yet.
             (Ok(true), Ok(None)) | (Err(_), _) | (_, Err(_)) => Presence::Unknown,
             (Ok(false), Ok(_)) => Presence::Absent,
         }
@@ -108,7 +108,7 @@ impl LocalBackend {
     fn write_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         let path = self.name_path(name)?;
         let fail = |e| of_io(&path, e);
-        // No name begins so: a listing passes over what is being written.
+        // No valid name has this prefix, so listings skip the temporary file.
         let mut file =
             tempfile::Builder::new().prefix("%NEW").tempfile_in(&self.names).map_err(fail)?;
         writeln!(file, "{cid}").and_then(|()| file.as_file().sync_all()).map_err(fail)?;
@@ -186,7 +186,7 @@ impl Backend for LocalBackend {
             range_reads: true,
             list: true,
             delete: true,
-            // The volume's commits hash what they write; others must have, too.
+            // The store does not hash on write; callers must have verified the block.
             verifies: false,
             durable: true,
             read_only: false,
@@ -217,7 +217,7 @@ impl Backend for LocalBackend {
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError> {
         let cid = *cid;
         self.run(move |this| {
-            // Its bytes go with the next collection.
+            // The next garbage collection reclaims the space.
             this.store.apply(&[IndexChange::Remove(cid)]).map_err(of_store)?;
             this.engine.persist().map_err(of_engine)
         })

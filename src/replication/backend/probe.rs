@@ -1,7 +1,7 @@
-//! Asks backends that are away whether they are back, and all for their space.
+//! Probes backends periodically to detect recovery and to refresh their space usage.
 //!
-//! A full probe writes to the backend, which keeps its disk spinning. While the volume is idle,
-//! a reachable backend gets one only once a day, and is otherwise only asked for its space.
+//! A full probe writes to the backend, which keeps its disk spinning. While the volume is idle, a
+//! reachable backend gets a full probe only once a day, and otherwise only a usage query.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +19,14 @@ use crate::types::BackendId;
 
 /// The interval between full probes of an idle volume's backends.
 const IDLE_FULL_PROBE: Duration = Duration::from_hours(24);
-/// Kinds whose probe writes nothing, and also renews credentials.
+/// Backend kinds whose probe writes nothing and also renews credentials.
 const READING_PROBES: [&str; 4] = ["kubo", "cluster", "pinning", "pinata"];
 
-/// Starts the thread that paces the probes. It also hears of the shutdown, and
-/// tells the others.
+/// Starts the thread that schedules probes. It also propagates shutdown to the other threads.
 pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), ReplicationError> {
     let shared = Arc::clone(shared);
     let run = move || {
-        // A backend that hangs has one probe under way, not one a round.
+        // At most one probe per backend is in flight, even if the backend hangs.
         let under_way: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
         let mut asked: Option<Instant> = None;
         let mut fully_probed = shared.clock.now();
@@ -65,7 +64,7 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
     Ok(())
 }
 
-/// Whether nothing depends on learning soon that a backend accepts writes.
+/// Returns true if no work depends on learning promptly that the backend accepts writes.
 fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     match shared.registry.state(id) {
         Some(BackendState::Up) => true,
@@ -74,13 +73,14 @@ fn allows_light_probe(shared: &Shared, id: &BackendId) -> bool {
     }
 }
 
-/// Waits for the next round; true means the end.
+/// Waits for the next probe round. Returns true on shutdown.
 fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     let mut waited = Duration::ZERO;
     loop {
         let times = shared.machine.options();
         let round = times.retry_interval.min(times.probe_interval);
-        // The replicator may be dropped while the daemon goes on: looked at often.
+        // Wait in short slices, because the replicator may be dropped while the daemon keeps
+        // running.
         let idle = shared.registry.activity().is_idle();
         let slice = Duration::from_millis(if idle { 5000 } else { 250 }).min(round);
         if shutdown.wait(slice) || shared.is_stopped() {
@@ -100,7 +100,7 @@ async fn probe(
     light: bool,
 ) {
     let Some(backend) = backend else { return reopen(shared, spec).await };
-    // This also checks that the backend is still there. A full probe classifies a failure.
+    // The usage query also checks reachability. If it fails, a full probe classifies the failure.
     if light
         && !READING_PROBES.contains(&backend.kind())
         && let Ok(usage) = backend.usage().await
@@ -113,14 +113,14 @@ async fn probe(
             shared.registry.probed(&spec.id, start.elapsed());
             match backend.usage().await {
                 Ok(usage) => shared.registry.set_usage(&spec.id, usage),
-                Err(error) => tracing::debug!(%error, backend = %spec.id, "no answer about space"),
+                Err(error) => tracing::debug!(%error, backend = %spec.id, "cannot query the backend's space usage"),
             }
             shared.registry.succeeded(&spec.id, None);
         }
         Err(error) => {
             shared.registry.failed(&spec.id, &error);
             if error.kind == ErrorKind::Unavailable {
-                // A disk that was mounted again is another directory: open it anew.
+                // A remounted disk is a different directory, so reopen the backend.
                 reopen(shared, spec).await;
             }
         }

@@ -29,48 +29,48 @@ use crate::types::{BackendId, Timestamp};
 
 struct Entry {
     spec: BackendSpec,
-    /// With its switch and its tracker around it.
+    /// The open backend, wrapped in the meter, read-only switch, write gate and GC tracker.
     backend: Option<Arc<dyn Backend>>,
-    /// The same, as fast as contents may be sent there.
+    /// `backend` with the upload rate limit applied.
     paced: Option<Arc<dyn Backend>>,
     tracker: Arc<Tracker>,
-    /// What it may ask money for.
+    /// Counts billable usage.
     meter: Arc<Meter>,
-    /// Set when it goes down; calls that begin later have another.
+    /// Cancelled when the backend goes down, and replaced when it recovers.
     down: Cancel,
-    /// The user lets nothing be written there.
+    /// Set while the user has made the backend read-only.
     closed: Arc<AtomicBool>,
-    /// Reads under way.
+    /// Number of reads in flight.
     busy: Arc<AtomicU32>,
-    /// Turns of reads that nobody waits for: half of the calls that it takes
-    /// (`wrap::standard`), so that others have theirs at once.
+    /// Limits prefetches to half of the backend's concurrent calls (`wrap::standard`), so that
+    /// other calls need not queue behind them.
     prefetch_permits: Arc<Semaphore>,
     gate: Arc<GateState>,
-    /// The id in its marker, when it was last open.
+    /// The id in the backend's marker when it was last open.
     marker: Option<Uuid>,
 }
 
-/// A backend that is asked for a block.
+/// A candidate backend for reading a block.
 #[derive(Clone)]
 pub(crate) struct ReadSource {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
-    /// After this long without an answer the next one is asked, too, if it may be.
+    /// Delay before a hedged request to the next source, if the hedge budget allows one.
     pub hedge_after: Duration,
-    /// After this long it is asked in any case.
+    /// Delay after which the next source is tried regardless of the budget.
     pub patience: Duration,
-    /// The content is said to have a good copy there.
+    /// Whether the metadata records a good replica on this backend.
     pub should_have: bool,
-    /// Turns of reads that nobody waits for.
+    /// Limits concurrent prefetches from this backend.
     pub prefetch_permits: Arc<Semaphore>,
     busy: Arc<AtomicU32>,
 }
 
-/// A read that is under way.
+/// Counts a read as in flight until dropped.
 pub(crate) struct ReadGuard(Arc<AtomicU32>);
 
 impl ReadSource {
-    /// A read begins there.
+    /// Registers a read in flight.
     pub fn enter(&self) -> ReadGuard {
         self.busy.fetch_add(1, Ordering::Relaxed);
         ReadGuard(Arc::clone(&self.busy))
@@ -84,7 +84,7 @@ impl Drop for ReadGuard {
 }
 
 impl Entry {
-    /// How it is opened now.
+    /// Returns the spec to open the backend with, made read-only if writes are forbidden.
     fn spec_now(&self) -> BackendSpec {
         let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
         if closed { self.spec.read_only() } else { self.spec.clone() }
@@ -102,7 +102,8 @@ impl Entry {
         }
     }
 
-    /// Uses the place as it was opened, or notes why it is not. `fleet`, and what is locked of it.
+    /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
+    /// guard on `fleet`.
     fn take(
         &mut self,
         backend: Result<Arc<dyn Backend>, BackendError>,
@@ -113,7 +114,7 @@ impl Entry {
             Ok(backend) => {
                 locked.opened(&self.spec.id, self.facts(backend.as_ref()), now);
                 self.opened(backend, fleet);
-                // It is back: calls that begin now do not end at once.
+                // The backend has recovered, so new calls need an uncancelled token.
                 if self.down.is_cancelled() {
                     self.down = Cancel::default();
                 }
@@ -145,9 +146,11 @@ impl Entry {
     }
 }
 
-/// The volume's backends, opened, with the [`Fleet`] that knows their health. The
-/// local store is not in it. Cheap to read; changed by `backend add|remove` while
-/// mounted. Lock order: `entries`, then `fleet`.
+/// The volume's open backends, and the [`Fleet`] that tracks their health. The local store is not
+/// included.
+///
+/// Reads are cheap. `backend add|remove` changes the registry while the volume is mounted. Lock
+/// order: `entries`, then `fleet`.
 pub struct Registry {
     fleet: Arc<RwLock<Fleet>>,
     entries: RwLock<BTreeMap<BackendId, Entry>>,
@@ -158,13 +161,13 @@ pub struct Registry {
     activity: Activity,
 }
 
-/// Whatever the cause, a backend that cannot be opened cannot be read either.
+/// Classifies a failure to open. Whatever the cause, such a backend cannot be read either.
 fn unreachable(error: &BackendError) -> BackendError {
     let readable = matches!(error.kind, ErrorKind::Denied | ErrorKind::ReadOnly | ErrorKind::Full);
     BackendError::new(if readable { ErrorKind::Unavailable } else { error.kind }, &*error.message)
 }
 
-/// Refuses a backend whose URL has come to lead to another backend of the volume.
+/// Rejects a backend whose URL resolves to another backend of the volume.
 fn refuse_alias(
     entries: &BTreeMap<BackendId, Entry>,
     id: &BackendId,
@@ -177,7 +180,7 @@ fn refuse_alias(
     }
 }
 
-/// The error of a backend that is another path to `other`.
+/// Returns the error for a backend that is an alias of `other`.
 pub(crate) fn alias_error(other: &BackendId) -> BackendError {
     let text = format!(
         "its URL leads to backend \"{other}\" (same marker id); check the path and what is mounted there"
@@ -186,8 +189,8 @@ pub(crate) fn alias_error(other: &BackendId) -> BackendError {
 }
 
 impl Registry {
-    /// `local_domain`: failure domain of the local store; `grace`: the time after
-    /// which copies at a place that is away stop counting.
+    /// Creates an empty registry. `local_domain` is the failure domain of the local store. Replicas
+    /// on a backend stop counting once it has been unreachable for `grace`.
     #[must_use]
     pub fn new(local_domain: String, grace: Duration, clock: Arc<dyn Clock>) -> Self {
         let fleet = Arc::new(RwLock::new(Fleet::new(local_domain, grace)));
@@ -202,7 +205,7 @@ impl Registry {
         }
     }
 
-    /// Whether the volume is in use. Reads from backends and changes of their state count as use.
+    /// Returns the volume's activity tracker. Backend reads and state changes count as activity.
     pub(crate) fn activity(&self) -> &Activity {
         &self.activity
     }
@@ -211,7 +214,7 @@ impl Registry {
         *self.ownership.write() = Some(ownership);
     }
 
-    /// The session's claims; `None` until the checkpointer has started.
+    /// Returns the session's ownership state, or `None` until the checkpointer has started.
     pub(crate) fn ownership(&self) -> Option<Arc<Ownership>> {
         self.ownership.read().clone()
     }
@@ -245,7 +248,7 @@ impl Registry {
         self.gate.fenced.get().cloned()
     }
 
-    /// Why this session may not write to its backends, if it may not.
+    /// Returns the reason why this session may not write to its backends, if any.
     pub(crate) fn write_refusal(&self) -> Option<String> {
         self.gate.refusal()
     }
@@ -258,7 +261,7 @@ impl Registry {
         }
     }
 
-    /// Makes a backend's copies suspect, and returns its record, which the caller stores.
+    /// Marks a backend's replicas as suspect. Returns its record for the caller to persist.
     pub(crate) fn distrust(&self, id: &BackendId) -> Option<BackendRecord> {
         let mut entries = self.entries.write();
         entries.get_mut(id)?.renew_paced(&self.fleet);
@@ -267,20 +270,20 @@ impl Registry {
         fleet.get(id).map(|member| member.record.clone())
     }
 
-    /// Remembers the marker id of a backend that is not open, so that no other takes its place.
+    /// Remembers the marker id of a backend that is not open, so that no alias can replace it.
     pub(crate) fn expect_marker(&self, id: &BackendId, marker: Option<Uuid>) {
         if let Some(entry) = self.entries.write().get_mut(id) {
             entry.marker = entry.marker.or(marker);
         }
     }
 
-    /// The marker id of each backend that has one.
+    /// Returns the marker id of each backend that has one.
     pub(crate) fn markers(&self) -> BTreeMap<BackendId, Uuid> {
         let entries = self.entries.read();
         entries.iter().filter_map(|(id, entry)| Some((id.clone(), entry.marker?))).collect()
     }
 
-    /// Checks a backend that was opened again, and classifies a failure to open it.
+    /// Checks that a reopened backend is not an alias, and classifies a failure to open it.
     pub(crate) fn admit(
         &self,
         id: &BackendId,
@@ -291,19 +294,19 @@ impl Registry {
         Ok(backend)
     }
 
-    /// The places with their health.
+    /// Returns the backend table, which tracks health.
     pub fn fleet(&self) -> &Arc<RwLock<Fleet>> {
         &self.fleet
     }
 
-    /// Whether the local store is a cache: what lies there is no copy.
+    /// Returns whether the local store is a cache, whose data does not count as a replica.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
         self.fleet.read().is_local_cache()
     }
 
-    /// Adds a backend that answered, or (with the reason) one that is unavailable
-    /// now and is opened again by probes. `record`: of an earlier life.
+    /// Adds a backend. If `backend` is an error, the backend starts as unavailable and probes
+    /// reopen it. `record` is its state from an earlier session.
     pub fn add(
         &self,
         spec: BackendSpec,
@@ -334,14 +337,14 @@ impl Registry {
         self.activity.note();
     }
 
-    /// Held by who changes which backends there are, or what they are, here and in the
-    /// volume's settings: two at a time would lose one's change.
+    /// Serializes changes to the backend configuration, both here and in the volume's settings.
+    /// Concurrent changes would otherwise overwrite each other.
     pub fn arrange(&self) -> MutexGuard<'_, ()> {
         self.arranging.lock()
     }
 
-    /// Another URL for the same place, and the place opened by it, or why that failed. What
-    /// is known of its health and its copies stays.
+    /// Replaces a backend's URL. `backend` is the result of opening the new URL. The backend's
+    /// health and replica records are kept.
     pub fn change(&self, spec: BackendSpec, backend: Result<Arc<dyn Backend>, BackendError>) {
         let now = self.clock.now();
         let backend = self.admit(&spec.id, backend);
@@ -354,18 +357,18 @@ impl Registry {
         entry.take(backend, (&self.fleet, &mut *fleet), now);
     }
 
-    /// Whether the volume has such a backend.
+    /// Returns whether the volume has a backend named `id`.
     pub(crate) fn contains(&self, id: &BackendId) -> bool {
         self.entries.read().contains_key(id)
     }
 
-    /// All places, as of now.
+    /// Returns a snapshot of all locations.
     pub(crate) fn places(&self) -> Arc<Places> {
         self.fleet.read().places()
     }
 
-    /// Backends that are open and not down, in the order in which they are asked for
-    /// a block of so many bytes: see `machine::order`.
+    /// Returns the backends that are open and not down, in read order for a block of `bytes` bytes.
+    /// See `machine::order`.
     pub(crate) fn sources(
         &self,
         bytes: u64,
@@ -416,7 +419,7 @@ impl Registry {
         open.into_iter().map(|(place, _)| place).collect()
     }
 
-    /// A read was answered with so many bytes, which were good, after so long.
+    /// Records the size and latency of a successful, verified read.
     pub(crate) fn answered(&self, id: &BackendId, bytes: u64, took: Duration) {
         self.activity.note();
         let now = self.clock.now();
@@ -426,14 +429,14 @@ impl Registry {
         }
     }
 
-    /// A probe was answered after so long.
+    /// Records the latency of a successful probe.
     pub(crate) fn probed(&self, id: &BackendId, took: Duration) {
         if let Some(health) = self.fleet.write().health_mut(id) {
             health.probed(took);
         }
     }
 
-    /// A read of so many bytes was not answered when another place had answered it.
+    /// Records a read that was still pending after `waited`, when another backend had served it.
     pub(crate) fn late(&self, id: &BackendId, bytes: u64, waited: Duration) {
         let now = self.clock.now();
         if let Some(health) = self.fleet.write().health_mut(id) {
@@ -441,7 +444,7 @@ impl Registry {
         }
     }
 
-    /// A reader was misled there.
+    /// Records that a backend returned corrupt data or lacked an expected block.
     pub(crate) fn misled(&self, id: &BackendId, how: Misled) {
         self.activity.note();
         let now = self.clock.now();
@@ -450,7 +453,7 @@ impl Registry {
         }
     }
 
-    /// Forgets a backend.
+    /// Removes a backend and cancels its calls. Returns false if it is unknown.
     pub fn remove(&self, id: &BackendId) -> bool {
         let removed = self.entries.write().remove(id);
         self.fleet.write().remove(id);
@@ -465,12 +468,12 @@ impl Registry {
         self.fleet.read().get(id).map(|member| member.health.state)
     }
 
-    /// The backend, when it is open and not down.
+    /// Returns the backend if it is open and not down.
     pub fn get(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
         self.get_with_cancel(id).map(|(backend, _)| backend)
     }
 
-    /// As [`Registry::get`], with what is set when it goes down.
+    /// Like [`Registry::get`], with a token that is cancelled when the backend goes down.
     pub(crate) fn get_with_cancel(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, Cancel)> {
         let entries = self.entries.read();
         let entry = entries.get(id)?;
@@ -478,18 +481,18 @@ impl Registry {
         Some((entry.backend.clone()?, entry.down.clone()))
     }
 
-    /// As [`Registry::get`], for contents: as fast as they may be sent there.
+    /// Like [`Registry::get`], with the rate limit for uploads of file data applied.
     pub(crate) fn paced(&self, id: &BackendId) -> Option<Arc<dyn Backend>> {
         self.get(id)?;
         self.entries.read().get(id)?.paced.clone()
     }
 
-    /// What is done there, for who deletes.
+    /// Returns the tracker that coordinates the backend's uploads with garbage collection.
     pub(crate) fn tracker(&self, id: &BackendId) -> Option<Arc<Tracker>> {
         Some(Arc::clone(&self.entries.read().get(id)?.tracker))
     }
 
-    /// Adds what was read and asked since the last time to the running month.
+    /// Adds the requests and egress since the last call to the current month's usage.
     pub fn settle_spending(&self) {
         let now = self.clock.now();
         let entries = self.entries.read();
@@ -498,49 +501,50 @@ impl Registry {
         self.fleet.write().spend(&used, now);
     }
 
-    /// What the running month will have cost at its end, if it goes on so.
+    /// Returns the projected cost of the current month at the present rate of use.
     #[must_use]
     pub fn cost_forecast(&self) -> Micros {
         self.fleet.read().forecast(self.clock.now())
     }
 
-    /// Goes on with what an earlier life used, as it stored it.
+    /// Restores the monthly usage that an earlier session saved.
     pub fn resume_spending(&self, spent: &BTreeMap<BackendId, Spent>) {
         self.fleet.write().resume_spent(spent, self.clock.now());
     }
 
-    /// How the volume names its backends.
+    /// Returns the spec of every backend.
     pub fn specs(&self) -> Vec<BackendSpec> {
         self.entries.read().values().map(|entry| entry.spec.clone()).collect()
     }
 
-    /// Whether there is no backend besides the local store.
+    /// Returns true if there is no backend besides the local store.
     pub fn is_empty(&self) -> bool {
         self.entries.read().is_empty()
     }
 
-    /// What `status` shows; nothing is asked for live.
+    /// Returns the cached status of every backend, without contacting any.
     pub fn statuses(&self) -> Vec<BackendStatus> {
         self.fleet.read().statuses()
     }
 
-    /// The settings of all backends.
+    /// Returns the settings of every backend.
     pub(crate) fn settings(&self) -> Vec<(BackendId, PlaceSettings)> {
         let fleet = self.fleet.read();
         fleet.members().map(|(id, member)| (id.clone(), member.settings.clone())).collect()
     }
 
-    /// The failure domain of a place.
+    /// Returns the failure domain of a location.
     pub fn domain_of(&self, id: &BackendId) -> Option<String> {
         self.fleet.read().domain_of(id).map(str::to_owned)
     }
 
-    /// Where copies there count; `None` when they do not.
+    /// Returns the failure domain in which a location's replicas count, or `None` if they do not.
     pub(crate) fn counted_domain_of(&self, id: &BackendId) -> Option<String> {
         self.places().domain_of(id).map(str::to_owned)
     }
 
-    /// Distinct places that take writes now, the local one included where it counts.
+    /// Returns the number of distinct failure domains that accept writes, including the local store
+    /// if it counts as a replica.
     pub fn places_now(&self) -> usize {
         self.places().reachable(
             &crate::replication::machine::DomainSet::default(),
@@ -549,8 +553,7 @@ impl Registry {
         )
     }
 
-    /// Backends to open or to probe: those that are not up (`all` false), or every
-    /// one.
+    /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
     pub(crate) fn to_probe(&self, all: bool) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
         let (entries, fleet) = (self.entries.read(), self.fleet.read());
         let due = entries.iter().filter(|(id, _)| {
@@ -559,8 +562,7 @@ impl Registry {
         due.map(|(_, entry)| (entry.spec_now(), entry.backend.clone())).collect()
     }
 
-    /// A backend answered a probe or took a write. True when it was not in use
-    /// before.
+    /// Records a successful probe or write. Returns true if this put the backend back in service.
     pub(crate) fn succeeded(&self, id: &BackendId, opened: Option<Arc<dyn Backend>>) -> bool {
         let now = self.clock.now();
         let mut entries = self.entries.write();
@@ -572,7 +574,7 @@ impl Registry {
             entry.opened(backend, &self.fleet);
             fleet.opened(id, facts, now)
         } else {
-            // Whether it takes writes may have changed.
+            // The backend's writability may have changed.
             if let Some(backend) = &entry.backend {
                 fleet.set_facts(id, entry.facts(backend.as_ref()));
             }
@@ -591,8 +593,8 @@ impl Registry {
         back
     }
 
-    /// The user had it opened anew: what it did before is forgotten, and its copies
-    /// count again when they were proven again.
+    /// Installs a backend reopened at the user's request and clears its failure history. Its
+    /// replicas count again once they have been verified.
     pub(crate) fn recovered(&self, id: &BackendId, opened: Arc<dyn Backend>) -> bool {
         let now = self.clock.now();
         let mut entries = self.entries.write();
@@ -603,7 +605,7 @@ impl Registry {
         self.fleet.write().recovered(id, facts, now)
     }
 
-    /// The user lets nothing be written there, or ends that. False: no such backend.
+    /// Sets or clears the user's read-only flag. Returns false if the backend is unknown.
     pub(crate) fn set_read_only(&self, id: &BackendId, on: bool) -> bool {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
@@ -615,19 +617,19 @@ impl Registry {
         fleet.set_read_only(id, on, self.clock.now())
     }
 
-    /// How a backend is opened now: without a write while it is set read-only.
+    /// Returns the spec to open a backend with, made read-only if writes are forbidden.
     pub(crate) fn spec_of(&self, id: &BackendId) -> Option<BackendSpec> {
         let entries = self.entries.read();
         entries.get(id).map(Entry::spec_now)
     }
 
-    /// A call failed: the breaker counts. What says nothing about the place
-    /// (a block that is not there, a wrong request) counts for nothing.
+    /// Reports a failed call to the circuit breaker. Errors that say nothing about the backend's
+    /// health, such as a missing block or an invalid request, are ignored.
     pub(crate) fn failed(&self, id: &BackendId, error: &BackendError) {
         self.report_change(id, error, false);
     }
 
-    /// As [`Registry::failed`], of a call that was to prove a copy.
+    /// Like [`Registry::failed`], for a call that was verifying a replica.
     pub(crate) fn unread(&self, id: &BackendId, error: &BackendError) {
         self.report_change(id, error, error.kind != ErrorKind::Throttled);
     }
@@ -655,8 +657,8 @@ impl Registry {
         }
     }
 
-    /// The place said how much room it has. With clearly more than before, what
-    /// found too little is due again.
+    /// Records a backend's space usage. If free space has grown significantly, work that was
+    /// blocked on space becomes due again.
     pub(crate) fn set_usage(&self, id: &BackendId, usage: Usage) {
         self.fleet.write().set_usage(id, usage);
     }

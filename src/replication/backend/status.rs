@@ -13,68 +13,69 @@ use crate::types::{BackendId, Timestamp};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackendState {
-    /// Answers.
+    /// Responding normally.
     Up,
-    /// Answers, but with errors now and then.
+    /// Responding, with intermittent errors.
     Degraded,
-    /// Does not answer; probed until it does.
+    /// Unreachable. Probed until it recovers.
     Down,
-    /// Answers reads only.
+    /// Serves reads but rejects writes.
     ReadOnly,
-    /// Full.
+    /// Out of space.
     Full,
 }
 
-/// What `status` shows of a backend; kept in memory, never asked for live.
+/// A backend's status as shown by `status`. Built from cached state, without contacting the
+/// backend.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendStatus {
-    /// Id.
+    /// The backend's name.
     pub id: BackendId,
-    /// Kind.
+    /// The backend's kind, such as `kubo`.
     pub kind: String,
-    /// Location without secrets.
+    /// The backend's URL, without secrets.
     pub url: String,
-    /// Health.
+    /// Current health.
     pub state: BackendState,
-    /// Failure domain.
+    /// The failure domain that the backend belongs to.
     pub domain: String,
-    /// Space, as last seen.
+    /// Space usage as last reported.
     pub usage: Usage,
-    /// Last error, for people; empty when none.
+    /// The last error message, or empty if there is none.
     pub last_error: String,
-    /// It is to leave: copies there do not count towards the target.
+    /// The backend is being drained, so its replicas do not count towards the target.
     pub draining: bool,
-    /// The user lets nothing be written there.
+    /// The user has made the backend read-only.
     pub read_only: bool,
-    /// The user holds the work there.
+    /// The user has paused replication to the backend.
     pub paused: bool,
-    /// Bytes that we use there, by what it last said and our own count.
+    /// Bytes used by the volume, estimated from the backend's last report and local accounting.
     pub used: u64,
-    /// It takes no new copies: `stop=` is reached.
+    /// The `stop=` threshold is reached, so the backend accepts no new replicas.
     pub stopped: bool,
-    /// What the copies there cost a month.
+    /// Monthly storage cost of the backend's replicas.
     pub cost: Micros,
-    /// Requests and bytes read in the running month.
+    /// Requests and egress in the current month.
     pub spent: Spent,
-    /// What these cost so far.
+    /// The cost of `spent` so far.
     pub used_up: Micros,
-    /// Away for longer than the grace period: copies there do not count.
+    /// Unreachable for longer than the grace period, so its replicas do not count.
     pub given_up: bool,
-    /// Out of reach since then.
+    /// When the backend became unreachable.
     pub away_since: Option<Timestamp>,
-    /// Of reads, as a moving average.
+    /// Moving average of read latency.
     pub latency: Duration,
-    /// Bytes of good blocks that were read there since the start.
+    /// Bytes of verified blocks read since startup.
     pub read_bytes: u64,
-    /// How long a mebibyte is expected to take; `None`: nothing was read there yet.
+    /// Expected time to read 1 MiB, or `None` before the first read.
     pub mebibyte: Option<Duration>,
-    /// How long a mebibyte that is sent takes; `None`: none was.
+    /// Time to upload 1 MiB, or `None` before the first upload.
     pub send_mebibyte: Option<Duration>,
-    /// Reads and probes that were answered, by time: up to 1, 2, 4, ... milliseconds.
+    /// Latency histogram of successful reads and probes, with bounds of 1, 2, 4, ... milliseconds.
     pub latencies: Vec<u64>,
-    /// Failed calls by kind, since the start.
+    /// Failed calls since startup, by error kind.
     pub errors: BTreeMap<String, u64>,
-    /// Tier, prices, limits.
+    /// The configured tier, prices and limits.
     pub settings: PlaceSettings,
 }

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use crate::backends::wrap::{Around, Attempt, Operation};
 use crate::backends::{BackendError, ErrorKind};
 
-/// Both conditions last for the rest of the session.
+/// The conditions that block writes. Once set, each lasts for the rest of the session.
 #[derive(Debug, Default)]
 pub(crate) struct GateState {
     /// Set for a session that only reads.
@@ -20,7 +20,7 @@ pub(crate) struct GateState {
 }
 
 impl GateState {
-    /// Why writes are refused, if they are.
+    /// Returns the reason why writes are refused, if any.
     pub fn refusal(&self) -> Option<String> {
         let fenced = self.fenced.get().map(|reason| format!("this mount is fenced: {reason}"));
         fenced.or_else(|| self.read_only.get().map(|()| "the volume is open read-only".to_owned()))

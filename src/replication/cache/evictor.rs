@@ -1,16 +1,17 @@
-//! Lets go of what a local store that is a cache has too much of.
+//! Evicts least recently used data when the local store is a cache and exceeds its limit.
 //!
-//! A pass chooses the contents that were not used for longest, among those that
-//! enough distinct, readable places were lately proven to have. It marks what all
-//! others lead to: a block that one of them has, too, stays. Then the places are
-//! asked, and the rows are looked at again in one transaction, as for a release; what
-//! is refused there is marked as well. What is left goes as by any collection of the
-//! store: what is committed meanwhile is kept by its guard, entries leave the index
-//! before bytes go, and a crash leaves a block or its absence, and an index that is
-//! right. Of a large content as many leaves go as are wanted, those that came first;
-//! nodes go last, with the rest.
+//! A pass proceeds as follows:
 //!
-//! Memory: the victims (at most [`BLOCKS_MAX`]) and the mark.
+//! 1. Select the least recently used pins among those recently verified on enough distinct,
+//!    readable backends.
+//! 2. Mark every block reachable from the other pins, so that shared blocks stay.
+//! 3. Confirm the replicas with their backends and recheck the records in one transaction, as for a
+//!    release. Pins that fail this check are marked too.
+//! 4. Remove the remaining blocks with an ordinary store collection. Its guard protects concurrent
+//!    commits, and index entries are removed before data, so the index stays correct after a crash.
+//!
+//! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
+//! with its last leaves. Memory use is the victim set (at most [`BLOCKS_MAX`]) plus the mark.
 
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -32,72 +33,72 @@ use crate::store::{CollectReport, LocalStore, Location, Staging, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
 
-/// The files of the store that staged records name: no collection may remove them.
+/// Returns the store files that staged records refer to. No collection may remove them.
 ///
 /// # Errors
-/// `Index` when the records cannot be read.
+/// Returns `Index` if the records cannot be read.
 pub fn staged_files(namespace: &Namespace) -> Result<HashSet<SegmentId>, StoreError> {
     let headers = namespace.staged_at(Staging::HEADER_LEAF);
     let headers = headers.map_err(|e| StoreError::Index(e.to_string()))?;
     Ok(headers.into_iter().filter_map(|header| Staging::id_in(&[header])).collect())
 }
 
-/// Contents that one pass may let go of.
+/// Maximum number of pins evicted per pass.
 const ROOTS_MAX: usize = 16_384;
-/// Blocks that one pass may let go of (some 100 bytes each while it runs).
+/// Maximum number of blocks evicted per pass. Each takes about 100 bytes of memory.
 const BLOCKS_MAX: usize = 131_072;
-/// Contents whose copies are read back because of one pass.
+/// Maximum number of pins that one pass submits for verification.
 const VERIFICATIONS_MAX: usize = 256;
-/// A content up to this size goes whole.
+/// Files up to this size are never evicted partially.
 const SMALL_CONTENT_BYTES: u64 = 4 << 20;
-/// Roots that a place is asked about in one call.
+/// Number of roots per presence query.
 const PRESENCE_BATCH: usize = 512;
 
-/// What a cache has, as its last look found.
+/// The state of the cache at its last scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct CacheState {
-    /// When, in seconds since 1970.
+    /// Time of the scan, in seconds since the Unix epoch.
     pub at_s: i64,
-    /// Bytes of contents that may go, those that are here in part counted whole.
+    /// Bytes of evictable pins. A partially cached pin counts in full.
     pub evictable_bytes: u64,
-    /// Bytes of contents that fewer places than their policy's min have.
+    /// Bytes of pins with fewer replicas than their policy's minimum.
     pub waits_for_copies_bytes: u64,
-    /// Bytes of contents whose copies were not read back lately, or cannot be now.
+    /// Bytes of pins whose replicas lack a recent verification or cannot be read at present.
     pub waits_for_proof_bytes: u64,
-    /// Something should go and nothing may.
+    /// The cache is over its limit, but nothing can be evicted.
     pub stuck: bool,
 }
 
-/// What one pass did.
+/// The result of one eviction pass.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Evicted {
-    /// Bytes that should have gone.
+    /// Bytes by which the cache exceeded its limit.
     pub wanted: u64,
-    /// Blocks that are not here any more.
+    /// Number of blocks evicted.
     pub blocks: u64,
-    /// Their bytes.
+    /// Bytes evicted.
     pub bytes: u64,
-    /// Another pass now lets go of more.
+    /// Whether an immediate further pass would evict more.
     pub more: bool,
 }
 
-/// Makes room in a local store that is a cache.
+/// Frees space in a local store that is a cache.
 pub struct Evictor {
     shared: Arc<Shared>,
     store: Arc<LocalStore>,
     state: Mutex<CacheState>,
-    /// A part of a content was not enough: the next pass takes whole ones.
+    /// Set when a partial eviction freed too little, so that the next pass evicts whole files.
     whole: Mutex<bool>,
 }
 
-/// By age; the youngest is dropped first.
+/// Ordered by last use, so that the heap drops the most recent entry first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LruEntry {
     last_used_us: u64,
     root: Cid,
 }
 
-/// The oldest of many.
+/// A bounded heap that keeps the least recently used entries.
 struct LruHeap {
     heap: BinaryHeap<LruEntry>,
     most: usize,
@@ -120,26 +121,26 @@ impl LruHeap {
     }
 }
 
-/// What the look at all contents found.
+/// The result of scanning all pins.
 struct Survey {
     state: CacheState,
-    /// May go by their rows, the oldest first.
+    /// Pins that are evictable according to their records, oldest first.
     clean: Vec<Cid>,
-    /// Lack proofs only, the oldest first.
+    /// Pins that need only verification to become evictable, oldest first.
     unproven: Vec<Cid>,
 }
 
-/// What is to go.
+/// The pins and blocks selected for eviction.
 #[derive(Default)]
 struct Selection {
     roots: HashSet<Cid>,
     victims: HashSet<Cid>,
     bytes: u64,
-    /// The last content goes in part.
+    /// Whether the last pin is evicted only partially.
     partly: bool,
 }
 
-/// What a content has here.
+/// The locally stored blocks of one pin.
 #[derive(Default)]
 struct LocalBlocks {
     leaves: Vec<(Location, Cid)>,
@@ -153,23 +154,23 @@ impl LocalBlocks {
 }
 
 impl Evictor {
-    /// Of this volume's local store.
+    /// Creates an evictor for the volume's local store.
     #[must_use]
     pub fn new(replicator: &Replicator, store: Arc<LocalStore>) -> Self {
         let shared = Arc::clone(&replicator.shared);
         Self { shared, store, state: Mutex::default(), whole: Mutex::new(false) }
     }
 
-    /// What the last look found.
+    /// Returns the result of the last scan.
     #[must_use]
     pub fn state(&self) -> CacheState {
         *self.state.lock()
     }
 
-    /// Looks at what the cache has, and lets go of nothing.
+    /// Scans the cache and updates its state, without evicting.
     ///
     /// # Errors
-    /// Of the metadata and the store.
+    /// Fails if the metadata or the store cannot be read.
     pub fn look(&self) -> Result<CacheState, ReplicationError> {
         let found = self.survey()?.state;
         let mut state = self.state.lock();
@@ -177,12 +178,12 @@ impl Evictor {
         Ok(*state)
     }
 
-    /// Lets go of what is too much, as far as it may go; asks for proofs of the rest.
-    /// `None` beside a hold of the store.
+    /// Evicts as much of the excess as is safe, and requests verification for the rest. Returns
+    /// `None` if the store is held against collection.
     ///
     /// # Errors
-    /// A node that cannot be read ends it; of the metadata and the store. Nothing, or
-    /// a part of what may go, is gone then.
+    /// Fails on an unreadable node, or on a metadata or store error. Some evictable data may
+    /// already have been removed.
     pub fn pass(&self) -> Result<Option<Evicted>, ReplicationError> {
         let wanted = self.store.excess()?;
         if wanted == 0 || !self.shared.registry.is_local_cache() {
@@ -190,7 +191,7 @@ impl Evictor {
             return Ok(Some(Evicted::default()));
         }
         self.store.sync_kept()?;
-        // What is written from here on is kept by its guard.
+        // The collection's guard protects everything written from here on.
         let Some(collection) = self.store.begin_collection() else {
             self.settle(CacheState { stuck: true, ..self.state() });
             return Ok(None);
@@ -238,7 +239,7 @@ impl Evictor {
         self.store.looked(state.stuck);
     }
 
-    /// Sorts the contents that have something here.
+    /// Classifies the pins that have local blocks.
     fn survey(&self) -> Result<Survey, ReplicationError> {
         let machine = &self.shared.machine;
         let places = machine.places();
@@ -287,7 +288,7 @@ impl Evictor {
         Ok(Survey { state, clean: clean.sorted(), unproven: unproven.sorted() })
     }
 
-    /// Takes what is wanted from the oldest.
+    /// Selects about `wanted` bytes, starting with the oldest pin.
     fn choose(&self, clean: &[Cid], wanted: u64) -> Result<Selection, ReplicationError> {
         let mut chosen = Selection::default();
         let whole = *self.whole.lock();
@@ -318,7 +319,7 @@ impl Evictor {
         Ok(chosen)
     }
 
-    /// The blocks of a content that are here, by the nodes that are here.
+    /// Returns the local blocks of a pin that are reachable through local nodes.
     fn held(&self, root: &Cid) -> Result<LocalBlocks, ReplicationError> {
         let mut held = LocalBlocks::default();
         let (mut stack, mut seen) = (vec![*root], HashSet::new());
@@ -341,7 +342,7 @@ impl Evictor {
         Ok(held)
     }
 
-    /// All that other contents lead to.
+    /// Marks every block reachable from the pins outside `chosen`.
     fn mark(&self, chosen: &HashSet<Cid>) -> Result<Mark, ReplicationError> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
@@ -354,7 +355,7 @@ impl Evictor {
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
             if record.refs > 0 && !chosen.contains(root) {
-                // What only is here is known whole, or nothing goes.
+                // A pin with no other replica must be marked completely, or the pass fails.
                 let elsewhere = record.good_copies().next().is_some();
                 outcome = self.mark_content(&mut mark, root, elsewhere);
             }
@@ -367,7 +368,7 @@ impl Evictor {
         Ok(mark)
     }
 
-    /// `partial`: below a node that is not here nothing is looked for.
+    /// Marks a pin's blocks. If `partial`, subtrees whose node is not stored locally are skipped.
     fn mark_content(
         &self,
         mark: &mut Mark,
@@ -382,8 +383,8 @@ impl Evictor {
         })
     }
 
-    /// Those that may go: their places were asked just now, and the rows say so in one
-    /// transaction.
+    /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then
+    /// rechecks their records in one transaction.
     fn decide(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>, ReplicationError> {
         let shared = &self.shared;
         let places = shared.machine.places();
@@ -423,7 +424,7 @@ impl Evictor {
         Ok(shared.machine.may_evict(&confirmed)?)
     }
 
-    /// Has copies read back that keep the oldest from going.
+    /// Requests verification of the oldest pins, so that a later pass can evict them.
     fn ask_for_proofs(&self, unproven: &[Cid], wanted: u64) -> Result<(), ReplicationError> {
         let shared = &self.shared;
         let mut bytes = 0;
@@ -446,7 +447,7 @@ impl Evictor {
 }
 
 impl CacheState {
-    /// When it was found.
+    /// Returns the time of the scan.
     #[must_use]
     pub fn at(&self) -> Timestamp {
         Timestamp { seconds: self.at_s, nanoseconds: 0 }
