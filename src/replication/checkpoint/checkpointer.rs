@@ -1,9 +1,11 @@
-//! Writes checkpoints and replicates them.
+//! Writes metadata checkpoints and replicates them to the backends.
 //!
-//! One writer at a time takes all changes so far into a delta (or a base),
-//! makes it and the manifest durable locally, and clears the marks; callers of
-//! [`Checkpointer::acknowledge`] that came meanwhile share the next one. One `publisher` thread
-//! per backend uploads the newest manifest. Locks: `state`, never held over a file or a backend.
+//! One writer at a time collects all changes into a delta or a base, makes it and its manifest
+//! durable locally, and then clears the change marks. Callers of [`Checkpointer::acknowledge`] that
+//! arrive meanwhile share the next write (group commit). One `publisher` thread per backend uploads
+//! the newest manifest.
+//!
+//! The `state` lock is never held across file or backend I/O.
 
 mod acknowledge;
 mod peer_state;
@@ -41,61 +43,62 @@ use crate::runtime::{Bridge, Clock, Shutdown, Worker, failpoint};
 use crate::telemetry;
 use crate::types::{BackendId, Cid, VolumeId, WriterId, cid};
 
-/// How often who waits looks at the places.
+/// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A file in the checkpoint folder that says that the base came from another volume folder.
+/// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
 
 /// The writer session that a checkpointer works for.
 pub(crate) struct Session {
     pub ownership: Arc<Ownership>,
-    /// The previous session of this volume folder.
+    /// The previous session of this volume directory.
     pub previous: Option<String>,
-    /// How often each backend's head is read again although nothing else asks for it.
+    /// Interval at which each backend's head is reread when nothing else triggers a read.
     pub recheck: Duration,
-    /// Sequences up to this one must not be used.
+    /// Sequence numbers up to and including this one must not be used.
     pub floor: u64,
     pub events: Events,
 }
 
-/// Times and limits of checkpoints.
+/// Configuration of a [`Checkpointer`].
 #[derive(Debug, Clone)]
 pub struct CheckpointerOptions {
-    /// The volume's `checkpoints` folder (plain Parquet files for people and `DuckDB`).
+    /// The volume's `checkpoints` directory. It holds plain Parquet files, which tools such as
+    /// `DuckDB` can read.
     pub dir: PathBuf,
-    /// Whose metadata this is.
+    /// The volume that the metadata belongs to.
     pub volume: VolumeId,
     /// Identifies this session in manifests. Use a new one for each session: histories are
     /// compared by these ids.
     pub writer: WriterId,
     /// Content profile name, for the manifest.
     pub profile: String,
-    /// A delta at least this often while there are changes.
+    /// Maximum interval between deltas while there are changes.
     pub delta_interval: Duration,
-    /// A new base after this long with changes.
+    /// Age at which a base is rewritten if there have been changes.
     pub base_interval: Duration,
-    /// A new base when the deltas exceed this many bytes.
+    /// Total delta size, in bytes, that triggers a new base.
     pub base_bytes: u64,
-    /// A new base when there are this many deltas.
+    /// Number of deltas that triggers a new base.
     pub max_deltas: usize,
     /// How long an acknowledgement waits for backends.
     pub level_deadline: Duration,
-    /// The volume's policies by name (they are in the manifest).
+    /// The volume's named policies, which are recorded in the manifest.
     pub definitions: BTreeMap<String, String>,
 }
 
-/// The last checkpoint.
+/// The status of the newest checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointStatus {
-    /// Rises by one with each manifest; 0 when there is none.
+    /// The manifest's sequence number, which increases with each manifest; 0 if there is none.
     pub sequence: u64,
     /// CID of the manifest.
     pub cid: Option<String>,
     /// Seconds since it was written.
     pub age_s: u64,
-    /// Places that hold it whole, the local one included.
+    /// Number of locations that hold the complete checkpoint, including the local store.
     pub copies: u32,
-    /// Which.
+    /// The locations that hold the complete checkpoint.
     #[serde(default)]
     pub places: Vec<BackendId>,
     /// Backends that no metadata is written to, with the reason.
@@ -107,9 +110,9 @@ struct State {
     manifest: Option<Arc<Manifest>>,
     manifest_cid: Option<Cid>,
     base_written: Option<Instant>,
-    /// The base is from before a recovery that has ended: it tells of copies on the lost disk.
+    /// The base predates a completed recovery, so it still lists replicas on the lost disk.
     inherited: bool,
-    /// Newest sequence that each backend holds whole.
+    /// The newest sequence that each backend holds completely.
     complete: BTreeMap<BackendId, u64>,
     peers: BTreeMap<BackendId, Peer>,
     history: LocalHistory,
@@ -117,23 +120,23 @@ struct State {
     required: u64,
     /// The value of `local_syncs` that the last checkpoint contains.
     local_syncs_written: u64,
-    /// Backends with a thread.
+    /// Backends that have a publisher thread.
     publishers: BTreeSet<BackendId>,
-    /// Group commit: writes begun and ended, and whether one runs.
+    /// Group commit state: the writes begun and ended, and whether one is running.
     begun: u64,
     ended: u64,
     running: bool,
     policy: Policy,
     definitions: BTreeMap<String, String>,
-    /// Sequences up to this are taken, here or at a backend.
+    /// Sequence numbers up to this one are in use, locally or on a backend.
     floor: u64,
-    /// Why the last write failed, for those who waited for it.
+    /// The number and error of the last failed write, for the callers that shared it.
     failed: Option<(u64, String)>,
-    /// The last file that was damaged here, and gave way to a new base.
+    /// The last damaged local file that was replaced by a new base.
     mended: Option<PathBuf>,
 }
 
-/// Writes base and deltas, and replicates them.
+/// Writes bases and deltas, and replicates them to the backends.
 pub struct Checkpointer {
     namespace: Arc<Namespace>,
     registry: Arc<Registry>,
@@ -148,7 +151,7 @@ pub struct Checkpointer {
     remote_checks: RemoteChecks,
     state: Mutex<State>,
     changed: Condvar,
-    /// As `changed`, for who holds no thread.
+    /// The async counterpart of `changed`.
     events: watch::Sender<u64>,
 }
 
@@ -157,10 +160,11 @@ fn sync_dir(dir: &Path) -> std::io::Result<()> {
 }
 
 impl Checkpointer {
-    /// Reads the newest local manifest and starts the interval thread.
+    /// Reads the newest local manifest and starts the periodic checkpoint thread.
     ///
     /// # Errors
-    /// `Io`; `Metadata` when a local manifest is of a newer format; `Behind`.
+    /// Returns `Io` on a file error, `Metadata` if a local manifest has a newer format, or `Behind`
+    /// if the metadata is older than the local checkpoints.
     pub fn start(
         namespace: Arc<Namespace>,
         registry: Arc<Registry>,
@@ -269,7 +273,7 @@ impl Checkpointer {
             self.serve_backends();
             let base = {
                 let mut state = self.state.lock();
-                // Backends have had a whole interval to receive it.
+                // Backends have had a whole interval to receive the last change.
                 let changed = state.history.last_change.as_ref().map_or(0, |last| last.sequence);
                 state.required = state.required.max(changed);
                 state.inherited
@@ -279,16 +283,16 @@ impl Checkpointer {
             match self.namespace.has_marks().map(|marks| marks || base || synced) {
                 Ok(true) => {
                     if let Err(error) = self.write_shared(base) {
-                        tracing::error!(%error, "a checkpoint failed; it is tried again");
+                        tracing::error!(%error, "cannot write a checkpoint; retrying");
                     }
                 }
                 Ok(false) => {}
-                Err(error) => tracing::error!(%error, "the metadata cannot be read"),
+                Err(error) => tracing::error!(%error, "cannot check the metadata for changes; retrying"),
             }
         }
     }
 
-    /// Starts a thread for each backend that has none.
+    /// Starts a publisher thread for each backend that has none.
     pub fn serve_backends(self: &Arc<Self>) {
         for spec in self.registry.specs() {
             if self.state.lock().publishers.insert(spec.id.clone()) {
@@ -297,20 +301,20 @@ impl Checkpointer {
                 let started =
                     Worker::new("cairn-metadata").run(move || Publisher::new(&worker, &id).run());
                 if let Err(error) = started {
-                    tracing::error!(%error, backend = %spec.id, "no thread for the metadata of a backend");
+                    tracing::error!(%error, backend = %spec.id, "cannot start the checkpoint publisher; retrying");
                     self.state.lock().publishers.remove(&spec.id);
                 }
             }
         }
     }
 
-    /// A backend is back: it may be another disk.
+    /// Schedules a recheck of a backend that has returned, because it may be a different disk.
     pub fn doubt(&self, id: &BackendId) {
         self.remote_checks.doubt(id);
         self.request_reconcile(id);
     }
 
-    /// Writes a new base in place of a damaged local file of `seen`, unless that was done already.
+    /// Writes a new base to replace a damaged local file of `seen`, unless a newer base exists.
     fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<(), ReplicationError> {
         tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
         let done = {
@@ -334,7 +338,7 @@ impl Checkpointer {
         self.state.lock().history.clone()
     }
 
-    /// The unresolved conflicts, oldest first.
+    /// Returns the unresolved conflicts, oldest first.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
         self.conflicts.list()
     }
@@ -364,25 +368,24 @@ impl Checkpointer {
         self.local_syncs.fetch_add(1, Ordering::Release);
     }
 
-    /// The last file that was found damaged since the volume was opened, and gave way to a
-    /// new base.
+    /// Returns the last damaged file that was replaced by a new base since the volume was opened.
     pub fn mended(&self) -> Option<PathBuf> {
         self.state.lock().mended.clone()
     }
 
-    /// Writes a delta now (`base`: a new base), and waits for the backends in
-    /// reach.
+    /// Writes a delta, or a new base if `base` is set, and waits for the reachable backends to
+    /// receive it.
     ///
     /// # Errors
-    /// `Metadata`, `Io`.
+    /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
     pub fn checkpoint(&self, base: bool) -> Result<CheckpointStatus, ReplicationError> {
         self.checkpoint_within(base, self.options.level_deadline)
     }
 
-    /// As [`Checkpointer::checkpoint`], and waits for backends no longer than this.
+    /// Like [`Checkpointer::checkpoint`], but waits at most `most` for the backends.
     ///
     /// # Errors
-    /// `Metadata`, `Io`.
+    /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
     pub fn checkpoint_within(
         &self,
         base: bool,
@@ -407,21 +410,22 @@ impl Checkpointer {
         Ok(self.status())
     }
 
-    /// Writes what has changed into a delta, durable locally. Waits for nobody.
+    /// Writes pending changes to a locally durable delta and returns its sequence. Does not wait
+    /// for backends.
     ///
     /// # Errors
-    /// `Metadata`, `Io`.
+    /// Returns `Metadata` or `Io` if the checkpoint cannot be written.
     pub fn write_local(&self) -> Result<u64, ReplicationError> {
         self.namespace.engine().persist()?;
         self.write_shared(false)
     }
 
-    /// Waits for the next delta that the interval writes, so that it has all
-    /// changes committed before the call; when there are none, the last
-    /// checkpoint has them already. `None` when the deadline passed.
+    /// Waits for the next periodic delta, which contains all changes committed before the call. If
+    /// there are no changes, the last checkpoint already suffices. Returns `None` on timeout or
+    /// shutdown.
     ///
     /// # Errors
-    /// `Metadata`.
+    /// Returns `Metadata` if the change marks cannot be read.
     pub fn wait_for_regular(
         &self,
         deadline: Duration,
@@ -439,7 +443,7 @@ impl Checkpointer {
         Ok(Some(self.status()))
     }
 
-    /// Whether a backend has the newest checkpoint.
+    /// Returns whether a backend holds the newest checkpoint.
     #[must_use]
     pub fn is_complete_at(&self, id: &BackendId) -> bool {
         let state = self.state.lock();
@@ -447,19 +451,19 @@ impl Checkpointer {
         state.manifest.as_ref().is_none_or(|manifest| has(manifest.sequence))
     }
 
-    /// Sequence of the newest checkpoint that a backend holds whole, as far as this
-    /// opening knows.
+    /// Returns the sequence of the newest complete checkpoint that this session knows a backend to
+    /// hold.
     pub(crate) fn held_by(&self, id: &BackendId) -> u64 {
         self.state.lock().complete.get(id).copied().unwrap_or(0)
     }
 
-    /// The newest checkpoint that was written here.
+    /// Returns the newest local manifest and its CID.
     pub(crate) fn newest(&self) -> Option<(Arc<Manifest>, Cid)> {
         let state = self.state.lock();
         state.manifest.clone().zip(state.manifest_cid)
     }
 
-    /// Fails unless this session owns the backend, and fences it if another one does.
+    /// Fails unless this session owns the backend. Fences this session if another one owns it.
     pub(crate) fn verify_claim(
         &self,
         id: &BackendId,
@@ -474,7 +478,7 @@ impl Checkpointer {
         verified.map(drop)
     }
 
-    /// The last checkpoint. Asks nobody.
+    /// Returns the status of the newest checkpoint, without contacting any backend.
     pub fn status(&self) -> CheckpointStatus {
         let refusal = |spec: crate::backends::BackendSpec| {
             self.registry.fence_reason().map(|reason| format!("{}: {reason}", spec.id))
@@ -502,14 +506,14 @@ impl Checkpointer {
         }
     }
 
-    /// The volume's policies changed (they are in the manifest).
+    /// Sets the policies to record in subsequent manifests.
     pub fn set_policies(&self, policy: Policy, definitions: BTreeMap<String, String>) {
         let mut state = self.state.lock();
         (state.policy, state.definitions) = (policy, definitions);
     }
 
-    /// Writes, or shares a write that begins after this call. Returns a
-    /// sequence that covers everything before the call.
+    /// Writes a checkpoint, or joins a write that begins after this call. Returns a sequence that
+    /// covers every change made before the call.
     fn write_shared(&self, base: bool) -> Result<u64, ReplicationError> {
         let mut state = self.state.lock();
         let mine = state.begun + 1;
@@ -570,7 +574,7 @@ impl Checkpointer {
         if manifest.base.files.is_empty() {
             return true;
         }
-        // What changed while the base was written is a part of it.
+        // The delta written together with the base counts as part of it.
         let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
         let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
         let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
@@ -578,7 +582,7 @@ impl Checkpointer {
         grown || (old && count > 0)
     }
 
-    /// What changed since the last checkpoint, or since a base was begun.
+    /// Writes the changes since the last checkpoint, or since the base snapshot `since`.
     fn write_delta(
         &self,
         sequence: u64,
@@ -610,7 +614,7 @@ impl Checkpointer {
         Ok(vector)
     }
 
-    /// One base or delta with its manifest, durable locally. `None` when there
+    /// Writes one base or delta and its manifest durably to the local disk. Returns `None` if there
     /// was nothing to write.
     fn write(
         &self,
@@ -649,7 +653,7 @@ impl Checkpointer {
                     .collect::<Result<_, _>>()?;
                 failpoint::reach("checkpoint.base.written");
                 let mut deltas = Vec::new();
-                // What changed while the base was written.
+                // Capture the changes made while the base was being written.
                 if self.namespace.has_changed_since(&token)? {
                     let (end, delta) = self.write_delta(sequence, Some(&token))?;
                     token = end;

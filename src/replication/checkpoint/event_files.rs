@@ -1,6 +1,8 @@
-//! Sealed event files at the backends: each a content, found by a name
-//! `volumes/<volume>/events-<first>-<last>`. They come late and one by one; what a
-//! backend has of the last day or so is in the checkpoint.
+//! Replicates sealed event files to the backends, and restores them.
+//!
+//! Each file is stored as a DAG under the name `volumes/<volume>/events-<first>-<last>`. Files are
+//! uploaded one at a time after they are sealed, so roughly the last day of events reaches a
+//! backend only through the checkpoint.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -19,12 +21,12 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::{Bridge, Shutdown};
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
-/// Deadline of one call.
+/// Timeout of one backend call.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
-/// A backend that failed is left alone for so long.
+/// Delay before a failed backend is retried.
 const RETRY_PAUSE: Duration = Duration::from_mins(1);
 
-/// Brings sealed files to every backend, and takes the names of old ones away.
+/// Uploads sealed event files to every backend and deletes the names of expired ones.
 pub struct EventFiles {
     registry: Arc<Registry>,
     bridge: Bridge,
@@ -33,11 +35,11 @@ pub struct EventFiles {
     state: Mutex<HashMap<BackendId, SyncState>>,
 }
 
-/// What is known of a backend.
+/// The result of the last synchronization with a backend.
 enum SyncState {
-    /// It has these, and no other.
+    /// The backend holds exactly these files.
     Has(Vec<EventFile>),
-    /// Something failed.
+    /// The last attempt failed at this time.
     Failed(Instant),
 }
 
@@ -55,7 +57,7 @@ fn file_of(volume: &VolumeId, name: &str) -> Option<EventFile> {
 }
 
 impl EventFiles {
-    /// For the files of a volume.
+    /// Creates an uploader for the event files of `volume`.
     #[must_use]
     pub fn new(
         registry: Arc<Registry>,
@@ -66,7 +68,7 @@ impl EventFiles {
         Self { registry, bridge, shutdown, volume, state: Mutex::default() }
     }
 
-    /// Looks at every backend in reach once. Asks none that has all.
+    /// Synchronizes each reachable backend once, skipping those known to be up to date.
     pub fn bring(&self, log: &EventLog) {
         if self.registry.write_refusal().is_some() {
             return;
@@ -89,7 +91,7 @@ impl EventFiles {
             let known = match self.upload_to(&backend, log.dir(), &files) {
                 Ok(()) => SyncState::Has(files.clone()),
                 Err(error) => {
-                    tracing::warn!(%error, backend = %id, "event files wait for a backend");
+                    tracing::warn!(%error, backend = %id, "cannot upload event files; will retry");
                     SyncState::Failed(Instant::now())
                 }
             };
@@ -126,14 +128,14 @@ impl EventFiles {
             }
             let path = dir.join(file.name());
             if let Err(error) = check_event_file(&path) {
-                // Its time was over just now; or it is damaged, and not passed on.
-                tracing::warn!(%error, "an event file is not sent");
+                // The file has just expired, or it is damaged and must not be replicated.
+                tracing::warn!(%error, "cannot read an event file; skipping its upload");
                 continue;
             }
             let root = upload(&self.bridge, backend, &path)?;
             self.call(backend.put_name(&name, &root))?;
         }
-        // What is older than all that is kept here went by its age or size.
+        // Files older than the oldest local one have expired by age or size.
         let Some(first) = files.first().map(|file| file.first) else { return Ok(()) };
         let old = |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
         for (name, _) in names.iter().filter(|(name, _)| old(name)) {
@@ -143,12 +145,12 @@ impl EventFiles {
     }
 }
 
-/// Takes up the events of a volume that was just recovered: its event files into
-/// `dir`, and those of the checkpoint that no file has. What is not whole is left
-/// out, and said: events are no part of the state.
+/// Restores the events of a newly recovered volume. Downloads its event files into `dir`, and loads
+/// the checkpoint's events that no file contains. Damaged files are logged and skipped, because
+/// events are not part of the filesystem state.
 ///
 /// # Errors
-/// `Io`; `Metadata` of the engine.
+/// Returns `Io` on a file error, or `Metadata` if the engine fails.
 pub fn recover_events(
     backend: &Arc<dyn Backend>,
     manifest: &Manifest,
@@ -161,14 +163,14 @@ pub fn recover_events(
     let mut sealed = 0;
     let names = source.call(backend.names(&prefix(&manifest.volume)));
     let names = names.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the backend does not list its event files");
+        tracing::warn!(%error, "cannot list the backend's event files; recovering without them");
         Vec::new()
     });
     for (name, root) in names {
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
         match download(&source, &root, (dir, &file)) {
             Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
-            Err(error) => tracing::warn!(name, %error, "an event file is passed over"),
+            Err(error) => tracing::warn!(name, %error, "cannot download an event file; skipping it"),
         }
     }
     load_checkpoint_events(manifest, checkpoints, sealed, namespace)
@@ -184,16 +186,16 @@ pub(crate) fn load_checkpoint_events(
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    // A base's events may be of before the last file: rows that a file has are left.
+    // A base may contain events that are already in a file; those rows are skipped.
     namespace.load_events(sealed, &mut load_events(&base, deltas)?)?;
     Ok(())
 }
 
-/// Brings a file of a volume from the first backend that has it whole, in the place of
-/// the one in `dir`, which stays when none has.
+/// Replaces an event file in `dir` with the first intact copy found on a backend, and returns that
+/// backend. The local file is kept if no backend has one.
 ///
 /// # Errors
-/// `Io`, of the last backend that was asked; `NotFound` of none.
+/// Returns the error from the last backend tried, or `NotFound` if none is reachable.
 pub fn repair_event_file(
     registry: &Registry,
     bridge: &Bridge,
@@ -235,7 +237,7 @@ fn download(
         return Err(error.into());
     }
     fs::rename(&temporary, &path)?;
-    // The name is durable with its folder.
+    // Sync the directory to make the rename durable.
     fs::File::open(dir)?.sync_all()?;
     Ok(())
 }

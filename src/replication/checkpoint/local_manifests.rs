@@ -1,4 +1,4 @@
-//! Manifests in the volume's `checkpoints` folder.
+//! Reads and prunes the manifests in the volume's `checkpoints` directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,9 +10,11 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
-/// The newest local manifest. One that is damaged, or whose files are not all
-/// there, leaves its number and nothing else: without files the next write is a
-/// base, so that no row is missing that only the damaged one told of.
+/// Returns the newest local manifest and its CID.
+///
+/// If that manifest is damaged or lacks a file, the result keeps its sequence but lists no files.
+/// This forces the next write to be a base, so no row recorded only in the damaged checkpoint is
+/// lost.
 pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>, ReplicationError> {
     let mut names: Vec<PathBuf> =
         fs::read_dir(dir)?.filter_map(|entry| Some(entry.ok()?.path())).collect();
@@ -27,7 +29,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>, Replic
                 if whole {
                     return Ok(Some((manifest, cid::of_raw(&bytes))));
                 }
-                tracing::warn!(path = %path.display(), "a checkpoint is incomplete here; a new base is written");
+                tracing::warn!(path = %path.display(), "a local checkpoint is incomplete; the next one will be a full base");
                 let hollow = Manifest {
                     sequence: manifest.sequence.max(damaged.unwrap_or(0)),
                     deltas: Vec::new(),
@@ -38,7 +40,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>, Replic
             }
             Err(error @ MetadataError::TooNew { .. }) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "a manifest is damaged; a new base is written");
+                tracing::warn!(%error, path = %path.display(), "a manifest is damaged; the next checkpoint will be a full base");
                 damaged = damaged.max(number_of(&path));
             }
         }
@@ -53,13 +55,13 @@ fn is_whole(dir: &Path, manifest: &Manifest) -> bool {
     })
 }
 
-/// The sequence in `base-`, `delta-` and `manifest-` names.
+/// Parses the sequence from a `base-`, `delta-` or `manifest-` file name.
 fn number_of(path: &Path) -> Option<u64> {
     let (_, rest) = path.file_name()?.to_str()?.split_once('-')?;
     rest.get(..12)?.parse().ok()
 }
 
-/// The sequence of the newest manifest, whole or not; 0 when there is none.
+/// Returns the sequence of the newest manifest, intact or not, or 0 if there is none.
 pub(crate) fn newest_number(dir: &Path) -> Result<u64, ReplicationError> {
     let mut newest = 0;
     for entry in fs::read_dir(dir)? {
@@ -71,7 +73,7 @@ pub(crate) fn newest_number(dir: &Path) -> Result<u64, ReplicationError> {
     Ok(newest)
 }
 
-/// The highest sequence that any name in the folder has: none of them is used again.
+/// Returns the highest sequence in any file name in `dir`. Sequences are never reused.
 pub(crate) fn highest_local(dir: &Path) -> Result<u64, ReplicationError> {
     let mut highest = 0;
     for entry in fs::read_dir(dir)? {
@@ -80,8 +82,8 @@ pub(crate) fn highest_local(dir: &Path) -> Result<u64, ReplicationError> {
     Ok(highest)
 }
 
-/// Removes local files of bases before `sequence`; the base before the current
-/// one stays.
+/// Removes the checkpoint files older than `sequence`. The caller passes the previous base's
+/// sequence, so that base is kept.
 pub(crate) fn remove_before(dir: &Path, sequence: u64) {
     let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.filter_map(Result::ok) {
@@ -92,13 +94,13 @@ pub(crate) fn remove_before(dir: &Path, sequence: u64) {
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
-            tracing::warn!(%error, path = %path.display(), "an old checkpoint stays");
+            tracing::warn!(%error, path = %path.display(), "cannot remove an old checkpoint");
         }
         failpoint::reach("checkpoint.old.removing");
     }
 }
 
-/// A file as a manifest names it.
+/// Builds the manifest entry for a written file, computing its CID.
 pub(crate) fn entry(file: &WrittenFile, sequence: u64) -> Result<FileEntry, ReplicationError> {
     let link =
         import_file(&Profile::UNIXFS_V1_2025, &mut File::open(&file.path)?, &mut |_, _| Ok(()))

@@ -1,8 +1,8 @@
-//! Whether backends still have the checkpoint that was brought to them.
+//! Checks periodically that backends still hold the checkpoint that was uploaded to them.
 //!
-//! A disk may be replaced by an empty one, or emptied under the daemon, and bits rot. Contents are
-//! found missing or bad by their proofs; of a checkpoint only deltas would come there, on a base
-//! that is gone, until the next base: for years, where nothing changes.
+//! A disk can be replaced, wiped while the daemon runs, or suffer bit rot. Verification detects
+//! this for file data. Without this check, a backend would keep receiving deltas for a base that it
+//! has lost until the next base is written, which can take years on a volume that does not change.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,35 +19,36 @@ use crate::replication::machine::{apart, plus};
 use crate::runtime::Bridge;
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
-/// Until a backend that was in reach all the time is asked again.
+/// Interval between presence checks of a continuously reachable backend.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
-/// Until all of the checkpoint there is read back again; less than a hundred bytes a file.
+/// Interval between full read-backs. A checkpoint takes under 100 bytes per file.
 const READ_BACK_INTERVAL: Duration = Duration::from_hours(24);
-/// After some of it was bad: what lies below a node is known when that is good.
+/// Delay before another read-back after damage, since a node's children can only be checked once
+/// the node is repaired.
 const READ_BACK_RETRY: Duration = Duration::from_mins(1);
 
-/// What is known of one.
+/// The check schedule of one backend.
 #[derive(Debug, Clone, Copy)]
 struct CheckTimes {
-    /// When it was asked last; `None`: it is to be asked as soon as it answers.
+    /// Time of the last check, or `None` to check as soon as the backend is reachable.
     asked: Option<Timestamp>,
-    /// When all is to be read back.
+    /// When the next full read-back is due.
     read: Timestamp,
 }
 
-/// Of each backend.
+/// The check schedules of all backends.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteChecks(Mutex<BTreeMap<BackendId, CheckTimes>>);
 
 impl RemoteChecks {
-    /// It was away, or somebody brought it back.
+    /// Schedules an immediate check of a backend that was unreachable or has been recovered.
     pub fn doubt(&self, id: &BackendId) {
         let first = CheckTimes { asked: None, read: Timestamp::default() };
         self.0.lock().entry(id.clone()).or_insert(first).asked = None;
     }
 
-    /// Whether it is to be asked, and whether all is to be read. Who was never asked was looked
-    /// at when the checkpoint came there.
+    /// Returns whether a check is due, and whether it must be a full read-back. For a backend seen
+    /// for the first time, the upload counts as its last check.
     fn due(&self, id: &BackendId, now: Timestamp) -> (bool, bool) {
         let first = || CheckTimes { asked: Some(now), read: plus(now, CHECK_INTERVAL) };
         let times = *self.0.lock().entry(id.clone()).or_insert_with(first);
@@ -55,7 +56,8 @@ impl RemoteChecks {
         (reads || times.asked.is_none_or(|at| apart(at, now) >= CHECK_INTERVAL), reads)
     }
 
-    /// Whether a backend that had a checkpoint lacks some of it; asked when that is due.
+    /// Checks the backend if a check is due. Returns true if part of the checkpoint is missing or
+    /// damaged.
     pub fn is_lost(
         &self,
         id: &BackendId,
@@ -85,12 +87,12 @@ impl RemoteChecks {
                     }
                 }
                 if !whole {
-                    tracing::warn!(backend = %id, "the checkpoint there is not whole any more; it is brought again");
+                    tracing::warn!(backend = %id, "the backend's checkpoint is incomplete; uploading it again");
                 }
                 !whole
             }
             Err(error) => {
-                tracing::debug!(%error, backend = %id, "it cannot be asked for its checkpoint");
+                tracing::debug!(%error, backend = %id, "cannot check the backend's checkpoint");
                 if let ReplicationError::Backend(error) = &error {
                     registry.failed(id, error);
                 }
@@ -100,8 +102,8 @@ impl RemoteChecks {
     }
 }
 
-/// Whether a backend has the roots of all files of a checkpoint, and its name. What is
-/// below a root came before it.
+/// Returns whether a backend has a checkpoint's name and the roots of all its files. Children are
+/// always uploaded before their root.
 fn has(
     source: &Source<'_>,
     manifest: &Manifest,
@@ -125,9 +127,10 @@ fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>, Replicatio
     Ok(roots)
 }
 
-/// Reads every block of a checkpoint and compares it with its CID. Those with wrong bytes are
-/// deleted, as else they would be taken for good when they are put again. How many are bad or
-/// gone; more may lie below these.
+/// Verifies every block of a checkpoint against its CID. Corrupt blocks are deleted, because a
+/// re-upload would otherwise treat them as present.
+///
+/// Returns the number of corrupt or missing blocks. Their descendants are not checked.
 pub(crate) fn read_back(
     source: &Source<'_>,
     manifest: &Manifest,
@@ -143,12 +146,12 @@ pub(crate) fn read_back(
             }
             Ok(_) => {}
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
-                tracing::error!(%error, "a block of the metadata is bad; it is brought again");
+                tracing::error!(%error, "a checkpoint block is corrupt; uploading it again");
                 source.call(source.backend.delete(&id))?;
                 bad += 1;
             }
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => bad += 1,
-            // What was deleted is to be brought again, whatever else fails.
+            // Deleted blocks must be re-uploaded, so report them despite this error.
             Err(_) if bad > 0 => break,
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! Files of the metadata to and from a backend, as `UnixFS` contents.
+//! Uploads and downloads metadata files as `UnixFS` DAGs.
 
 use std::fs::File;
 use std::io::Write;
@@ -13,14 +13,14 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::Bridge;
 use crate::types::{Block, Cid, cid};
 
-/// Bytes of blocks in one put.
+/// Target size of one upload batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// Deadline of one put of a batch.
+/// Timeout for uploading one batch.
 const PUT_DEADLINE: Duration = Duration::from_mins(10);
-/// Deadline of one other call.
+/// Timeout of any other backend call.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
-/// Sends a file; its root. Leaves are durable before the nodes above them are sent.
+/// Uploads a file and returns its root CID. Leaves are durable before their parents are uploaded.
 pub(crate) fn upload(
     bridge: &Bridge,
     backend: &Arc<dyn Backend>,
@@ -60,7 +60,8 @@ pub(crate) fn upload(
     }
 }
 
-/// Whether stored data is missing or wrong, as opposed to a failure that a retry may overcome.
+/// Returns true if the error means that stored data is missing or corrupt, as opposed to a failure
+/// that a retry may overcome.
 pub(crate) fn is_damage(error: &ReplicationError) -> bool {
     match error {
         ReplicationError::Backend(error) => {
@@ -73,7 +74,7 @@ pub(crate) fn is_damage(error: &ReplicationError) -> bool {
     }
 }
 
-/// So often a block comes wrong before it counts as bad.
+/// Number of mismatching reads after which a block counts as corrupt.
 const READ_ATTEMPTS: usize = 3;
 
 /// A backend to read from.
@@ -103,8 +104,9 @@ impl Source<'_> {
         self.call(futures_util::future::try_join(first, second))
     }
 
-    /// A block that matches its CID. One wrong answer may be the network's: on `Corrupt` a
-    /// recovery takes an older checkpoint, and a proof deletes the block.
+    /// Reads a block and verifies it against its CID. A mismatch is retried because it may be a
+    /// network fault, and `Corrupt` is costly: recovery falls back to an older checkpoint, and
+    /// verification deletes the block.
     pub fn block(&self, id: &Cid) -> Result<bytes::Bytes, ReplicationError> {
         for _ in 1..READ_ATTEMPTS {
             match self.read(id) {
@@ -125,7 +127,7 @@ impl Source<'_> {
         }
     }
 
-    /// Streams a file of a known length into a local one.
+    /// Downloads a file of known size to the path `to`.
     pub fn file(&self, root: Cid, size: u64, to: &Path) -> Result<(), ReplicationError> {
         let link = Link { cid: root, size, tsize: 0 };
         let failure = std::cell::Cell::new(None);
@@ -147,7 +149,7 @@ impl Source<'_> {
         }
     }
 
-    /// The same, of the length that its root says.
+    /// Like [`Source::file`], but takes the size from the root block.
     pub fn whole_file(&self, root: &Cid, to: &Path) -> Result<(), ReplicationError> {
         let data = self.block(root)?;
         let size = if root.codec() == cid::RAW {

@@ -1,4 +1,4 @@
-//! Downloads whole contents into the local store.
+//! Downloads entire files into the local store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,11 +11,11 @@ use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::Cid;
 
-/// Contents that are brought here at a time by one worker: small ones are a round trip
-/// each.
+/// Number of files that one worker downloads concurrently, since each small file costs a round
+/// trip.
 const MAX_CONCURRENT_CONTENTS: usize = 8;
 
-/// Brings contents here, some at a time; in their order, how many blocks each has.
+/// Downloads files concurrently. Returns the block count of each, in the order of `roots`.
 pub(crate) fn fetch_each(
     shared: &Arc<Shared>,
     roots: &[Cid],
@@ -26,7 +26,7 @@ pub(crate) fn fetch_each(
         let (batch, shared) = (Arc::clone(&batch), Arc::clone(shared));
         match Worker::new("cairn-fetch").spawn(move || batch.fetch_remaining(&shared)) {
             Ok(thread) => threads.push(thread),
-            Err(error) => tracing::warn!(%error, "contents are brought by fewer threads"),
+            Err(error) => tracing::warn!(%error, "cannot start a download thread; continuing with fewer"),
         }
     }
     let mut results = batch.fetch_remaining(shared);
@@ -39,7 +39,7 @@ pub(crate) fn fetch_each(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// Contents that several threads download together.
+/// A list of files that several threads download together.
 struct Batch {
     roots: Vec<Cid>,
     /// Index of the first root that no thread has taken.
@@ -58,8 +58,8 @@ impl Batch {
     }
 }
 
-/// Brings every block of a content into the local store, where it is durable then; how
-/// many.
+/// Downloads every block of a file and makes it durable in the local store. Returns the number of
+/// blocks.
 pub(crate) fn fetch_all(shared: &Shared, root: &Cid) -> Result<u64, ReplicationError> {
     let (mut count, mut failure) = (0, None);
     let mut prefetcher = DagPrefetcher::new(&shared.fetcher, shared.whereabouts(root)?);

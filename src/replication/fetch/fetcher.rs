@@ -1,4 +1,7 @@
-//! A verified block from wherever it is good.
+//! Reads verified blocks from the local store or from any backend with a good replica.
+//!
+//! Concurrent requests for a block share one download, called a flight. A prefetch is a flight that
+//! no reader waits for yet; permits bound the memory that prefetches use.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -30,28 +33,28 @@ use crate::store::{LocalStore, StoreError};
 use crate::telemetry;
 use crate::types::{BackendId, Block, Cid, cid};
 
-/// Of a leaf whose length is not known, and of a node.
+/// Assumed size of a leaf of unknown length. `NODE_BYTES` is the same for a node.
 const LEAF_BYTES: u64 = 1 << 20;
 const NODE_BYTES: u64 = 48 << 10;
-/// Turns of what is brought before it is asked for are of so many bytes.
+/// Bytes of memory represented by one prefetch permit.
 const PERMIT_BYTES: u64 = 4 << 10;
 
-/// Of an event.
+/// The detail text of a repair event caused by a read.
 const FOUND_BY_READER: &str = "found by a reader";
 
-/// A block that is not here.
+/// A request for a block that is not stored locally.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// Its name.
+    /// The block's CID.
     pub cid: Cid,
-    /// Its length, or a guess: by it the place is chosen.
+    /// The block's length, or an estimate. Used to rank the backends.
     pub bytes: u64,
-    /// Where its content lies.
+    /// The replica locations of the file that the block belongs to.
     pub whereabouts: Whereabouts,
 }
 
 impl Wanted {
-    /// A block of which nothing more is known.
+    /// Creates a request for a block of unknown size and location.
     #[must_use]
     pub fn new(cid: Cid) -> Self {
         let bytes = if cid.codec() == cid::RAW { LEAF_BYTES } else { NODE_BYTES };
@@ -59,8 +62,8 @@ impl Wanted {
     }
 }
 
-/// Reads blocks: the local store first, then the other backends in the order of
-/// `machine::order`. Lock: `flights`, not while anything is read.
+/// Reads blocks from the local store, or else from the backends as ranked by `machine::order`. The
+/// `flights` lock is never held during a read.
 pub(crate) struct Fetcher {
     store: Arc<LocalStore>,
     pub registry: Arc<Registry>,
@@ -70,25 +73,25 @@ pub(crate) struct Fetcher {
     policies: Arc<PolicyBook>,
     events: Events,
     calls: BackendCalls,
-    /// Blocks that are on their way; who wants one of them waits for it.
+    /// Downloads in flight. Later requests for the same block join them.
     flights: Mutex<HashMap<Cid, Flight>>,
-    /// Memory for blocks that come before somebody asks for them.
+    /// The memory budget for prefetches.
     permits: Arc<Semaphore>,
-    /// The part of it for whole contents: it leaves some for who reads on.
+    /// The share of that budget for whole-file downloads. The rest is reserved for readahead.
     full_content_permits: Arc<Semaphore>,
 }
 
-/// A block, or each backend's answer.
+/// The block's data, or a description of each backend's failure.
 type FetchResult = Result<Bytes, String>;
 
 #[derive(Clone)]
 struct Flight {
     landed: watch::Receiver<Option<FetchResult>>,
-    /// Set when somebody waits for it.
+    /// Set once a reader waits for the block.
     urgent: Arc<watch::Sender<bool>>,
 }
 
-/// Lands a flight, also when its task is dropped or panics.
+/// Completes a flight on drop, even if its task is cancelled or panics.
 struct FlightGuard {
     fetcher: Arc<Fetcher>,
     wanted: Wanted,
@@ -109,7 +112,7 @@ fn permits_for(bytes: u64) -> u32 {
 }
 
 impl Fetcher {
-    /// `ahead_bytes`: of blocks that are brought before somebody asks for them.
+    /// Creates a fetcher with a prefetch budget of `ahead_bytes`.
     pub fn new(
         store: Arc<LocalStore>,
         registry: Arc<Registry>,
@@ -118,7 +121,7 @@ impl Fetcher {
         events: Events,
         ahead_bytes: u64,
     ) -> Self {
-        // At least one block of any length.
+        // The budget must fit at least one block of maximum size.
         let permits = |bytes: u64| {
             Arc::new(Semaphore::new(permits_for(bytes.max(Block::MAX_LEN as u64)) as usize))
         };
@@ -137,12 +140,12 @@ impl Fetcher {
         }
     }
 
-    /// The block, verified. A bad or missing local copy is repaired.
+    /// Returns the verified block, and repairs a corrupt or missing local copy.
     pub fn block(self: &Arc<Self>, id: &Cid) -> Result<Bytes, ReplicationError> {
         self.wanted(&Wanted::new(*id))
     }
 
-    /// As [`Fetcher::block`], of a content whose whereabouts are known.
+    /// Like [`Fetcher::block`], with known replica locations.
     pub fn wanted(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes, ReplicationError> {
         match self.here(&wanted.cid)? {
             Some(data) => Ok(data),
@@ -150,7 +153,7 @@ impl Fetcher {
         }
     }
 
-    /// The block when it needs no backend.
+    /// Returns the block if it is inline or intact in the local store.
     pub fn here(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
         match inline_block(id) {
             Some(inline) => Ok(Some(inline)),
@@ -158,18 +161,18 @@ impl Fetcher {
         }
     }
 
-    /// Whether a block needs no backend, as far as can be told without reading it.
+    /// Returns whether a block is inline or in the local store, without reading it.
     pub fn is_here(&self, id: &Cid) -> Result<bool, ReplicationError> {
         Ok(inline_block(id).is_some() || self.store.contains(id)?)
     }
 
-    /// Sends for a block, for somebody who will wait for it.
+    /// Starts a demand fetch of a block that a reader will wait for.
     pub fn begin(self: &Arc<Self>, wanted: Wanted) {
         self.run_flight(wanted, Vec::new(), true);
     }
 
-    /// The block from elsewhere. It goes on its way although nobody waits for it
-    /// any more: each backend's calls have deadlines, so it lands.
+    /// Downloads a block from the backends. The download continues if the future is dropped, and
+    /// always ends because backend calls have timeouts.
     pub async fn bring(self: Arc<Self>, wanted: Wanted) -> Result<Bytes, ReplicationError> {
         let id = wanted.cid;
         let mut landed = self.run_flight(wanted, Vec::new(), true).landed;
@@ -182,14 +185,14 @@ impl Fetcher {
         answer.map_err(|tried| ReplicationError::NoGoodCopy { cid: id, tried })
     }
 
-    /// Whether any block is on its way.
+    /// Returns whether any download is in flight.
     #[cfg(test)]
     pub fn is_bringing(&self) -> bool {
         !self.flights.lock().is_empty()
     }
 
-    /// Sends for a block that somebody may ask for soon. False, and nothing is sent
-    /// for, when memory or the disk has no room for it now. Never waits.
+    /// Starts prefetching a block. Returns false and starts nothing if memory or disk space is
+    /// insufficient. Never blocks.
     pub fn ahead(self: &Arc<Self>, wanted: &Wanted, whole: bool) -> bool {
         if self.flights.lock().contains_key(&wanted.cid) {
             return true;
@@ -203,7 +206,7 @@ impl Fetcher {
             let Ok(turn) = Arc::clone(from).try_acquire_many_owned(count) else { return false };
             permits.push(turn);
         }
-        // A block that cannot be kept would come twice.
+        // A block that cannot be stored would be downloaded twice.
         if self.calls.stop.is_cancelled() || !self.store.has_room(wanted.bytes) {
             return false;
         }
@@ -212,7 +215,7 @@ impl Fetcher {
         true
     }
 
-    /// Joins the block's flight, or begins it.
+    /// Joins the block's download, or starts one.
     fn run_flight(
         self: &Arc<Self>,
         wanted: Wanted,
@@ -245,14 +248,13 @@ impl Fetcher {
         }
     }
 
-    /// The local copy, when it is good.
+    /// Returns the local copy if it is intact.
     fn local(&self, id: &Cid) -> Result<Option<Bytes>, ReplicationError> {
         checked(self.store.get(id))
     }
 
-    /// Reads every block of the local copy again and hashes it; what is wrong or
-    /// missing is brought from elsewhere. False when there is no local copy at all;
-    /// also says how many bytes were read.
+    /// Rereads and hashes every block of the local replica, and downloads those that are corrupt or
+    /// missing. Returns whether a local replica exists, and the number of bytes read.
     pub fn verify_local(self: &Arc<Self>, root: &Cid) -> Result<(bool, u64), ReplicationError> {
         if inline_block(root).is_none() && !self.store.contains(root)? {
             return Ok((false, 0));
@@ -297,7 +299,7 @@ impl Fetcher {
     }
 
     async fn fetch_remote(&self, wanted: &Wanted, urgent: watch::Receiver<bool>) -> FetchResult {
-        // An earlier flight may have landed after somebody saw that it was not here.
+        // An earlier download may have completed since the caller's local lookup.
         let (store, id) = (Arc::clone(&self.store), wanted.cid);
         let here = self.calls.bridge.spawn_blocking(move || match store.contains(&id) {
             Ok(true) => store.get(&id),
@@ -323,7 +325,7 @@ impl Fetcher {
         if rotten {
             let (store, events, id) = (Arc::clone(&self.store), self.events.clone(), wanted.cid);
             self.calls.bridge.spawn_blocking(move || {
-                // What could not be kept is bad still.
+                // Report a repair only if the block was actually stored.
                 if matches!(store.get(&id), Ok(Some(_))) {
                     events.emit_many(
                         EventKind::BlockRepaired,
@@ -342,7 +344,7 @@ impl Fetcher {
         Ok(data)
     }
 
-    /// Puts good bytes in the place of wrong ones that no row knows.
+    /// Replaces a corrupt block on a backend for which no replica record is known.
     fn repair(&self, place: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
         let (bridge, fence) = (self.calls.bridge.clone(), self.registry.ownership());
         let (events, ReadSource { id, backend, .. }) = (self.events.clone(), place);
@@ -351,33 +353,33 @@ impl Fetcher {
             match replace(&bridge, (&id, &backend), fence, &block).await {
                 Ok(RepairOutcome::Replaced) => {
                     telemetry::metrics().replication_repairs.inc();
-                    tracing::warn!(backend = %id, %cid, "a wrong block was replaced");
+                    tracing::warn!(backend = %id, %cid, "replaced a corrupt block");
                     events.emit_many(EventKind::BlockRepaired, &id, [&cid], FOUND_BY_READER);
                 }
                 Ok(RepairOutcome::WasGood) => {
-                    tracing::info!(backend = %id, %cid, "a block was wrong on its way only");
+                    tracing::info!(backend = %id, %cid, "a block was corrupted in transit; the stored copy is intact");
                 }
                 Ok(RepairOutcome::NotOurs) => {
-                    tracing::warn!(backend = %id, %cid, "a wrong block stays: this life of the volume has no claim there (yet), and deletes nothing");
+                    tracing::warn!(backend = %id, %cid, "cannot replace a corrupt block: this session does not own the backend");
                 }
                 Err(error) => {
-                    tracing::error!(backend = %id, %cid, %error, "a wrong block could not be replaced");
+                    tracing::error!(backend = %id, %cid, %error, "cannot replace a corrupt block");
                 }
             }
         }
     }
 }
 
-/// What became of a wrong block.
+/// The outcome of repairing a corrupt block on a backend.
 enum RepairOutcome {
     Replaced,
-    /// It was read once more, and is right.
+    /// A second read returned the correct bytes.
     WasGood,
-    /// Another life of the volume writes there, or this one has not begun to.
+    /// Another session owns the backend, or this one has not claimed it yet.
     NotOurs,
 }
 
-/// A bad block is none.
+/// Treats a corrupt or unreadable local block as absent.
 fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>, ReplicationError> {
     match read {
         Ok(found) => Ok(found),
@@ -397,8 +399,8 @@ async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
     guard.answer = guard.fetcher.fetch_remote(&guard.wanted, urgent).await;
 }
 
-/// Puts good bytes in place of wrong ones. The wrong ones are read once more, so
-/// that a fault on the way deletes nothing.
+/// Replaces a corrupt block on a backend. Rereads it first, so that a transfer fault does not cause
+/// a deletion.
 async fn replace(
     bridge: &Bridge,
     (id, backend): (&BackendId, &Arc<dyn Backend>),

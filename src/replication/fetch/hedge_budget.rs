@@ -1,34 +1,34 @@
-//! How often a second place may be asked although the first has not failed.
+//! A token bucket that limits the rate of hedged requests.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A hedge is paid by this many requests: a network that is slow as a whole must not be
-/// asked for everything twice.
+/// Requests needed to earn one hedge, so that a uniformly slow network does not receive every
+/// request twice.
 const REQUESTS_PER_HEDGE: u32 = 10;
-/// Hedges that can be saved up.
+/// Capacity of the bucket, in hedges.
 const MAX_SAVED_HEDGES: u32 = 8;
 
-/// What may be spent on hedges, in tenths of one.
+/// The available budget, in tenths of a hedge.
 #[derive(Debug)]
 pub(crate) struct HedgeBudget(AtomicU32);
 
 impl Default for HedgeBudget {
-    /// Half of what can be saved: the first reads may meet a place that hangs.
+    /// Starts half full, because the first reads may hit a backend that hangs.
     fn default() -> Self {
         Self(AtomicU32::new(REQUESTS_PER_HEDGE * MAX_SAVED_HEDGES / 2))
     }
 }
 
 impl HedgeBudget {
-    /// A request was made.
+    /// Credits the budget for one request.
     pub fn earn(&self) {
         let more =
             |saved: u32| (saved < REQUESTS_PER_HEDGE * MAX_SAVED_HEDGES).then_some(saved + 1);
-        // At the most that can be saved it stays there.
+        // The update fails, harmlessly, when the bucket is full.
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).unwrap_or_default();
     }
 
-    /// Whether one more may be asked now; then it is paid.
+    /// Takes one hedge from the budget. Returns false if the budget is exhausted.
     pub fn spend(&self) -> bool {
         let less = |saved: u32| saved.checked_sub(REQUESTS_PER_HEDGE);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()

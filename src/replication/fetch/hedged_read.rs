@@ -1,11 +1,12 @@
-//! One block from several places: the best first, the next one when an answer fails,
-//! is wrong or is late, and the first good answer wins.
+//! Reads one block from several backends with failover and hedging.
 //!
-//! An answer is *late* when it takes longer than four deviations above what is usual
-//! there; then the next place is asked, too, as long as such hedges are few. It *hangs*
-//! after twice that and at least a second; then the next is asked in any case. What
-//! nobody waits for yet (read-ahead) is not hedged, and takes a part of a place's calls
-//! only.
+//! The best backend is tried first. The next is tried when a response fails, is corrupt or is late,
+//! and the first valid response wins.
+//!
+//! A response is *late* once it takes four deviations longer than the backend's usual latency; a
+//! hedged request then follows if the budget allows. It *hangs* after twice that time, and at least
+//! one second; the next backend is then tried regardless of the budget. Prefetches are not hedged,
+//! and use only a share of a backend's concurrent calls.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -22,13 +23,13 @@ use crate::replication::backend::registry::ReadSource;
 use crate::replication::machine::Misled;
 use crate::telemetry;
 
-/// Who won, or what each said; and who gave wrong bytes.
+/// The block or each backend's failure, and the backends whose corrupt copy needs direct repair.
 pub(crate) struct ReadOutcome {
     pub answer: Result<Bytes, String>,
     pub wrong: Vec<ReadSource>,
 }
 
-/// A place that was asked.
+/// A request in flight to one backend.
 struct PendingRead {
     source: ReadSource,
     since: Instant,
@@ -37,11 +38,11 @@ struct PendingRead {
 pub(crate) struct HedgedRead<'r> {
     fetcher: &'r Fetcher,
     wanted: &'r Wanted,
-    /// Set once somebody waits for the block.
+    /// Set once a reader waits for the block.
     urgent: watch::Receiver<bool>,
-    /// Asked and not answered yet.
+    /// Requests in flight, oldest first.
     pending: Vec<PendingRead>,
-    /// What each answered.
+    /// The failures so far, formatted for the error message.
     tried: String,
     wrong: Vec<ReadSource>,
 }
@@ -57,7 +58,7 @@ async fn request(
     (source, answer, took)
 }
 
-/// Returns when somebody waits; never, when nobody can any more.
+/// Completes when a reader waits for the block. Never completes if the sender is dropped first.
 async fn wait_until_urgent(urgent: &mut watch::Receiver<bool>) {
     if urgent.wait_for(|urgent| *urgent).await.is_err() {
         std::future::pending::<()>().await;
@@ -70,7 +71,7 @@ impl<'r> HedgedRead<'r> {
         Self { fetcher, wanted, urgent, pending, tried, wrong }
     }
 
-    /// Tries `sources` in their order. Each call has a deadline of its own.
+    /// Tries `sources` in order. Each call has its own timeout.
     pub async fn run(mut self, sources: Vec<ReadSource>) -> ReadOutcome {
         let metrics = telemetry::metrics();
         let mut waiting = sources.into_iter();
@@ -96,7 +97,7 @@ impl<'r> HedgedRead<'r> {
                 biased;
                 Some(answered) = asked.next() => answered,
                 () = wait_until_urgent(&mut urgent), if !is_urgent => {
-                    // The place's calls for read-ahead are for others again.
+                    // The prefetch has become a demand fetch, so free its permit.
                     drop(permit.take());
                     continue;
                 }
@@ -137,7 +138,7 @@ impl<'r> HedgedRead<'r> {
         ReadOutcome { answer: Err(tried), wrong: self.wrong }
     }
 
-    /// A turn of what nobody waits for; none is needed once somebody does.
+    /// Acquires a prefetch permit. Returns `None` as soon as the read becomes a demand fetch.
     async fn permit(&self, source: &ReadSource) -> Option<OwnedSemaphorePermit> {
         let mut urgent = self.urgent.clone();
         tokio::select! {
@@ -152,7 +153,7 @@ impl<'r> HedgedRead<'r> {
         source
     }
 
-    /// A place answered. True when others that were asked before it have not.
+    /// Removes a completed request. Returns true if an earlier request is still pending.
     fn answered(&mut self, source: &ReadSource) -> bool {
         let Some(at) = self.pending.iter().position(|asked| asked.source.id == source.id) else {
             return false;
@@ -161,7 +162,7 @@ impl<'r> HedgedRead<'r> {
         at > 0
     }
 
-    /// The bytes, when they are good: then they are kept here.
+    /// Verifies a response. Stores and returns valid data, or else records the failure.
     async fn check_response(
         &mut self,
         source: ReadSource,
@@ -194,8 +195,8 @@ impl<'r> HedgedRead<'r> {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a copy has wrong bytes");
             registry.misled(&source.id, Misled::WrongBytes);
-            // Of a content the whole copy is read back, recorded as bad and mended by the
-            // queue; a block that no row knows is mended at once.
+            // A recorded replica is verified in full, marked corrupt and repaired through the
+            // queue. A block without a replica record is repaired immediately.
             match suspect {
                 Some(root) => self.fetcher.suspects.add(root, &source.id),
                 None => self.wrong.push(source),

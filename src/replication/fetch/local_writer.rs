@@ -11,9 +11,10 @@ use crate::store::{Kept, LocalStore, PackTicket};
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
 
-/// Checks blocks that come from elsewhere, and keeps the good ones in the local store.
-/// They are made durable behind the reader, many with one flush: a crash before that
-/// loses nothing that is not elsewhere. Lock: `state`, alone.
+/// Verifies downloaded blocks and stores the valid ones locally.
+///
+/// Blocks are flushed in batches in the background. A crash before the flush loses only data that a
+/// backend still holds. The `state` lock is never nested with another.
 pub(crate) struct LocalWriter {
     store: Arc<LocalStore>,
     bridge: Bridge,
@@ -24,7 +25,7 @@ pub(crate) struct LocalWriter {
 struct State {
     newest: PackTicket,
     synced: PackTicket,
-    /// A thread makes them durable.
+    /// Whether a background flush is running.
     syncing: bool,
 }
 
@@ -33,10 +34,10 @@ impl LocalWriter {
         Arc::new(Self { store, bridge, state: Mutex::default() })
     }
 
-    /// Whether the bytes are the block's; then they are kept, if they can be.
+    /// Returns whether `data` matches `id`. If so, also tries to store the block.
     pub async fn check(self: &Arc<Self>, id: &Cid, data: &Bytes) -> bool {
         let (writer, block) = (Arc::clone(self), Block { cid: *id, data: data.clone() });
-        // Hashing a mebibyte takes a millisecond: not on a thread that others wait for.
+        // Hashing takes about 1 ms per MiB, so keep it off the async workers.
         let checked = self.bridge.spawn_blocking(move || {
             if cid::verify(&block.cid, &block.data) != cid::Verdict::Match {
                 return false;
@@ -47,15 +48,15 @@ impl LocalWriter {
                     writer.sync_later(ticket);
                 }
                 Ok(Kept::Cached | Kept::PassedBy) => {}
-                // The reader is served all the same; the next read tries again.
+                // The read still succeeds, and the next one retries the store.
                 Err(error) => {
-                    tracing::warn!(%error, cid = %block.cid, "a fetched block cannot be kept");
+                    tracing::warn!(%error, cid = %block.cid, "cannot store a downloaded block locally");
                 }
             }
             true
         });
         checked.await.unwrap_or_else(|error| {
-            tracing::warn!(%error, cid = %id, "a fetched block was not checked");
+            tracing::warn!(%error, cid = %id, "cannot verify a downloaded block; discarding it");
             false
         })
     }
@@ -69,7 +70,7 @@ impl LocalWriter {
         }
     }
 
-    /// Until nothing is left: what comes meanwhile shares the next flush.
+    /// Flushes until nothing is pending. Blocks that arrive during a flush share the next one.
     fn sync(&self) {
         loop {
             let newest = {
@@ -81,13 +82,13 @@ impl LocalWriter {
                 state.newest
             };
             if let Err(error) = self.store.sync(newest) {
-                tracing::warn!(%error, "fetched blocks are not durable here; they are elsewhere");
+                tracing::warn!(%error, "cannot flush downloaded blocks; the backends still hold them");
             }
             self.state.lock().synced = newest;
         }
     }
 
-    /// Returns when all that was kept until now is durable.
+    /// Blocks until everything stored so far is durable.
     pub fn settle(&self) -> Result<(), ReplicationError> {
         let newest = self.state.lock().newest;
         Ok(self.store.sync(newest)?)

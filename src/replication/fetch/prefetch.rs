@@ -11,17 +11,16 @@ use crate::replication::dag_walk::children;
 use crate::replication::error::ReplicationError;
 use crate::types::Cid;
 
-/// Blocks of one walk that are on their way at a time.
+/// Maximum concurrent prefetches per walk.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// Brings what a walk of a content will load next while it works on what it has. The
-/// blocks' memory is the fetcher's to bound.
+/// Prefetches the blocks that a DAG walk will load next. The fetcher bounds their memory.
 pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
     whereabouts: Whereabouts,
-    /// Children of the nodes that were loaded, the last node on top.
+    /// A stack with the remaining children of each loaded node.
     nodes: Vec<IntoIter<(Cid, Option<u64>)>>,
-    /// Sent for, and not loaded yet.
+    /// Blocks that were prefetched but not loaded yet.
     sent: HashSet<Cid>,
 }
 
@@ -30,12 +29,12 @@ impl<'f> DagPrefetcher<'f> {
         Self { fetcher, whereabouts, nodes: Vec::new(), sent: HashSet::new() }
     }
 
-    /// The block to be loaded now, as it is wanted.
+    /// Returns a request for `id` with this file's replica locations.
     pub fn wanted(&self, id: &Cid) -> Wanted {
         Wanted { whereabouts: self.whereabouts.clone(), ..Wanted::new(*id) }
     }
 
-    /// It was loaded.
+    /// Records that the walk has loaded `id`, and starts further prefetches.
     pub fn loaded(&mut self, id: &Cid, node: &Node) -> Result<(), ReplicationError> {
         self.sent.remove(id);
         let below = children(node);
@@ -56,7 +55,7 @@ impl<'f> DagPrefetcher<'f> {
                 let mut wanted = self.wanted(&id);
                 wanted.bytes = len.unwrap_or(wanted.bytes);
                 if !self.fetcher.ahead(&wanted, true) {
-                    // Later, when there is room again.
+                    // Out of budget or space; retry after the next load.
                     return Ok(());
                 }
                 self.sent.insert(id);

@@ -1,4 +1,4 @@
-//! The backends that are recorded as holding a content, which readers try first.
+//! The backends recorded as holding a file's content, which readers try first.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use crate::replication::machine::Holds;
 use crate::replication::policy::Strategy;
 use crate::types::{BackendId, Cid};
 
-/// What is known of where a content lies, for who reads its blocks. By default nothing:
-/// then any place may have them.
+/// The known replica locations of a file's content. The default is unknown, in which case any
+/// backend may hold its blocks.
 #[derive(Debug, Clone, Default)]
 pub struct Whereabouts(Option<Arc<Replicas>>);
 
@@ -19,8 +19,7 @@ struct Replicas {
 }
 
 impl Whereabouts {
-    /// Of a content with these good copies besides the local one; without any, nothing
-    /// is known.
+    /// Creates the locations from the good replicas on backends. An empty list means unknown.
     pub(crate) fn new(root: Cid, copies: Vec<(BackendId, Holds)>, strategy: Strategy) -> Self {
         if copies.is_empty() {
             return Self::default();
@@ -28,20 +27,20 @@ impl Whereabouts {
         Self(Some(Arc::new(Replicas { root, copies, strategy })))
     }
 
-    /// What is known of a place; `None`: nothing of any.
+    /// Returns a backend's replica state, or `None` if the locations are unknown.
     pub(crate) fn at(&self, id: &BackendId) -> Option<Holds> {
         let known = self.0.as_ref()?;
         let copy = known.copies.iter().find(|(backend, _)| backend == id);
         Some(copy.map_or(Holds::No, |(_, holds)| *holds))
     }
 
-    /// The content that a place with a copy of it should have in whole.
+    /// Returns the root CID if backend `id` is recorded as holding a replica.
     pub(crate) fn root_at(&self, id: &BackendId) -> Option<Cid> {
         let known = self.0.as_ref()?;
         known.copies.iter().any(|(backend, _)| backend == id).then_some(known.root)
     }
 
-    /// The strategy of the content's policy.
+    /// Returns the strategy of the pin's policy.
     pub(crate) fn strategy(&self) -> Option<Strategy> {
         self.0.as_ref().map(|known| known.strategy)
     }

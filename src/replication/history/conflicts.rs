@@ -17,7 +17,7 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::replace_file;
 
 const MANIFEST: &str = "manifest.json";
-/// Characters of the manifest's CID that name a conflict.
+/// Length of a conflict id, which is a suffix of the manifest's CID.
 const ID_LEN: usize = 8;
 
 /// A head that diverged from the local history.
@@ -25,12 +25,12 @@ const ID_LEN: usize = 8;
 pub(crate) struct Conflict {
     pub id: String,
     pub head: Head,
-    /// Holds the checkpoint files.
+    /// The directory that holds the checkpoint files.
     pub dir: PathBuf,
 }
 
 impl Conflict {
-    /// Whether all checkpoint files could be downloaded.
+    /// Returns whether all checkpoint files were downloaded.
     pub fn is_complete(&self) -> bool {
         self.head.manifest.files().all(|file| {
             let local = fs::metadata(self.dir.join(Manifest::local_name(file)));
@@ -52,7 +52,7 @@ pub(crate) struct Conflicts {
 }
 
 impl Conflicts {
-    /// The conflicts of a volume are kept beside its checkpoint folder.
+    /// Returns the conflicts directory, which is a sibling of the checkpoint directory.
     pub fn folder(checkpoints: &Path) -> PathBuf {
         checkpoints.with_file_name("conflicts")
     }
@@ -71,7 +71,7 @@ impl Conflicts {
             };
             match head.filter(|head| !history.contains(&head.manifest)) {
                 Some(head) => all.push(Conflict { id: id_of(&head), head, dir: entry.path() }),
-                // Resolved, or not intact. In that case its name on the backends brings it back.
+                // Resolved or damaged. A damaged one is restored from its name on the backends.
                 None => fs::remove_dir_all(entry.path())?,
             }
         }
@@ -83,7 +83,7 @@ impl Conflicts {
         self.all.lock().clone()
     }
 
-    /// Whether `head` is the other side of a conflict, or an ancestor of one.
+    /// Returns whether `head` is the other side of a conflict, or an ancestor of one.
     pub fn contain(&self, head: &Manifest) -> bool {
         self.all.lock().iter().any(|conflict| conflict.contains(head))
     }
@@ -100,7 +100,7 @@ impl Conflicts {
         match head.download(sources, &conflict.dir) {
             // It is still a conflict: its data must be kept until the user decides.
             Err(error) if is_damage(&error) => {
-                tracing::error!(%error, conflict = conflict.id, "the other side is incomplete");
+                tracing::error!(%error, conflict = conflict.id, "the diverged checkpoint is incomplete; keeping the conflict");
             }
             result => result?,
         }

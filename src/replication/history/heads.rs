@@ -25,12 +25,13 @@ pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/conflict-")
 }
 
-/// The volume that a name belongs to; `None` for a foreign file.
+/// Returns the volume that a name belongs to, or `None` for a foreign file.
 pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
     name.strip_prefix("volumes/")?.split_once('/')?.0.parse().ok()
 }
 
-/// The sequences and values of a volume's manifest names, oldest first, without foreign files.
+/// Returns the sequence and CID of each of a volume's manifest names, oldest first. Ignores foreign
+/// files.
 pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<(u64, Cid)> {
     let prefix = manifest_prefix(volume);
     let parse = |(name, id): &(String, Cid)| {
@@ -42,7 +43,7 @@ pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<
     parsed
 }
 
-/// A manifest with its stored form.
+/// A decoded manifest with its CID and encoded bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct Head {
     pub cid: Cid,
@@ -89,7 +90,8 @@ impl Head {
                         result = Ok(());
                         break;
                     }
-                    // A temporary failure says more than damage elsewhere: a retry may succeed.
+                    // Prefer a transient error to damage on another source, because a retry may
+                    // succeed.
                     (Err(_), Err(earlier)) if !is_damage(earlier) => {}
                     (Err(error), _) => result = Err(error),
                 }
@@ -128,7 +130,7 @@ impl Heads {
         Ok(heads)
     }
 
-    /// The highest sequence that has a name; 0 if none has.
+    /// Returns the highest sequence that has a name, or 0 if there is none.
     pub fn highest(&self) -> u64 {
         self.names.last().map_or(0, |(sequence, _)| *sequence)
     }

@@ -39,7 +39,7 @@ impl Version {
         Self { writer: manifest.writer.to_string(), sequence: manifest.sequence }
     }
 
-    /// Whether the manifest with this version vector is this version, or descends from it.
+    /// Returns whether the manifest with this version vector is this version or descends from it.
     pub fn is_in(&self, vector: &BTreeMap<String, u64>) -> bool {
         vector.get(&self.writer).is_some_and(|last| *last >= self.sequence)
     }
@@ -48,15 +48,15 @@ impl Version {
 /// How a head on a backend relates to the local history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Relation {
-    /// The local history contains it.
+    /// The local history contains the head.
     Known,
-    /// It is newer, and contains every local change to a file: a fast-forward loses nothing.
+    /// The head is newer and contains every local file change, so a fast-forward loses nothing.
     Ahead,
     /// Each side has changes that the other lacks.
     Diverged,
 }
 
-/// What a backend looked like when this folder last used it.
+/// The state of a backend when this volume directory last used it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BackendNote {
@@ -68,8 +68,8 @@ pub(crate) struct BackendNote {
     pub head: Option<Version>,
     /// The highest sequence of the local history that its head contains.
     pub covers: u64,
-    /// Another folder has owned the volume, and this backend has not been read since. It may hold
-    /// an unknown history, so garbage collection waits for it.
+    /// Another copy of the volume has been the owner, and this backend has not been read since. It
+    /// may hold an unknown history, so garbage collection waits for it.
     pub unchecked: bool,
 }
 
@@ -94,7 +94,7 @@ pub(crate) struct LocalHistory {
 }
 
 impl LocalHistory {
-    /// The history of a tree that was just loaded from `manifest`.
+    /// Returns the history of a tree that was just loaded from `manifest`.
     pub fn of(manifest: &Manifest) -> Self {
         Self { vector: manifest.versions.clone(), last_change: Some(Version::of(manifest)) }
     }
@@ -144,7 +144,7 @@ impl LocalHistory {
         namespace.write_note(&Note::Lineage, &self.vector)
     }
 
-    /// The highest sequence of any ancestor. New manifests must be numbered above it.
+    /// Returns the highest sequence of any ancestor. New manifests must be numbered above it.
     pub fn highest(&self) -> u64 {
         self.vector.values().copied().max().unwrap_or(0)
     }
@@ -161,13 +161,14 @@ impl LocalHistory {
         Version::of(head).is_in(&self.vector)
     }
 
-    /// The highest sequence of this history that `head` contains.
+    /// Returns the highest sequence of this history that `head` contains.
     pub fn covered_by(&self, head: &Manifest) -> u64 {
         let shared = |(writer, ours): (&String, &u64)| Some(*ours.min(head.versions.get(writer)?));
         self.vector.iter().filter_map(shared).max().unwrap_or(0)
     }
 
-    /// `dirty`: files have changed since the last checkpoint.
+    /// Compares `head` with this history. `dirty` means that files have changed since the last
+    /// checkpoint.
     pub fn relation(&self, head: &Manifest, dirty: bool) -> Relation {
         if self.contains(head) {
             Relation::Known
@@ -179,8 +180,8 @@ impl LocalHistory {
         }
     }
 
-    /// Whether files changed after the last checkpoint (and before the snapshot of `until`).
-    /// Creating the root directory of a new tree is not a change.
+    /// Returns whether files changed after the last checkpoint (and before the snapshot of
+    /// `until`). Creating the root directory of a new tree is not a change.
     pub fn has_marked_changes(
         &self,
         namespace: &Namespace,
@@ -191,7 +192,8 @@ impl LocalHistory {
         Ok(!is_new && namespace.has_file_changes(until)?)
     }
 
-    /// Whether the tree has changes, or synced bytes of open files, that no checkpoint has.
+    /// Returns whether the tree has changes, or synced bytes of open files, that are in no
+    /// checkpoint.
     pub fn is_dirty(&self, namespace: &Namespace) -> Result<bool, MetadataError> {
         Ok(self.has_marked_changes(namespace, None)? || !namespace.staged()?.is_empty())
     }

@@ -1,4 +1,4 @@
-//! What an acknowledgement asks of the metadata, and what it says when that is not there.
+//! Acknowledges a write once its metadata has the replicas that the consistency level requires.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,23 +10,23 @@ use crate::replication::machine::DomainSet;
 use crate::replication::policy::{Level, OnDegraded, Policy, WriteResult};
 use crate::types::BackendId;
 
-/// Places that have a checkpoint, and those that should.
+/// Actual and required replica counts of a checkpoint.
 struct CopyCount {
     have: usize,
-    /// Of the places in reach.
+    /// Replicas required, based on the reachable locations.
     want: usize,
-    /// Names are never to be at fewer places than the level asks of contents.
+    /// Lower bound: metadata never has fewer replicas than the level requires for file data.
     least: usize,
 }
 
 impl Checkpointer {
-    /// Returns when all changes committed before the call are in a delta that
-    /// is durable on as many places as the level asks of the metadata
-    /// (`LOCAL_DURABILITY`: the engine is persisted, no delta). Calls at the same
-    /// time share one delta.
+    /// Waits until all changes committed before the call are in a delta that is durable on as many
+    /// locations as the level requires for metadata. Concurrent calls share one delta. At
+    /// `LOCAL_DURABILITY`, only the engine is persisted and no delta is written.
     ///
     /// # Errors
-    /// `Metadata`, `Io`; `BelowLevel` when the policy says fail.
+    /// Returns `Metadata` or `Io` if the local write fails, or `BelowLevel` if the level is not
+    /// reached and the policy fails degraded writes.
     pub fn acknowledge(self: &Arc<Self>, policy: &Policy) -> Result<WriteResult, ReplicationError> {
         match self.record(policy)? {
             Some(sequence) => self.bridge.block_on(self.reached(sequence, policy)),
@@ -34,11 +34,11 @@ impl Checkpointer {
         }
     }
 
-    /// The local part of [`Checkpointer::acknowledge`]; `None` when there is no
-    /// other, else the sequence that backends must have.
+    /// Performs the local part of [`Checkpointer::acknowledge`]. Returns the sequence that the
+    /// backends must receive, or `None` if no replication is required.
     ///
     /// # Errors
-    /// `Metadata`, `Io`.
+    /// Returns `Metadata` or `Io` if the local write fails.
     pub fn record(&self, policy: &Policy) -> Result<Option<u64>, ReplicationError> {
         self.namespace.engine().persist()?;
         self.registry.refuse_if_fenced()?;
@@ -49,11 +49,11 @@ impl Checkpointer {
         self.write_shared(false).map(Some)
     }
 
-    /// The other part: waits until the level's places have `sequence`. Holds no
-    /// thread. Places that are away are not waited for.
+    /// Performs the remote part of [`Checkpointer::acknowledge`]: waits until enough locations hold
+    /// `sequence`. Does not wait for unreachable backends, and does not occupy a thread.
     ///
     /// # Errors
-    /// `BelowLevel` when the policy says fail.
+    /// Returns `BelowLevel` if the level is not reached and the policy fails degraded writes.
     pub fn reached(
         self: &Arc<Self>,
         sequence: u64,
@@ -85,7 +85,7 @@ impl Checkpointer {
                         }
                     };
                 }
-                // An error says that nothing changes any more; it is late then.
+                // The result can be ignored: without further changes, the deadline ends the loop.
                 drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
             }
         }
@@ -107,8 +107,8 @@ impl Checkpointer {
         CopyCount { have, want: self.wanted(policy), least }
     }
 
-    /// The metadata's quorum is `max(3, N/2 + 1)` of N places in reach, clipped
-    /// to N.
+    /// Returns the number of metadata replicas that the level requires. For N reachable locations
+    /// the quorum is `max(3, N/2 + 1)`, capped at N.
     fn wanted(&self, policy: &Policy) -> usize {
         let places = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
@@ -127,7 +127,7 @@ impl Checkpointer {
         let holders = state.complete.iter().filter(|(_, held)| **held >= sequence);
         let mut domains: BTreeSet<String> =
             holders.filter_map(|(id, _)| self.registry.counted_domain_of(id)).collect();
-        // Who loses a cache loses the metadata beside it, too.
+        // A local cache does not count: losing its disk also loses the metadata there.
         domains.extend(self.registry.counted_domain_of(&BackendId::local()));
         domains.len()
     }

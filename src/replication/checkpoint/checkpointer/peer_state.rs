@@ -1,4 +1,4 @@
-//! Tracks what the checkpointer knows about one backend.
+//! The checkpointer's per-backend state.
 
 use std::sync::{Arc, Weak};
 
@@ -25,12 +25,12 @@ pub(super) struct Peer {
     pub note: BackendNote,
     /// Counts requests to reconcile.
     pub requested: u64,
-    /// When it was last reconciled, and the request which that answered.
+    /// The period in which the backend was last reconciled, and the request that this served.
     pub reconciled: Option<(Opening, u64)>,
     /// The last attempt to reconcile or publish failed.
     pub failed: bool,
-    /// Its head is newer than this read-only session's.
+    /// The backend's head is newer than this read-only session's.
     pub ahead: bool,
-    /// A caller wants its claim checked, unless that was done recently. The publisher clears this.
+    /// Requests a claim check unless one ran recently. The publisher clears this.
     pub claim_wanted: bool,
 }

@@ -1,4 +1,4 @@
-//! What the checkpointer knows about each backend, and what follows for the volume's safety.
+//! Tracks the checkpoint state of each backend, and derives from it whether the metadata is safe.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,8 +61,8 @@ impl Checkpointer {
         })
     }
 
-    /// Another folder has used `used`, so the backends that are unreachable now may hold a history
-    /// that this one does not know.
+    /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
+    /// they may hold an unknown history.
     pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<(), ReplicationError> {
         for id in self.backend_ids().iter().filter(|id| *id != used) {
             if self.registry.get(id).is_none() {
@@ -88,8 +88,8 @@ impl Checkpointer {
         self.await_reconciled(deadline);
     }
 
-    /// An idle owner rarely checks its claims. Has them checked now, and returns the backends to
-    /// wait for: not those that still owe the answer to an earlier request.
+    /// Requests an immediate claim check, because an idle owner rarely checks its claims. Returns
+    /// the backends to wait for, excluding those with an earlier request still pending.
     fn request_claim_checks(&self) -> Vec<BackendId> {
         if !self.registry.activity().is_idle() {
             return Vec::new();
@@ -123,7 +123,7 @@ impl Checkpointer {
         }
     }
 
-    /// Sends no request.
+    /// Returns the state of the metadata on the backends, without contacting them.
     pub(crate) fn metadata_state(&self) -> MetadataState {
         let (required, local_syncs) = {
             let state = self.state.lock();
@@ -145,7 +145,7 @@ impl Checkpointer {
         found
     }
 
-    /// Why garbage collection must not delete anything on a backend now, if it must not.
+    /// Returns the reason why garbage collection must not delete from any backend, if there is one.
     pub(crate) fn collection_blocker(&self) -> Option<String> {
         if let Some(reason) = self.registry.write_refusal() {
             return Some(reason);
@@ -178,7 +178,7 @@ impl Checkpointer {
         self.registry.is_fenced()
     }
 
-    /// Tells the backends that this session has ended. A failure only delays the next owner.
+    /// Releases this session's claims on the backends. A failure only delays the next owner.
     pub(crate) fn release(&self) -> std::io::Result<()> {
         let writes = self.registry.access() == BackendAccess::Write;
         let held: Vec<(BackendId, Arc<dyn Backend>)> = self

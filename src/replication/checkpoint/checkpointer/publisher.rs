@@ -24,11 +24,11 @@ use crate::replication::ownership::{Claim, ClaimState, Claims, OwnerRecord, clai
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Block, Cid, cid};
 
-/// Manifest names that a backend keeps.
+/// Number of manifest names kept on a backend.
 const KEPT_NAMES: usize = 8;
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// After an upload of this length, the claim is checked again before the name is written.
+/// If an upload takes this long, the claim is rechecked before the name is written.
 const SLOW_UPLOAD: Duration = Duration::from_secs(1);
 
 /// The worker for one backend.
@@ -180,7 +180,7 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
-    /// Whether the claim holds and the newest name is the one that this session knows.
+    /// Returns whether the claim is still held and the newest name is the one this session expects.
     fn check_with_head(&mut self, source: &Source<'_>) -> Result<bool, ReplicationError> {
         let volume = &self.checkpointer.options.volume;
         let (claims, names) =
@@ -301,7 +301,7 @@ impl<'c> Publisher<'c> {
             checkpointer.update_peer(self.id, |peer| peer.ahead = true);
             return Ok(false);
         }
-        // A reader does not follow a diverged owner's every checkpoint.
+        // A read-only session does not track every checkpoint of a diverged owner.
         Ok((owns || self.reconciled_at.is_none()) && conflicts.add(head, sources)?)
     }
 
@@ -429,7 +429,7 @@ impl<'c> Publisher<'c> {
     }
 }
 
-/// Whether a local file does not exist.
+/// Returns whether the error means that a local file does not exist.
 fn is_missing(error: &ReplicationError) -> bool {
     matches!(error, ReplicationError::Io(e) if e.kind() == std::io::ErrorKind::NotFound)
 }

@@ -1,4 +1,4 @@
-//! Reads a backend's checkpoint back and has its damaged blocks uploaded again.
+//! Verifies a backend's checkpoint and triggers the re-upload of damaged blocks.
 
 use std::time::{Duration, Instant};
 
@@ -9,17 +9,19 @@ use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
-/// Nodes lie three deep in the largest files: each round mends a level at least.
+/// Maximum repair rounds. Each repairs at least one DAG level, and the largest files have three
+/// levels of nodes.
 const ROUNDS: usize = 5;
-/// Between two looks whether it is there again.
+/// Polling interval while waiting for the checkpoint to be uploaded.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Checkpointer {
-    /// Reads back all blocks of the newest checkpoint that a backend has, and has the bad ones
-    /// brought again; how many were bad.
+    /// Verifies every block of the newest checkpoint on a backend, and repairs the damaged ones.
+    /// Returns the number of damaged blocks.
     ///
     /// # Errors
-    /// `Backend` when it does not answer, or what comes there does not become good.
+    /// Returns `Backend` if the backend does not respond, or if re-uploaded blocks are still
+    /// damaged.
     pub fn prove(&self, id: &BackendId) -> Result<u64, ReplicationError> {
         let mut mended = 0;
         for _ in 0..ROUNDS {
