@@ -73,7 +73,9 @@ impl Replicator {
                 Ok(backend) => {
                     shared.registry.succeeded(id, Some(backend));
                 }
-                Err(error) => tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry"),
+                Err(error) => {
+                    tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry")
+                }
             }
         }
         self.look_at_all();

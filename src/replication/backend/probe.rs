@@ -113,7 +113,9 @@ async fn probe(
             shared.registry.probed(&spec.id, start.elapsed());
             match backend.usage().await {
                 Ok(usage) => shared.registry.set_usage(&spec.id, usage),
-                Err(error) => tracing::debug!(%error, backend = %spec.id, "cannot query the backend's space usage"),
+                Err(error) => {
+                    tracing::debug!(%error, backend = %spec.id, "cannot query the backend's space usage")
+                }
             }
             shared.registry.succeeded(&spec.id, None);
         }

@@ -287,7 +287,9 @@ impl Checkpointer {
                     }
                 }
                 Ok(false) => {}
-                Err(error) => tracing::error!(%error, "cannot check the metadata for changes; retrying"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot check the metadata for changes; retrying")
+                }
             }
         }
     }

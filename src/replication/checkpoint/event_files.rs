@@ -170,7 +170,9 @@ pub fn recover_events(
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
         match download(&source, &root, (dir, &file)) {
             Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
-            Err(error) => tracing::warn!(name, %error, "cannot download an event file; skipping it"),
+            Err(error) => {
+                tracing::warn!(name, %error, "cannot download an event file; skipping it")
+            }
         }
     }
     load_checkpoint_events(manifest, checkpoints, sealed, namespace)

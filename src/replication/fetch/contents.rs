@@ -26,7 +26,9 @@ pub(crate) fn fetch_each(
         let (batch, shared) = (Arc::clone(&batch), Arc::clone(shared));
         match Worker::new("cairn-fetch").spawn(move || batch.fetch_remaining(&shared)) {
             Ok(thread) => threads.push(thread),
-            Err(error) => tracing::warn!(%error, "cannot start a download thread; continuing with fewer"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot start a download thread; continuing with fewer")
+            }
         }
     }
     let mut results = batch.fetch_remaining(shared);

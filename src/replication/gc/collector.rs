@@ -29,61 +29,62 @@ use crate::replication::shared::Shared;
 use crate::runtime::failpoint;
 use crate::types::{BackendId, Cid, VolumeId, cid};
 
-/// Blocks on a page of a listing.
+/// Number of blocks per listing page.
 const PAGE: usize = 1000;
 
-/// Contents with a copy to collect that one pass takes up; the others stay marked.
+/// Maximum number of released replicas handled per pass. The rest stay marked as live.
 const MAX_RELEASED: usize = 4096;
 
-/// Contents that other places are asked for at a time.
+/// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
 
-/// How long files of the metadata on their way are waited for.
+/// How long to wait for metadata uploads in flight.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(30);
 
-/// How long the checkpoint is waited for.
+/// How long to wait for the checkpoint to reach the backend.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
-/// Between two looks.
+/// Polling interval for those waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a pass over one backend found and did.
+/// The result of a GC pass over one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collected {
-    /// Blocks that were listed.
+    /// Number of blocks listed.
     pub listed_blocks: u64,
-    /// Their bytes.
+    /// Total size of the listed blocks, in bytes.
     pub listed_bytes: u64,
-    /// Blocks of them that nothing needs.
+    /// Number of listed blocks that are unreferenced.
     pub dead_blocks: u64,
-    /// Their bytes.
+    /// Total size of the unreferenced blocks, in bytes.
     pub dead_bytes: u64,
-    /// Blocks whose grace period is over.
+    /// Number of unreferenced blocks whose grace period has expired.
     pub due_blocks: u64,
-    /// Their bytes.
+    /// Total size of the blocks whose grace period has expired, in bytes.
     pub due_bytes: u64,
-    /// Blocks that were deleted, those of copies that were given up among them.
+    /// Number of blocks deleted, including those of released replicas.
     pub deleted_blocks: u64,
-    /// Their bytes (of copies that were given up: as their contents say).
+    /// Bytes deleted. Blocks of released replicas count as zero, because their size is not looked
+    /// up.
     pub deleted_bytes: u64,
-    /// Blocks that are needed again, or were asked for meanwhile.
+    /// Number of blocks kept because they became referenced or were used during the pass.
     pub kept_blocks: u64,
-    /// Copies that were given up and are gone now.
+    /// Number of released replicas that were deleted.
     pub released_copies: u64,
-    /// Copies that were given up and stay: others lack a fresh proof.
+    /// Number of released replicas kept because the other replicas lack a recent verification.
     pub waiting_copies: u64,
-    /// When the next block's grace period is over, in seconds since 1970.
+    /// When the next grace period expires, in seconds since the Unix epoch.
     pub next_due_s: Option<i64>,
-    /// More is dead than one pass takes up.
+    /// Whether there is more garbage than one pass can handle.
     pub more: bool,
 }
 
-/// Whether a pass deletes.
+/// Whether a GC pass deletes data. Each variant carries the grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CollectMode {
-    /// It looks only, and says what would go with such a grace period.
+    /// Dry run: reports what would be deleted with this grace period.
     Look(Duration),
-    /// It condemns, and deletes what was condemned at least so long ago.
+    /// Condemns unreferenced blocks, and deletes those condemned at least this long ago.
     Delete(Duration),
 }
 
@@ -91,12 +92,12 @@ pub enum CollectMode {
 pub struct BackendCollector {
     pub(super) shared: Arc<Shared>,
     pub(super) checkpointer: Arc<Checkpointer>,
-    /// Has the lists of what is condemned.
+    /// The directory that holds the lists of condemned blocks.
     pub(super) dir: PathBuf,
     volume: VolumeId,
 }
 
-/// What a pass works with.
+/// The context of one GC pass.
 pub(super) struct Pass<'p> {
     pub(super) shared: &'p Shared,
     pub(super) id: &'p BackendId,
@@ -107,7 +108,8 @@ pub(super) struct Pass<'p> {
 }
 
 impl BackendCollector {
-    /// For the backends of a volume; `dir` keeps what is condemned.
+    /// Creates a collector for a volume's backends. It keeps the lists of condemned blocks in
+    /// `dir`.
     #[must_use]
     pub fn new(
         replicator: &Replicator,
@@ -118,11 +120,12 @@ impl BackendCollector {
         Self { shared: Arc::clone(&replicator.shared), checkpointer, dir, volume }
     }
 
-    /// One pass over a backend.
+    /// Runs one GC pass over a backend.
     ///
     /// # Errors
-    /// `NotCollected` with the reason; of the backend, the metadata, or a node that
-    /// cannot be read: then nothing more is deleted. `Fenced`, `ShuttingDown`.
+    /// Returns `NotCollected` with the reason if the pass is refused, `Fenced` if ownership is
+    /// lost, or `ShuttingDown`. A backend error, a metadata error or an unreadable node also ends
+    /// the pass, and nothing more is deleted.
     pub fn collect(
         &self,
         id: &BackendId,
@@ -147,7 +150,7 @@ impl BackendCollector {
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
         let _watch = tracker.watch().ok_or_else(|| no("another collection runs there"))?;
-        // Who sends from now on asks for all that it relies on.
+        // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
         pass.wait_for_uploads()?;
         failpoint::reach("collect.begun");
@@ -172,13 +175,13 @@ impl BackendCollector {
         pass.keep_unlisted(&mut mark, &due)?;
         failpoint::reach("collect.listed");
         let now_s = shared.clock.now().seconds;
-        // Before anything goes: a crash amid it begins no grace period anew.
+        // Persist the list before deleting, so that a crash does not restart the grace periods.
         let mut all = due.clone();
         all.append(&mut keep.clone());
         super::condemned::store(&self.dir, id, &all, now_s)?;
         failpoint::reach("collect.condemned");
         let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
-        // A copy is whole while its root is there.
+        // A replica must stay complete as long as its root exists.
         for node in keep.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
             sweep.keep(&node.cid)?;
         }
@@ -188,13 +191,13 @@ impl BackendCollector {
         failpoint::reach("collect.compacting");
         pass.compact()?;
         if mark.is_full() {
-            tracing::warn!(backend = %id, "the mark is full: a part of what is dead stays");
+            tracing::warn!(backend = %id, "the GC mark set is saturated; some garbage is not collected");
         }
         Ok(report)
     }
 
-    /// When the last pass over a backend wrote what it condemned, in seconds since
-    /// 1970.
+    /// Returns when the backend's list of condemned blocks was last written, in seconds since the
+    /// Unix epoch.
     #[must_use]
     pub fn last_pass_s(&self, id: &BackendId) -> Option<i64> {
         super::condemned::written_s(&self.dir, id)
@@ -202,7 +205,7 @@ impl BackendCollector {
 
     pub(super) fn known(&self, id: &BackendId) -> HashMap<[u8; 32], i64> {
         let all = super::condemned::load(&self.dir, id).unwrap_or_else(|error| {
-            tracing::warn!(backend = %id, %error, "the list of what is condemned cannot be read: the grace period begins anew");
+            tracing::warn!(backend = %id, %error, "cannot read the list of condemned blocks; restarting their grace period");
             Vec::new()
         });
         super::condemned::by_block(all)
@@ -222,7 +225,7 @@ impl Pass<'_> {
         if self.shared.is_stopped() { Err(ReplicationError::ShuttingDown) } else { Ok(()) }
     }
 
-    /// What was deleted gives its room back, where that is work of its own.
+    /// Reclaims the space of deleted blocks on backends that need explicit compaction.
     fn compact(&self) -> Result<(), ReplicationError> {
         loop {
             self.check_ownership()?;
@@ -232,7 +235,7 @@ impl Pass<'_> {
         }
     }
 
-    /// What rules a pass out from the start.
+    /// Checks the preconditions of a pass.
     fn refuse(&self, mode: CollectMode) -> Result<(), ReplicationError> {
         let can = self.backend.capabilities();
         let others_write = {
@@ -259,7 +262,7 @@ impl Pass<'_> {
         self.refuse_others()
     }
 
-    /// Another volume's blocks are not known here.
+    /// Fails if another volume uses the backend, because its live blocks are unknown.
     fn refuse_others(&self) -> Result<(), ReplicationError> {
         let names = self.source().call(self.backend.names("volumes/"))?;
         let other =
@@ -277,7 +280,7 @@ impl Pass<'_> {
     pub(super) fn check_ownership(&self) -> Result<(), ReplicationError> {
         self.check_running()?;
         if self.checkpointer.collection_blocker().is_some() {
-            // A backend that just came back is reconciled within moments.
+            // A backend that has just returned is reconciled within moments.
             self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
         }
         if let Some(reason) = self.checkpointer.collection_blocker() {
@@ -301,7 +304,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Waits until the newest checkpoint there names nothing that the mark found dead.
+    /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
+    /// there references no unmarked block.
     fn write_checkpoint(&self) -> Result<(), ReplicationError> {
         let sequence = self.checkpointer.write_local()?;
         let start = Instant::now();
@@ -318,15 +322,15 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Everything that lives there; what is below contents that nobody has and that have a
-    /// copy there by their rows; and the contents whose copy there was given up and can go
-    /// now.
+    /// Runs the mark phase. Returns the live blocks, the blocks of unreferenced pins that still
+    /// record a replica on the backend, and the pins whose replica there is released and may be
+    /// deleted.
     pub(super) fn mark(&self) -> Result<(Mark, Mark, Vec<(Cid, ContentRecord)>), ReplicationError> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
         let blocks = stats.blocks_estimate();
         let mut mark = Mark::new(blocks);
-        // Too small it spares more than it must.
+        // An undersized filter only spares more blocks than necessary.
         let mut spared = Mark::new(blocks / 8);
         self.mark_names(&mut mark)?;
         let in_hand: HashSet<Cid> =
@@ -364,9 +368,8 @@ impl Pass<'_> {
         mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
-    /// Whether a block that is there stays; then all below it is marked. A node that
-    /// is marked by chance (the mark is a Bloom filter) is known by what it links
-    /// to: that of a node that lives is marked, too.
+    /// Returns whether a listed block must be kept, in which case its descendants are marked too.
+    /// The mark is a Bloom filter; a false positive on a node is detected by an unmarked child.
     pub(super) fn is_needed(&self, mark: &mut Mark, id: &Cid) -> Result<bool, ReplicationError> {
         let is_node = id.codec() == cid::DAG_PB;
         if self.tracker.is_touched(id) {
@@ -384,8 +387,8 @@ impl Pass<'_> {
         Ok(self.links(id)?.iter().all(|child| mark.contains(child)))
     }
 
-    /// What a node links to; nothing when the place has no good bytes of it: nobody
-    /// comes to anything through it.
+    /// Returns a node's non-inline children. A node that is missing or corrupt on the backend has
+    /// none, since nothing can be reached through it.
     pub(super) fn links(&self, id: &Cid) -> Result<Vec<Cid>, ReplicationError> {
         let data = match self.shared.fetcher.here(id)? {
             Some(data) => data,
@@ -403,7 +406,7 @@ impl Pass<'_> {
         Ok(links.into_iter().filter(|child| inline_block(child).is_none()).collect())
     }
 
-    /// All below a node that stays there is needed, too.
+    /// Marks a block that stays on the backend, and all its descendants.
     pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
         let source = self.source();
         mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
@@ -412,12 +415,13 @@ impl Pass<'_> {
         })
     }
 
-    /// By its row a content has a copy there: who writes it again counts on that.
+    /// Returns whether the pin records a good replica on the backend. A writer of the same data
+    /// would rely on that record.
     fn has_replica_record(&self, record: &ContentRecord) -> bool {
         record.good_copies().any(|copy| copy.backend == *self.id)
     }
 
-    /// As [`Pass::keep`], of as much as is there.
+    /// Like [`Pass::keep`], but skips missing and corrupt nodes.
     fn keep_part(&self, mark: &mut Mark, id: &Cid) -> Result<(), ReplicationError> {
         let source = self.source();
         mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
@@ -433,8 +437,8 @@ impl Pass<'_> {
         })
     }
 
-    /// A listing may leave out what is there. A content that nobody has keeps its blocks
-    /// while its root is not among what goes: only with that its row loses the copy.
+    /// Marks the blocks of each unreferenced pin whose root is not due for deletion. A listing may
+    /// omit the root, and the replica record is removed only together with the root.
     fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<(), ReplicationError> {
         let due: HashSet<[u8; 32]> =
             due.iter().map(|block| super::condemned::key(&block.cid)).collect();
@@ -451,7 +455,7 @@ impl Pass<'_> {
         outcome
     }
 
-    /// What the volume's names there lead to: checkpoints and event files.
+    /// Marks the blocks reachable from the volume's names: claims, checkpoints and event files.
     fn mark_names(&self, mark: &mut Mark) -> Result<(), ReplicationError> {
         let source = self.source();
         let lost = |what: &str, error: &dyn std::fmt::Display| {
@@ -471,8 +475,8 @@ impl Pass<'_> {
                 files.insert(root, name.clone());
             }
         }
-        // No file of the newest one is sent there twice: a listing that leaves its name out
-        // must not cost it.
+        // The files of the newest checkpoint are not uploaded twice, so protect them even if the
+        // listing omitted its name.
         if let Some((manifest, id)) = self.checkpointer.newest() {
             mark.block(&id);
             for file in manifest.files() {
@@ -491,7 +495,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Copies that were given up and cannot go yet are needed.
+    /// Marks the released replicas that cannot be deleted yet.
     fn mark_retained_releases(
         &self,
         mark: &mut Mark,
@@ -511,7 +515,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Lists all; what is dead and due, and what is dead and not.
+    /// Lists all blocks. Returns the unreferenced ones that are due, and those still in their grace
+    /// period.
     fn survey(
         &self,
         mark: &mut Mark,
@@ -534,7 +539,7 @@ impl Pass<'_> {
                 }
                 report.dead_blocks += 1;
                 report.dead_bytes += bytes;
-                // A time to come is of a clock that was set back.
+                // A future timestamp means that the clock was set back.
                 let since =
                     known.get(&super::condemned::key(&cid)).copied().filter(|at| *at <= now_s);
                 let block = Condemned { cid, bytes, since_s: since.unwrap_or(now_s) };
@@ -561,7 +566,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Those of these contents whose copy there was given up and may be deleted now.
+    /// Returns the roots whose replica on the backend is released and safe to delete.
     pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>, ReplicationError> {
         let mut all = HashSet::new();
         for roots in roots.chunks(CONFIRM_BATCH) {

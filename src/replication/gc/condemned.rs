@@ -1,16 +1,16 @@
-//! What a mark found dead at a backend, and since when: the trash. A block goes only
-//! when a later mark finds it dead again, the grace period after.
+//! The persistent list of condemned blocks: those that a GC pass found unreferenced. A block is
+//! deleted only if a later pass finds it unreferenced again after the grace period.
 //!
-//! A text file a backend, `collect/<backend>.condemned`, replaced as a whole:
+//! Each backend has one text file, `collect/<backend>.condemned`, which is replaced atomically:
 //!
 //! ```text
 //! {"format":1,"backend":"b","written_s":1700000000,"blocks":2}
-//! <cid> <length> <seconds since 1970 of the first mark that found it dead>
+//! <cid> <length> <Unix time of the first pass that found it unreferenced>
 //! ...
 //! end
 //! ```
 //!
-//! One that cannot be read is taken for empty: the grace period begins anew.
+//! An unreadable file is treated as empty, which restarts the grace period.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -23,18 +23,18 @@ use crate::types::cid::sha256;
 use crate::types::{BackendId, Cid};
 
 const FORMAT: u32 = 1;
-/// Blocks of one backend at most (80 bytes of memory each); more wait for the next
-/// collection.
+/// Maximum condemned blocks per backend, at 80 bytes of memory each. Any others wait for the next
+/// pass.
 pub(super) const MAX_CONDEMNED: usize = 400_000;
 
-/// A block that nothing needed, when it was looked at.
+/// A block that a GC pass found unreferenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Condemned {
-    /// The block.
+    /// The block's CID.
     pub cid: Cid,
-    /// Its length there.
+    /// The block's length on the backend.
     pub bytes: u64,
-    /// The first mark that found it dead, in seconds since 1970.
+    /// When a pass first found the block unreferenced, in seconds since the Unix epoch.
     pub since_s: i64,
 }
 
@@ -54,10 +54,10 @@ fn invalid(what: impl Into<String>) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, what.into())
 }
 
-/// Reads a backend's; nothing when there is none.
+/// Reads a backend's list. A missing file yields an empty list.
 ///
 /// # Errors
-/// `InvalidData`, or of the disk.
+/// Returns `InvalidData` if the file is malformed, or any other I/O error.
 pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     let file = match File::open(path(dir, id)) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -84,7 +84,8 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     Err(invalid("its end is missing"))
 }
 
-/// When a backend's was written, in seconds since 1970; `None` when there is none.
+/// Returns when a backend's list was written, in seconds since the Unix epoch, or `None` if there
+/// is no readable list.
 pub fn written_s(dir: &Path, id: &BackendId) -> Option<i64> {
     let mut line = String::new();
     BufReader::new(File::open(path(dir, id)).ok()?).read_line(&mut line).ok()?;
@@ -104,10 +105,10 @@ fn parse(line: &str) -> Option<Condemned> {
     })
 }
 
-/// Replaces a backend's, durably.
+/// Replaces a backend's list atomically and durably.
 ///
 /// # Errors
-/// Of the disk.
+/// Fails if the file cannot be written or synced.
 pub fn store(dir: &Path, id: &BackendId, all: &[Condemned], now_s: i64) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
     let (to, temporary) = (path(dir, id), dir.join(format!("{id}.tmp")));
@@ -124,12 +125,12 @@ pub fn store(dir: &Path, id: &BackendId, all: &[Condemned], now_s: i64) -> std::
     File::open(dir)?.sync_all()
 }
 
-/// Since when, by block.
+/// Indexes the condemnation times by block key.
 pub(super) fn by_block(all: Vec<Condemned>) -> HashMap<[u8; 32], i64> {
     all.into_iter().map(|block| (key(&block.cid), block.since_s)).collect()
 }
 
-/// Less than a `Cid`, whose buffer holds 64 bytes of digest.
+/// Returns a compact map key. A `Cid` is larger, with its 64-byte digest buffer.
 pub(super) fn key(cid: &Cid) -> [u8; 32] {
     sha256(&cid.to_bytes())
 }

@@ -1,4 +1,4 @@
-//! Everything that lives: a streamed mark in bounded memory.
+//! The mark phase: records live blocks in a Bloom filter of bounded size.
 
 use std::collections::HashSet;
 
@@ -8,23 +8,24 @@ use crate::content::{ContentError, inline_block, parse_node};
 use crate::store::MarkSet;
 use crate::types::{Cid, cid};
 
-/// Most memory of a mark: some 50 million blocks; beyond that garbage stays.
+/// Memory limit of a mark, enough for about 50 million blocks. Beyond that, some garbage is
+/// retained.
 const MARK_BYTES: u64 = 64 << 20;
-/// Nodes whose children are known to be marked (some 20 bytes each); then forgotten
-/// and met again.
+/// Limit on remembered nodes whose children are marked, at about 20 bytes each. When it is reached,
+/// the set is cleared and nodes may be walked again.
 const SEEN_MAX: usize = 512 * 1024;
 
-/// A mark that is being made.
+/// The set of live blocks found so far.
 pub struct Mark {
     marks: MarkSet,
-    /// Certain, where the marks are not. Of walks that need every node, and of
-    /// those that pass over nodes that are not here.
+    /// Exact sets of visited nodes, unlike `marks`. `whole` is for walks that load every node, and
+    /// `partial` for those that skip absent nodes.
     whole: HashSet<[u8; 16]>,
     partial: HashSet<[u8; 16]>,
 }
 
 impl Mark {
-    /// For about so many blocks.
+    /// Creates a mark sized for about `blocks` blocks.
     #[must_use]
     pub fn new(blocks: u64) -> Self {
         Self {
@@ -34,12 +35,11 @@ impl Mark {
         }
     }
 
-    /// Marks all blocks of a content. `load` brings a node; `None` is one that is
-    /// not here and not needed, and makes the walk `partial`. Memory: the links of
-    /// the nodes on one path.
+    /// Marks all blocks of a DAG. `load` fetches a node; in a `partial` walk it may return `None`
+    /// to skip an absent one. Memory use is the links of the nodes on one path.
     ///
     /// # Errors
-    /// Of `load`, and of a node that is none: then nothing is known to be dead.
+    /// Fails if `load` fails or a node is malformed. No block may then be assumed dead.
     pub fn content<E: From<ContentError>>(
         &mut self,
         root: &Cid,
@@ -68,31 +68,32 @@ impl Mark {
         self.marks.insert(id);
     }
 
-    /// Whether it may live; false is certain.
+    /// Returns whether the block may be live. False positives are possible, false negatives are
+    /// not.
     #[must_use]
     pub fn contains(&self, id: &Cid) -> bool {
         self.marks.contains(id)
     }
 
-    /// Whether all below a node is certainly marked; false when that is not known.
+    /// Returns true if all descendants of a node are known to be marked.
     #[must_use]
     pub fn is_walked(&self, id: &Cid) -> bool {
         self.whole.contains(&key(id))
     }
 
-    /// Whether a part of what is dead stays because the mark is full.
+    /// Returns whether the filter is saturated, so that some garbage is retained.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.marks.is_saturated()
     }
 
-    /// The marks alone.
+    /// Returns the underlying filter.
     #[must_use]
     pub fn into_marks(self) -> MarkSet {
         self.marks
     }
 
-    /// False when the node's children are marked already.
+    /// Records a visit to a node. Returns false if its children are already marked.
     fn remember(&mut self, id: &Cid, partial: bool) -> bool {
         if self.is_walked(id) {
             return false;
@@ -105,7 +106,7 @@ impl Mark {
     }
 }
 
-/// Half of a digest: two nodes with the same half are as hard to find as one.
+/// Returns the first 128 bits of the digest, which is enough to make collisions impractical.
 fn key(id: &Cid) -> [u8; 16] {
     let mut key = [0; 16];
     for (to, from) in key.iter_mut().zip(id.hash().digest()) {

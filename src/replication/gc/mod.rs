@@ -1,23 +1,22 @@
-//! Collection on backends: what nothing needs any more goes, and nothing else.
+//! Mark-and-sweep garbage collection on backends.
 //!
-//! One pass over one backend:
+//! A pass over one backend has these steps:
 //!
-//! 1. From now on it is remembered what is put there or asked for ([`Tracker`]);
-//!    files of the metadata that are on their way are waited for.
-//! 2. A mark of everything that lives: contents with references (but for copies
-//!    there that were given up and can go), all that is in hand, and what the names
-//!    of this volume there lead to. A node that cannot be read ends it.
-//! 3. A checkpoint without what is dead becomes whole there.
-//! 4. Copies that were given up go, each after its own proof, asked just before
-//!    each batch; but no block that a content has which nobody has any more, and whose
-//!    row still names a copy there.
-//! 5. All blocks are listed; an error ends it. What is not marked is condemned, or,
-//!    where an earlier mark at least the grace period ago condemned it, deleted:
-//!    nodes before what they link to, in batches, each only while this life of the
-//!    volume holds its claim and no other volume lies there.
+//! 1. Start tracking the blocks that are uploaded or queried ([`Tracker`]), and wait for metadata
+//!    uploads in flight.
+//! 2. Mark the live blocks: referenced pins (except released replicas that can be deleted), work in
+//!    progress, and everything reachable from this volume's names on the backend. An unreadable
+//!    node aborts the pass.
+//! 3. Publish a checkpoint that references no dead block.
+//! 4. Delete released replicas, confirming the remaining replicas before each batch. Blocks shared
+//!    with an unreferenced pin that still records a replica on the backend are spared.
+//! 5. List all blocks; an error aborts the pass. Condemn the unmarked ones, and delete those
+//!    condemned at least one grace period ago. Parents are deleted before their children, in
+//!    batches. Each batch requires that this session still owns the backend and no other volume
+//!    uses it.
 //!
-//! A content that is wanted again meanwhile is seen: its row is looked at in the
-//! transaction that takes the copy out of it, before its root goes.
+//! A pin that becomes referenced again during a pass is safe: before its root is deleted, the
+//! transaction that removes its replica record rechecks the pin.
 
 mod collector;
 mod condemned;

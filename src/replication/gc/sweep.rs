@@ -1,4 +1,5 @@
-//! The deletions of a pass: parents first, in batches, each asked for anew.
+//! The sweep phase: deletes blocks in batches, parents first, and rechecks safety before each
+//! batch.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,28 +14,28 @@ use crate::replication::machine::LetGo;
 use crate::runtime::failpoint;
 use crate::types::{Cid, cid};
 
-/// Blocks of one batch: where they share objects or records, each batch is some requests
-/// whatever its length.
+/// Blocks per deletion batch. Backends that group blocks into objects or records use the larger
+/// size, because a batch costs a few requests whatever its length.
 const BATCH: usize = 128;
 const BATCH_OF_PACKS: usize = 2048;
-/// Blocks of copies that were given up, from which on they are deleted.
+/// Number of blocks of released replicas to accumulate before deleting them.
 const GROUP: usize = BATCH_OF_PACKS;
 
-/// Of blocks, the contents that they are deleted for: their copy there was given up. What
-/// is in it for none is garbage.
+/// Maps each block to the pins whose released replica contains it. A block without an entry is
+/// ordinary garbage.
 pub(super) type Owners = HashMap<Cid, Vec<Cid>>;
 
 pub(super) struct Sweep<'s> {
     pub pass: &'s Pass<'s>,
     pub mark: &'s mut Mark,
-    /// Stays when copies that were given up go.
+    /// Blocks to keep when deleting released replicas.
     pub spared: &'s Mark,
 }
 
 impl Sweep<'_> {
-    /// Copies that were given up: where as much as the policy asks for is proven
-    /// elsewhere, their blocks that nothing else needs go at once. The others are
-    /// marked before any goes.
+    /// Deletes released replicas whose policy is met by verified replicas elsewhere. Their unshared
+    /// blocks are deleted without a grace period. The other released replicas are marked before any
+    /// deletion.
     pub fn released(
         &mut self,
         contents: &[(Cid, ContentRecord)],
@@ -48,7 +49,7 @@ impl Sweep<'_> {
             pass.shared.machine.verify_others(root, record);
             report.waiting_copies += 1;
         }
-        // Small ones go together: a request is the same for one block and for many.
+        // Group small replicas, since a request costs the same for one block or many.
         let (mut blocks, mut owners, mut group) = (Vec::new(), Owners::new(), Vec::new());
         for root in roots.iter().filter(|root| due.contains(root)) {
             for block in self.blocks_of(root)? {
@@ -68,7 +69,8 @@ impl Sweep<'_> {
         self.release(blocks, &owners, &group, report)
     }
 
-    /// Deletes the copies of a group of contents; those that went whole are forgotten.
+    /// Deletes the replicas of a group of pins, and removes the records of those deleted
+    /// completely.
     fn release(
         &mut self,
         blocks: Vec<Condemned>,
@@ -88,9 +90,8 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// The blocks of a content, nodes first; of a very large one all nodes and as
-    /// many leaves as one pass takes up: the others have no parent then, and are
-    /// found by a listing.
+    /// Returns a pin's blocks, nodes first. For a very large file, the leaves are capped at the
+    /// limit of one pass; the rest become orphans that a listing finds.
     fn blocks_of(&self, root: &Cid) -> Result<Vec<Condemned>, ReplicationError> {
         let (mut nodes, mut leaves, mut met) = (Vec::new(), Vec::new(), HashSet::new());
         let mut stack = vec![*root];
@@ -115,8 +116,8 @@ impl Sweep<'_> {
         Ok(nodes)
     }
 
-    /// Deletes blocks, nodes before what they link to. Comes back with those that
-    /// stay: they were asked for, or are needed again.
+    /// Deletes blocks, parents before children. Returns the blocks that were kept because they were
+    /// used during the pass or became referenced.
     pub fn delete(
         &mut self,
         blocks: Vec<Condemned>,
@@ -140,8 +141,8 @@ impl Sweep<'_> {
         Ok(left)
     }
 
-    /// Nodes in generations: none links to one of an earlier generation, or of its
-    /// own. One that cannot be read holds nothing up.
+    /// Sorts nodes into generations, so that a node links only to later generations. An unreadable
+    /// node is treated as having no children.
     fn parents_first(
         &self,
         nodes: Vec<Condemned>,
@@ -178,7 +179,7 @@ impl Sweep<'_> {
             order.push(next.iter().filter_map(|id| rest.remove(id)).collect());
             next = after;
         }
-        // Hashes make no circles: nothing is left in `rest`.
+        // A hash-linked graph has no cycles, so `rest` is empty.
         Ok(order)
     }
 
@@ -190,7 +191,8 @@ impl Sweep<'_> {
     ) -> Result<Vec<Condemned>, ReplicationError> {
         let pass = self.pass;
         pass.check_ownership()?;
-        // What others need stays; so does all when the proof does not hold any more.
+        // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
+        // confirmed.
         let of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
         let asked: HashSet<Cid> = batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
         let proven = pass.collectable(&asked.into_iter().collect::<Vec<_>>())?;
@@ -205,7 +207,7 @@ impl Sweep<'_> {
             }
         }
         if changed {
-            // A row that names a copy must not come back after its blocks went.
+            // Persist first, so that a crash cannot restore the record of a deleted replica.
             pass.shared.namespace.engine().persist()?;
         }
         failpoint::reach("collect.rows");
@@ -232,19 +234,19 @@ impl Sweep<'_> {
         Ok(left)
     }
 
-    /// Whether somebody needs a block; where a copy was given up (`released`), what may be
-    /// written again does, too.
+    /// Returns whether a block is live. When deleting a `released` replica, blocks of unreferenced
+    /// pins that may be written again count too.
     fn is_needed(&self, id: &Cid, released: bool) -> bool {
         self.mark.contains(id) || (released && self.spared.contains(id))
     }
 
-    /// All below a node that stays is needed, too.
+    /// Marks a block that stays on the backend, and all its descendants.
     pub fn keep(&mut self, id: &Cid) -> Result<(), ReplicationError> {
         self.pass.keep(self.mark, id)
     }
 
-    /// Whether no content is the reason to keep a block. A content that nobody has
-    /// loses its copy there first, in a transaction.
+    /// Returns true if no pin requires the block. If it is the root of an unreferenced pin, first
+    /// removes that pin's replica record in a transaction.
     fn may_delete(
         &self,
         id: &Cid,

@@ -1,11 +1,11 @@
-//! What is stored at a place, or relied on for being there, while its garbage is
-//! collected.
+//! Protects the blocks that uploads write or rely on while garbage collection runs.
 //!
-//! A mark of the metadata cannot see what is being sent beside it. Who sends asks
-//! for what is there and leaves it out: what was asked for or put since the
-//! collection began is not deleted, and while a batch is being deleted nobody asks.
-//! A deletion without an answer may still happen: for a while the place takes
-//! nothing of the sort for there.
+//! The mark phase cannot see concurrent uploads, and a sender skips blocks that the backend reports
+//! as present. The tracker therefore never deletes a block that was queried or uploaded since the
+//! pass began, and holds back such calls while a batch is being deleted.
+//!
+//! A deletion that was not confirmed may still take effect later. For a while, queries and uploads
+//! of those blocks fail.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,17 +20,18 @@ use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::store::MarkSet;
 use crate::types::Cid;
 
-/// For some 800,000 blocks during one collection; beyond that garbage stays.
+/// Size of the filter of touched blocks, enough for about 800,000 per pass. Beyond that, some
+/// garbage is retained.
 const TOUCHED_BYTES: u64 = 1 << 20;
-/// How long after a deletion without an answer it may still be carried out.
+/// How long an unconfirmed deletion is assumed to be able to take effect.
 const UNCONFIRMED_DELETE_WINDOW: Duration = Duration::from_mins(15);
-/// Deletions without an answer that are remembered; a collection ends at the first.
+/// Maximum unconfirmed deletions recorded per batch. A pass ends at its first failed batch.
 const MAX_UNCONFIRMED_DELETES: usize = 4096;
 
-/// Of one backend, over its reopenings.
+/// Tracks the block accesses of one backend, across reopenings.
 #[derive(Debug, Default)]
 pub struct Tracker {
-    /// Taken alone by who deletes a batch.
+    /// Held exclusively while a batch is deleted.
     gate: tokio::sync::RwLock<()>,
     state: Mutex<State>,
     uploads: AtomicUsize,
@@ -38,16 +39,16 @@ pub struct Tracker {
 
 #[derive(Debug, Default)]
 struct State {
-    /// While a collection runs.
+    /// The blocks touched during the current pass, or `None` if no pass is running.
     touched: Option<MarkSet>,
     unconfirmed_deletes: HashMap<Cid, Instant>,
 }
 
-/// Around a backend's calls.
+/// Middleware that reports a backend's calls to its [`Tracker`].
 pub struct Tracked(Arc<Tracker>);
 
-/// While it lives, blocks are sent that nothing names yet, or that were found there
-/// before a collection began.
+/// Guard for an upload of blocks that no name references yet, or that relies on presence checks
+/// made before a pass began.
 #[derive(Debug)]
 pub struct Upload<'t>(&'t Tracker);
 
@@ -57,7 +58,7 @@ impl Drop for Upload<'_> {
     }
 }
 
-/// While it lives, what is touched is remembered.
+/// Guard that keeps the tracker recording touched blocks.
 #[derive(Debug)]
 pub struct Watch<'t>(&'t Tracker);
 
@@ -68,18 +69,18 @@ impl Drop for Watch<'_> {
 }
 
 impl Tracker {
-    /// A backend whose calls are seen here.
+    /// Wraps a backend so that its calls are tracked.
     pub fn wrap(self: &Arc<Self>, backend: Arc<dyn Backend>) -> Arc<dyn Backend> {
         Arc::new(Wrapped::new(backend, Tracked(Arc::clone(self))))
     }
 
-    /// Files of the metadata are being sent; a collection waits for their names.
+    /// Registers a metadata upload. A pass waits for it, so that its name is visible.
     pub fn upload(&self) -> Upload<'_> {
         self.uploads.fetch_add(1, Ordering::AcqRel);
         Upload(self)
     }
 
-    /// A collection begins; `None` when one runs already.
+    /// Starts tracking for a GC pass. Returns `None` if a pass is already running.
     pub fn watch(&self) -> Option<Watch<'_>> {
         let mut state = self.state.lock();
         if state.touched.is_some() {
@@ -89,20 +90,20 @@ impl Tracker {
         Some(Watch(self))
     }
 
-    /// Whether no files of the metadata are being sent.
+    /// Returns true if no metadata upload is in flight.
     pub fn is_quiet(&self) -> bool {
         self.uploads.load(Ordering::Acquire) == 0
     }
 
-    /// Whether a block was asked for or put since the collection began.
+    /// Returns whether a block may have been queried or uploaded since the pass began.
     pub fn is_touched(&self, cid: &Cid) -> bool {
         self.state.lock().touched.as_ref().is_none_or(|touched| touched.contains(cid))
     }
 
-    /// Deletes those that were not touched; they come back.
+    /// Deletes the untouched blocks among `cids` and returns them.
     ///
     /// # Errors
-    /// Of the place: which of them are gone is not known then.
+    /// Fails if the backend call fails. It is then unknown which blocks were deleted.
     pub async fn delete(
         &self,
         backend: &dyn Backend,
@@ -111,14 +112,14 @@ impl Tracker {
         let _alone = self.gate.write().await;
         let due: Vec<Cid> = {
             let state = self.state.lock();
-            // Without a watch nothing is known, and nothing goes.
+            // Without a watch, accesses are unknown, so nothing is deleted.
             let touched = |cid: &Cid| state.touched.as_ref().is_none_or(|set| set.contains(cid));
             cids.iter().filter(|cid| !touched(cid)).copied().collect()
         };
         if due.is_empty() {
             return Ok(due);
         }
-        // Also when this future is dropped: the call may be on its way.
+        // Record this before the call, which may take effect even if this future is dropped.
         let until = Instant::now() + UNCONFIRMED_DELETE_WINDOW;
         self.has_unconfirmed_delete(&due, until);
         backend.delete_many(&due).await?;
@@ -224,7 +225,7 @@ mod tests {
         assert!(place.presence(&[late.cid]).await.is_err());
         place.put(&other).await.unwrap();
         assert_eq!(place.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);
-        // A later deletion that is answered settles it.
+        // A later, confirmed deletion removes the uncertainty.
         let _watch = tracker.watch().unwrap();
         assert_eq!(tracker.delete(&*place, &[late.cid]).await.unwrap(), [late.cid]);
         place.put(&late).await.unwrap();

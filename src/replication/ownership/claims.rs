@@ -1,8 +1,8 @@
-//! The names by which sessions claim a backend.
+//! The names by which sessions claim ownership of a backend.
 //!
 //! `volumes/<volume>/life-<epoch>-<session>` is a claim, and the highest one owns the backend.
-//! `volumes/<volume>/life-ping-<session>` asks the owner for a sign of life. Both share a prefix,
-//! so that one listing shows both.
+//! `volumes/<volume>/life-ping-<session>` is a liveness request to the owner. They share a prefix,
+//! so that one listing returns both.
 
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
@@ -32,7 +32,7 @@ pub(crate) struct Claim {
 /// The claims on one backend.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Claims {
-    /// Lowest first.
+    /// All claims, in ascending order.
     pub(super) all: Vec<Claim>,
     /// Names of unanswered pings.
     pub(super) pings: Vec<String>,
@@ -43,7 +43,7 @@ impl Claims {
         Ok(Self::parse(volume, source.call(source.backend.names(&prefix(volume)))?))
     }
 
-    /// Ignores foreign files, such as the conflict copies of a sync tool.
+    /// Parses a listing. Ignores foreign files, such as the conflict copies of a sync tool.
     pub fn parse(volume: &VolumeId, names: Vec<(String, Cid)>) -> Self {
         let (prefix, mut claims) = (prefix(volume), Self::default());
         for (name, record) in names {
@@ -62,7 +62,7 @@ impl Claims {
         claims
     }
 
-    /// The claim that owns the backend.
+    /// Returns the claim that owns the backend.
     pub fn highest(&self) -> Option<&Claim> {
         self.all.last()
     }

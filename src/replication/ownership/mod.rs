@@ -1,13 +1,13 @@
-//! Makes sure that a volume has one writer at a time.
+//! Enforces a single writer per volume through ownership claims and fencing.
 //!
-//! A session owns a backend while it has the highest claim there. It takes a backend by writing a
-//! higher claim and listing the claims again, so of two sessions that do this at once, at least
-//! one sees the other. The owner checks its claim after it publishes a manifest and before it
-//! deletes anything. A new owner reads the heads after it claims. So either the old owner's
-//! manifest is seen by the new one, or the old owner finds that it is fenced.
+//! A session owns a backend while it has the highest claim there. It acquires a backend by writing
+//! a higher claim and listing the claims again, so if two sessions race, at least one sees the
+//! other. The owner checks its claim after it publishes a manifest and before it deletes anything.
+//! A new owner reads the heads after it claims. Therefore either the new owner sees the old owner's
+//! manifest, or the old owner finds that it is fenced.
 //!
-//! Safety rests on that alone. Liveness checks only decide whether to take a backend without
-//! being told to.
+//! Safety depends on this protocol alone. Liveness checks only decide whether to acquire a backend
+//! without an explicit takeover.
 
 mod claims;
 mod record;
@@ -31,18 +31,18 @@ use crate::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
 
 /// The longest interval at which an idle owner checks its claims and answers pings.
 const MAX_POLL: Duration = Duration::from_mins(3);
-/// The same for an owner that is in use.
+/// The longest such interval while the volume is in use.
 const ACTIVE_POLL: Duration = Duration::from_secs(20);
-/// Added to the poll intervals when waiting for the answer to a ping.
+/// Added to the poll intervals when waiting for the response to a ping.
 const PING_SLACK: Duration = Duration::from_secs(3);
 const PING_POLL: Duration = Duration::from_millis(500);
 
-/// The value of a claim that has no record: the CID of a block that is never stored.
+/// Returns the value of a claim that has no record: the CID of a block that is never stored.
 fn no_record(session: &str) -> Cid {
     cid::of_raw(session.as_bytes())
 }
 
-/// How a session describes itself to others.
+/// The details that a session publishes in its owner record.
 pub(crate) struct Description {
     pub host: Host,
     pub folder: String,
@@ -70,18 +70,18 @@ struct Held {
 pub(crate) struct Ownership {
     volume: VolumeId,
     session: String,
-    /// Without one the session publishes no record, and others never wait for it.
+    /// If `None`, the session publishes no record, and others never wait for it.
     description: Option<Description>,
     poll: Duration,
     take_over: bool,
     beacon: Mutex<Option<Beacon>>,
     held: Mutex<HashMap<BackendId, Held>>,
-    /// Sessions that were found dead or were taken over; they are not asked again.
+    /// Sessions that were found dead or were taken over. They are not pinged again.
     superseded: Mutex<HashSet<String>>,
 }
 
 impl Ownership {
-    /// A session that does not describe itself.
+    /// Creates a session that publishes no owner record.
     pub fn anonymous(volume: VolumeId) -> Self {
         Self {
             volume,
@@ -95,7 +95,7 @@ impl Ownership {
         }
     }
 
-    /// With `take_over` the session takes backends from live owners too.
+    /// Creates a session. With `take_over`, it also acquires backends from live owners.
     pub fn new(
         volume: VolumeId,
         description: Description,
@@ -112,17 +112,18 @@ impl Ownership {
         &self.session
     }
 
-    /// How often the session must check its claims while the volume is in use.
+    /// Returns the interval between claim checks while the volume is in use.
     pub fn poll(&self) -> Duration {
         self.poll.min(ACTIVE_POLL)
     }
 
-    /// How often it must check them at least. Its record promises this interval to others.
+    /// Returns the longest interval between claim checks, which the owner record promises to
+    /// others.
     pub fn idle_poll(&self) -> Duration {
         self.poll
     }
 
-    /// From now on, other sessions on this host see this one as ended.
+    /// Makes other sessions on this host see this one as ended.
     pub fn retire(&self) {
         self.beacon.lock().take();
     }
@@ -170,7 +171,7 @@ impl Ownership {
         }
     }
 
-    /// Says who has taken a backend from this session.
+    /// Returns a message that names the session that took a backend from this one.
     pub fn describe_loss(&self, id: &BackendId, source: &Source<'_>) -> String {
         let record = Claims::read(source, &self.volume).and_then(|claims| match claims.highest() {
             Some(claim) => OwnerRecord::read(source, claim),
@@ -182,7 +183,7 @@ impl Ownership {
         }
     }
 
-    /// Whether this session owns the backend. Takes no claim.
+    /// Returns whether this session owns the backend, without claiming it.
     pub fn holds(&self, id: &BackendId, source: &Source<'_>) -> Result<bool, ReplicationError> {
         Ok(self.state(id, &self.claims(id, source)?) == ClaimState::Held)
     }
@@ -269,10 +270,10 @@ impl Ownership {
         Ok(())
     }
 
-    /// The record of the session that made `claim`, if it is known to be running and this session
-    /// may not take over from it. An owner on another host is pinged through the backend.
+    /// Returns the record of the session that made `claim`, if it is known to be running and this
+    /// session may not take over from it. An owner on another host is pinged through the backend.
     ///
-    /// `own_sessions` were started from this folder. `waiting` is called before a ping.
+    /// `own_sessions` were started from this volume directory. `waiting` is called before a ping.
     pub fn live_owner(
         &self,
         source: &Source<'_>,
@@ -302,7 +303,7 @@ impl Ownership {
         if same_folder && own_sessions.contains(&claim.session) {
             return Ok(None);
         }
-        // A poll that fails is repeated soon, so a second long interval need not be waited for.
+        // A failed poll is retried soon, so there is no need to wait for a second long interval.
         let poll = Duration::from_millis(record.poll_ms).min(MAX_POLL);
         let patience = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
         waiting(&record, patience);

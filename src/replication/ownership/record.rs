@@ -1,4 +1,4 @@
-//! The record in which an owner describes itself, and the local test of whether it still runs.
+//! The owner record that a claim points to, and the local liveness check of its session.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -12,11 +12,11 @@ use crate::replication::error::ReplicationError;
 use crate::runtime::Shutdown;
 use crate::types::{Timestamp, cid, printable};
 
-/// The socket of a killed process outlives it for a moment.
+/// Number of connection attempts, since the socket of a killed process outlives it briefly.
 const EXIT_TRIES: u32 = 10;
 const EXIT_PAUSE: Duration = Duration::from_millis(30);
 
-/// Where a session runs.
+/// The host that a session runs on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Host {
@@ -24,12 +24,12 @@ pub(crate) struct Host {
     /// A hash of the machine id; empty if the machine has none.
     machine: String,
     boot: String,
-    /// Abstract sockets are visible only within one network namespace.
+    /// The network namespace. Abstract sockets are visible only within one.
     network: String,
 }
 
 impl Host {
-    /// Facts that cannot be read stay empty, and then prove nothing.
+    /// Describes this host. Fields that cannot be read stay empty.
     pub fn current() -> Self {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
@@ -45,7 +45,8 @@ impl Host {
         }
     }
 
-    /// Whether `session` on `other` is running, if this host can tell without asking it.
+    /// Returns whether `session` on `other` is running, or `None` if that cannot be determined
+    /// locally.
     pub(super) fn sees_running(&self, other: &Self, session: &str) -> Option<bool> {
         if self.boot.is_empty() || other.boot.is_empty() {
             return None;
@@ -59,7 +60,7 @@ impl Host {
     }
 }
 
-/// What a claim points to.
+/// The description of an owner, stored in the block that its claim points to.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OwnerRecord {
@@ -69,7 +70,7 @@ pub(crate) struct OwnerRecord {
     pub folder: String,
     /// When the record was written.
     pub updated: Timestamp,
-    /// The owner answers a ping within about this time.
+    /// The owner responds to a ping within about this many milliseconds.
     pub poll_ms: u64,
     /// The owner closed the volume.
     pub released: bool,
@@ -78,7 +79,8 @@ pub(crate) struct OwnerRecord {
 }
 
 impl OwnerRecord {
-    /// `None` if the session published no record, as earlier releases did, or it is damaged.
+    /// Reads a claim's record. Returns `None` if it is damaged or the session published none, as
+    /// with earlier releases.
     pub fn read(source: &Source<'_>, claim: &Claim) -> Result<Option<Self>, ReplicationError> {
         if claim.record == super::no_record(&claim.session) || claim.record == cid::of_nothing() {
             return Ok(None);

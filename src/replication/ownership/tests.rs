@@ -1,4 +1,4 @@
-//! Claims and liveness checks, on a backend in memory.
+//! Tests of claims and liveness checks, using an in-memory backend.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ impl Fixture {
         session.acquire(&self.id, &self.source(), &self.claims())
     }
 
-    /// Asks for the live owner; `pinged` runs once the contender has decided to ping.
+    /// Returns the live owner's directory. `pinged` runs once the contender has decided to ping.
     fn owner(&self, contender: &Ownership, own: &[String], pinged: &dyn Fn()) -> Option<String> {
         let claims = self.claims();
         let wait = (&Shutdown::default(), &(|_: &OwnerRecord, _| pinged()) as &dyn Fn(&_, _));

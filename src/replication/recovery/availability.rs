@@ -1,7 +1,7 @@
-//! Checks the replica records of a tree that was just loaded against the backends themselves.
+//! Checks the replica records of a newly loaded tree against the backends.
 //!
-//! A checkpoint says where the copies were when it was written. Since then a backend may have been
-//! restored from a backup, or garbage collection may have run, and some backends are unreachable.
+//! A checkpoint records where the replicas were when it was written. Since then, a backend may have
+//! been restored from a backup, garbage collected or become unreachable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -13,16 +13,16 @@ use crate::metadata::{ContentRecord, CopyRecord, CopyState, Namespace, VerifyMet
 use crate::replication::error::ReplicationError;
 use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
 
-/// Contents per request.
+/// Number of pins per presence query.
 const PAGE: usize = 1000;
-/// Unreadable files that are named.
+/// Maximum number of unreadable files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
 
 /// A file that no reachable backend has.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct UnreadableFile {
     pub path: String,
-    /// The unreachable backends that have it, according to the checkpoint.
+    /// The unreachable backends that hold the file, according to the checkpoint.
     pub backends: Vec<BackendId>,
 }
 
@@ -30,15 +30,15 @@ pub(crate) struct UnreadableFile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub(crate) struct Unreadable {
     pub files: u64,
-    /// How many of them each unreachable backend has.
+    /// The number of these files on each unreachable backend.
     pub by_backend: BTreeMap<BackendId, u64>,
-    /// The first ones.
+    /// The first `MAX_LISTED_PATHS` files.
     pub first: Vec<UnreadableFile>,
 }
 
-/// Corrects the replica records by asking the surveyed backends for each content's root, which is
-/// stored after all blocks below it. Returns the contents that have no recorded copy and are on
-/// no backend: they never left the disk that wrote them.
+/// Corrects the replica records by querying the surveyed backends for each pin's root, which is
+/// always stored after its descendants. Returns the pins that have no recorded replica and are on
+/// no backend, because they were never uploaded.
 pub(crate) fn check_copies(
     namespace: &Namespace,
     survey: &Survey,
@@ -98,7 +98,8 @@ pub(crate) fn check_copies(
     }
 }
 
-/// A backend that fails is added to `failed` and not asked again; its records stay as they are.
+/// Queries a backend for `roots`. A backend that fails is added to `failed` and not queried again;
+/// its records stay unchanged.
 fn presence<'s>(
     survey: &Survey,
     one: &'s Surveyed,
@@ -108,14 +109,16 @@ fn presence<'s>(
     if !failed.contains(&one.id) {
         match survey.source(one).call(one.backend.presence(roots)) {
             Ok(answers) => return answers,
-            Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check its copies"),
+            Err(error) => {
+                tracing::warn!(%error, backend = %one.id, "cannot check the backend's replicas; keeping their records")
+            }
         }
         failed.insert(&one.id);
     }
     vec![Presence::Unknown; roots.len()]
 }
 
-/// Finds the files whose recorded copies are all outside `reachable`.
+/// Finds the files whose recorded replicas are all outside `reachable`.
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,

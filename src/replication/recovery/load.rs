@@ -20,38 +20,38 @@ use crate::replication::policy::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
 use crate::types::{BackendId, Cid, VolumeId};
 
-/// Where to recover from.
+/// The backend and volume to recover from.
 pub struct RecoverSource {
-    /// The backend.
+    /// The backend that holds the checkpoints.
     pub backend: Arc<dyn Backend>,
-    /// Which volume, when several lie there.
+    /// The volume to recover. Required if the backend holds several.
     pub volume: Option<VolumeId>,
 }
 
-/// What was recovered.
+/// The result of a recovery.
 #[derive(Debug, Clone)]
 pub struct Recovered {
     /// The manifest that was loaded.
     pub manifest: Manifest,
-    /// Its CID.
+    /// The manifest's CID.
     pub cid: Cid,
     /// The volume's policy.
     pub policy: Policy,
-    /// Its policies by name.
+    /// The volume's named policies.
     pub definitions: BTreeMap<String, String>,
-    /// Its backends, without secrets.
+    /// The volume's backends, without secrets.
     pub backends: Vec<BackendSpec>,
-    /// Rows loaded.
+    /// Number of metadata rows loaded.
     pub rows: u64,
-    /// Whether an inode has a policy of its own.
+    /// Whether any inode has its own policy.
     pub ruled: bool,
     /// Newer manifests that were incomplete, with the reason.
     pub skipped: Vec<String>,
-    /// Files whose last content had not left the lost disk.
+    /// Files whose latest content was never uploaded from the lost disk.
     pub unsent: Unsent,
 }
 
-/// For the record of events.
+/// Formats a summary for the event log.
 impl std::fmt::Display for Recovered {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "checkpoint {}", self.manifest.sequence)?;
@@ -67,12 +67,12 @@ impl std::fmt::Display for Recovered {
     }
 }
 
-/// Finds the newest complete manifest, verifies it, and loads base and deltas
-/// into an empty tree (local copies dropped: the local disk is new). The files
-/// are kept in `checkpoints`, where the volume goes on from them.
+/// Finds the newest complete manifest, verifies it, and loads its base and deltas into an empty
+/// tree. Records of local replicas are dropped, because the local disk is new. The downloaded files
+/// stay in `checkpoints`, and later checkpoints build on them.
 ///
 /// # Errors
-/// `NoCheckpoint`; of the backend and the engine.
+/// Returns `NoCheckpoint` if none is complete, or a backend or metadata error.
 pub fn recover(
     source: &RecoverSource,
     namespace: &Namespace,
@@ -80,8 +80,8 @@ pub fn recover(
     bridge: &Bridge,
 ) -> Result<Recovered, ReplicationError> {
     let volume = choose_volume(source, bridge)?;
-    // The backend's id in the volume is unknown, so what is found there is recorded under a
-    // placeholder, and forgotten again.
+    // The backend's id in the volume is unknown, so its replicas are recorded under a placeholder
+    // that is removed afterwards.
     let only = Surveyed::read(BackendId::local(), Arc::clone(&source.backend), volume, bridge)?;
     let survey = Survey { volume, bridge: bridge.clone(), backends: vec![only] };
     let loaded = load_newest(&survey, namespace, checkpoints, &source.backend.location())?;
@@ -90,7 +90,7 @@ pub fn recover(
     Ok(recovered)
 }
 
-/// The volumes that have checkpoints on a backend.
+/// Lists the volumes that have checkpoints on a backend.
 pub(crate) fn volumes_on_backend(
     backend: &Arc<dyn Backend>,
     bridge: &Bridge,
@@ -98,7 +98,7 @@ pub(crate) fn volumes_on_backend(
     volumes_on(&Source { backend, bridge })
 }
 
-/// The volume that the user named, or the only one on the backend.
+/// Returns the volume that the user named, or else the only one on the backend.
 pub(crate) fn choose_volume(
     source: &RecoverSource,
     bridge: &Bridge,
@@ -124,7 +124,7 @@ pub(crate) struct Loaded {
 
 impl Loaded {
     /// Checks the replica records against the backends. A file whose content never reached a
-    /// backend gets its previous content back.
+    /// backend is rolled back to its previous content.
     pub fn check(
         mut self,
         namespace: &Namespace,
@@ -177,14 +177,14 @@ pub(crate) fn load_newest(
     Err(ReplicationError::NoCheckpoint { location: location.to_owned(), reason })
 }
 
-/// The newest checkpoint in a volume's own folder, if its files are all there.
+/// Returns the newest checkpoint in the volume's own directory, if all its files exist.
 pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>, ReplicationError> {
     let newest = newest_local(checkpoints)?.filter(|(manifest, _)| !manifest.base.files.is_empty());
     Ok(newest.map(|(manifest, _)| Head::decode(manifest.encode()?.into())).transpose()?)
 }
 
-/// Loads a head, whose files are in `checkpoints`, into an empty tree. With `own`, this folder
-/// wrote the head, so its records of local copies stay.
+/// Loads a head, whose files are in `checkpoints`, into an empty tree. `own` means that this volume
+/// directory wrote the head, so its records of local replicas are kept.
 pub(crate) fn load_head(
     head: &Head,
     (namespace, checkpoints): (&Namespace, &Path),

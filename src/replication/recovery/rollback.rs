@@ -1,8 +1,8 @@
-//! Files whose last content had not left the lost disk.
+//! Rolls back files whose latest content was never uploaded from the lost disk.
 //!
-//! A checkpoint may be at a backend before the contents that it names: where nobody waits
-//! for copies, each goes when it can. A file whose content is nowhere gets the last one back
-//! that a backend has, which its inode names ([`InodeRecord::former`]).
+//! When writes do not wait for replicas, a checkpoint can reach a backend before the data that it
+//! references. Such a file is rolled back to its last replicated content, which its inode records
+//! in [`InodeRecord::former`].
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -12,29 +12,29 @@ use crate::metadata::{ContentCommit, ContentRecord, InodeRecord, MetadataError, 
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, Ino, Name, cid};
 
-/// Paths that are kept of many.
+/// Maximum number of files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
 
-/// Some files, for people.
+/// A count of files with a sample of their paths, for reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NamedFiles {
-    /// How many.
+    /// Total number of files.
     pub count: u64,
-    /// The first hundred, as paths from the root of the volume.
+    /// Paths of the first 100 files, from the root of the volume.
     pub paths: Vec<String>,
 }
 
-/// What became of files whose last content no known place has.
+/// The files whose latest content is on no known backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unsent {
-    /// They have the content before it.
+    /// Files that were rolled back to their previous content.
     pub earlier: NamedFiles,
-    /// There was none before, or it is nowhere, too: they cannot be read unless another
-    /// backend turns out to have them.
+    /// Files with no previous content available. They are unreadable unless another backend turns
+    /// out to hold their data.
     pub missing: NamedFiles,
 }
 
-/// Gives files back what they had before, where their content is one of `lost`.
+/// Rolls back every file whose content is in `lost`.
 pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
@@ -59,14 +59,14 @@ pub(crate) fn roll_back(
     Ok(unsent)
 }
 
-/// Whether the file has its former content now.
+/// Restores a file's previous content. Returns whether that succeeded.
 fn replace(namespace: &Namespace, ino: Ino, inode: &InodeRecord) -> Result<bool, MetadataError> {
     let former = inode.former.filter(|root| *root != cid::of_nothing());
     let known = match (former, inode.former, inode.content) {
         (Some(root), ..) => namespace
             .content(&root)?
             .filter(|known| known.is_elsewhere() || inline_block(&root).is_some()),
-        // It was acknowledged as an empty file.
+        // The file was last acknowledged as empty.
         (None, Some(_), Some(lost)) => {
             namespace.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
         }
@@ -85,7 +85,7 @@ fn replace(namespace: &Namespace, ino: Ino, inode: &InodeRecord) -> Result<bool,
     };
     match namespace.commit_contents(&[commit]) {
         Ok(done) => Ok(done == [true]),
-        // The newer one was smaller, and there is no room for this one.
+        // The previous content is larger and exceeds the quota.
         Err(MetadataError::QuotaExceeded(_)) => Ok(false),
         Err(error) => Err(error),
     }

@@ -1,5 +1,5 @@
-//! Reads a volume's claims and heads from all its backends before a session starts, and copies
-//! nothing. The caller decides from the result whether to refuse, fast-forward or go on.
+//! Reads a volume's claims and heads from all its backends before a session starts, without copying
+//! any data. The caller uses the result to refuse, fast-forward or proceed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership};
 use crate::runtime::{Bridge, Shutdown, in_parallel, within};
 use crate::types::{BackendId, VolumeId};
 
-/// What one backend holds of the volume.
+/// The volume's claims and heads on one backend.
 #[derive(Clone)]
 pub(crate) struct Surveyed {
     pub id: BackendId,
@@ -34,7 +34,7 @@ impl Surveyed {
     }
 }
 
-/// The backends that answered.
+/// The claims and heads of every backend that responded.
 #[derive(Clone)]
 pub(crate) struct Survey {
     pub volume: VolumeId,
@@ -43,7 +43,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Leaves out, with a warning, the backends that fail or are too slow.
+    /// Surveys the backends in parallel. Skips, with a warning, those that fail or time out.
     pub fn run(
         volume: VolumeId,
         backends: &[(BackendId, Arc<dyn Backend>)],
@@ -71,19 +71,19 @@ impl Survey {
         Source { backend: &one.backend, bridge: &self.bridge }
     }
 
-    /// All backends, those with `head` as their newest first.
+    /// Returns all backends as sources, starting with those that have a name for `head`.
     pub fn sources_of(&self, head: &Head) -> Vec<Source<'_>> {
         let mut all: Vec<&Surveyed> = self.backends.iter().collect();
         all.sort_by_key(|one| one.heads.names.iter().all(|(_, id)| *id != head.cid));
         all.into_iter().map(|one| self.source(one)).collect()
     }
 
-    /// The newest head of each backend, the best first.
+    /// Returns the newest head of each backend, best first.
     pub fn heads(&self) -> Vec<Head> {
         ranked(self.backends.iter().filter_map(|one| one.heads.newest.clone()).collect())
     }
 
-    /// The records of the sessions that own the backends, the latest first.
+    /// Returns the records of the sessions that own the backends, latest first.
     pub fn owners(&self) -> Vec<OwnerRecord> {
         let read = |one: &Surveyed| {
             let record = OwnerRecord::read(&self.source(one), one.claims.highest()?);
@@ -102,9 +102,9 @@ impl Survey {
         writable.filter_map(|one| Some((one, one.claims.highest()?))).collect()
     }
 
-    /// Takes the backends from sessions of other folders, unless one of them is running: that one
-    /// is returned. `own_sessions` were started from this folder. Afterwards the heads are final,
-    /// because the previous owner can no longer acknowledge anything.
+    /// Acquires the backends from sessions of other volume directories, or returns the owner if one
+    /// is still running. `own_sessions` were started from this directory. Afterwards the heads are
+    /// final, because the previous owner can no longer acknowledge anything.
     pub fn take_ownership(
         &mut self,
         ownership: &Ownership,
@@ -122,7 +122,7 @@ impl Survey {
             match owner {
                 Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
                 Ok(None) => dead.push((*one, *claim)),
-                // The backend's publisher asks again before it claims.
+                // The backend's publisher checks again before it claims.
                 Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check the owner"),
             }
         }
@@ -161,7 +161,7 @@ pub(crate) enum Takeover {
     Unowned,
     /// Another folder's session was fenced. It may still have an upload in flight.
     Taken,
-    /// This owner is running.
+    /// Ownership was not taken, because this owner is running.
     Refused(Box<OwnerRecord>),
 }
 

@@ -1,4 +1,4 @@
-//! Looks at a copy without reading all of it.
+//! Audits a replica: checks its structure and reads only a random sample of its leaves.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use crate::replication::dag_walk::{VisitedBlocks, children, stopped};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, cid};
 
-/// Leaves of a content that one audit reads. Of a content of which one leaf in ten is
-/// bad, 16 find that in 81 of 100 audits.
+/// Number of leaves that one audit reads. If 10% of a file's leaves are corrupt, 16 samples detect
+/// that with 81% probability.
 const SAMPLE_LEAVES: usize = 16;
 
-/// A few of many, each with the same chance (reservoir sampling, Vitter's algorithm R).
+/// A uniform random sample of leaves (reservoir sampling, Vitter's algorithm R).
 struct Sample {
     leaves: Vec<Cid>,
     met: usize,
@@ -32,9 +32,9 @@ impl Sample {
     }
 }
 
-/// Reads every node of a content at a backend, asks for every leaf, with its length, and
-/// reads some leaves, chosen at random. `Good` when these were all of them, `Sound` when
-/// not. The second part of the answer is the number of bytes read.
+/// Reads every node of a replica, checks the presence and length of every leaf, and reads a random
+/// sample of the leaves. An intact replica is `Good` if the sample covered all leaves, and `Sound`
+/// otherwise. Also returns the number of bytes read.
 pub(crate) fn audit(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,

@@ -10,21 +10,20 @@ use crate::replication::dag_walk::{VisitedBlocks, stopped};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, cid};
 
-/// What a look at all blocks of a copy found.
+/// The result of verifying a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// All are there, and match their hashes.
+    /// Every block is present and matches its hash.
     Good,
-    /// All are there by the place's word; those that were read match their hashes.
+    /// The backend reports every block as present, and the sampled ones match their hashes.
     Sound,
     /// A block does not match its hash.
     Wrong,
-    /// A block is not there.
+    /// A block is missing.
     Missing,
 }
 
-/// Reads a content back from a backend and hashes every block. The second part
-/// of the answer is the number of bytes read.
+/// Downloads a replica and hashes every block. Returns the result and the number of bytes read.
 pub(crate) fn read_back(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,

@@ -1,5 +1,5 @@
-//! What the scrub did, told once an hour: an event for each copy would be more than all
-//! others. What was read since is not told at an unmount, whose event is the last.
+//! Summarizes scrub results once an hour, because one event per replica would flood the event log.
+//! A pending summary is dropped at unmount, so that the unmount event stays last.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ struct Tally {
     bytes: u64,
 }
 
-/// Copies that were read back since it was told last.
+/// Per-backend counts of the replicas verified since the last report.
 #[derive(Debug)]
 pub(crate) struct ScrubSummary {
     reported_at: Instant,
@@ -39,7 +39,7 @@ impl ScrubSummary {
         tally.bytes = tally.bytes.saturating_add(bytes);
     }
 
-    /// What is to be told now: of each place with anything new.
+    /// Returns one line for each location with new results, if a report is due.
     pub fn due(&mut self, now: Instant) -> Vec<(BackendId, String)> {
         if now.duration_since(self.reported_at) < REPORT_INTERVAL {
             return Vec::new();

@@ -1,4 +1,4 @@
-//! Copies that a reader found fault with: they are to be read back.
+//! Tracks suspect replicas: those in which a read found a corrupt or missing block.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -7,22 +7,23 @@ use parking_lot::Mutex;
 
 use crate::types::{BackendId, Cid};
 
-/// So many at most; the scrub comes to the others.
+/// Maximum number of tracked suspects. The periodic scrub finds any others.
 const MAX_SUSPECTS: usize = 4096;
-/// Looked at in one turn.
+/// Maximum number of suspects examined per scheduler tick.
 const MAX_PER_TICK: usize = 64;
 
-/// A content, and the place whose copy of it is doubted.
+/// A pin's root and the backend that holds the suspect replica.
 type Suspect = (Cid, BackendId);
 
 #[derive(Debug, Default)]
 struct State {
     suspect: BTreeSet<Suspect>,
-    /// The last that was looked at: those that cannot be settled now hold up no others.
+    /// Round-robin cursor, so that suspects that cannot be handled yet do not block others.
     last: Option<Suspect>,
 }
 
-/// The doubted copies. In memory: after a restart the scrub finds them.
+/// The suspect replicas awaiting verification. Kept in memory only; after a restart the scrub finds
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct SuspectReplicas(Mutex<State>);
 
@@ -34,7 +35,7 @@ impl SuspectReplicas {
         }
     }
 
-    /// Looks at some; `settle` says which of them are doubted no more.
+    /// Passes the next batch of suspects to `settle`, and removes those for which it returns true.
     pub fn settle(&self, mut settle: impl FnMut(&Cid, &BackendId) -> bool) {
         let turn: Vec<Suspect> = {
             let mut state = self.0.lock();

@@ -1,11 +1,12 @@
-//! Reads copies back.
+//! The background thread that verifies new replicas and scrubs old ones.
 //!
-//! What was sent is `claimed`; behind everything else one thread reads it back and
-//! makes it `verified`, or finds it bad and asks for a repair. The same thread is
-//! the scrub: a copy whose last proof is older than the period is read again. Which
-//! ones, the machine says. It has a share of the time: half of it, and while the lanes
-//! work a twentieth. Before a large content, which takes longer than its turn, it rests
-//! for that first: else the copies that are made meanwhile would wait for the proof of one.
+//! An uploaded replica is `claimed`. This thread reads it back at the lowest priority and marks it
+//! `verified`, or else requests a repair. It also rereads replicas whose last verification is older
+//! than the scrub period. The machine selects the replicas.
+//!
+//! The thread works for half of the time, or a twentieth while the backend queues are busy. A large
+//! file overruns its time slice, so its rest is taken in advance; otherwise new uploads would wait
+//! behind one verification.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,37 +23,37 @@ use crate::runtime::Worker;
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
-/// Copies that are taken up at a time.
+/// Number of replicas taken from the machine at a time.
 const BATCH: usize = 512;
-/// They are read for so long at a time: until the end of the one that is read then.
+/// Length of a time slice. The replica in progress is always finished.
 const SLICE: Duration = Duration::from_millis(50);
-/// After a slice there is a rest of so many times as long, while the lanes work of more.
+/// Ratio of rest to work after a slice. `BUSY_REST_FACTOR` applies while the queues are busy.
 const REST_FACTOR: u32 = 1;
 const BUSY_REST_FACTOR: u32 = 19;
-/// A content of more bytes is a large one, and is taken to be read at so many a second.
+/// Files above this size are large. Their read time is estimated from `LARGE_BYTES_PER_SECOND`.
 const LARGE_BYTES: u64 = 16 << 20;
 const LARGE_BYTES_PER_SECOND: u64 = 256 << 20;
-/// When there is nothing to read, or nothing can be read.
+/// Delay when there is nothing to verify. `LONG_PAUSE` applies after an error or a deferral.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 
-/// Starts the thread.
+/// Starts the verifier thread.
 pub(crate) fn start(shared: &Arc<Shared>) -> Result<(), ReplicationError> {
     let shared = Arc::clone(shared);
     Worker::new("cairn-verify").run(move || run(&shared))?;
     Ok(())
 }
 
-/// What the turns of large contents go by.
+/// Paces the verification of large files.
 struct LargeReadPacing {
-    /// Since when none was read.
+    /// When a large file was last verified.
     since: Instant,
-    /// One was put off in this slice.
+    /// Whether a large file was deferred in this slice.
     deferred: bool,
 }
 
 impl LargeReadPacing {
-    /// Whether one of so many bytes may be read while the lanes work.
+    /// Returns whether the thread has rested enough to read `bytes` while the queues are busy.
     fn is_enough(&self, bytes: u64, now: Instant) -> bool {
         let rest =
             bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / LARGE_BYTES_PER_SECOND;
@@ -81,7 +82,7 @@ fn run(shared: &Shared) {
             }
             Err(ReplicationError::ShuttingDown) => return,
             Err(error) => {
-                tracing::error!(%error, "copies cannot be verified; it is tried again");
+                tracing::error!(%error, "cannot verify replicas; retrying");
                 shared.machine.request_sweep();
                 LONG_PAUSE
             }
@@ -89,8 +90,8 @@ fn run(shared: &Shared) {
     }
 }
 
-/// Rests for so long at least, and until what was read is no more than the rate lets through,
-/// which may change meanwhile. False at the end.
+/// Sleeps for at least `least`, and long enough that `bytes` stays within the scrub rate limit,
+/// which may change meanwhile. Returns false on shutdown.
 fn pause(shared: &Shared, least: Duration, bytes: u64) -> bool {
     let start = Instant::now();
     loop {
@@ -106,7 +107,7 @@ fn pause(shared: &Shared, least: Duration, bytes: u64) -> bool {
     }
 }
 
-/// Reads copies back for a slice of time; how many, and their bytes.
+/// Verifies replicas for one time slice. Returns their number and the bytes read.
 fn verify_slice(
     shared: &Shared,
     summary: &mut ScrubSummary,
@@ -120,7 +121,7 @@ fn verify_slice(
     for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
         let Some(id) = of_one.first().map(|(id, _)| id.clone()) else { continue };
         if shared.machine.places().get(&id).is_some_and(|place| place.paused) {
-            // The next look at all contents finds them.
+            // The next full scan finds these replicas again.
             continue;
         }
         let (mut outcomes, mut bytes) = (Vec::new(), 0);
@@ -141,10 +142,11 @@ fn verify_slice(
             let looked = if id.is_local() {
                 verify_local_copy(shared, &[*root])?
             } else {
-                // It is away: it is looked at when it is back.
+                // The backend is unreachable. Its replicas are verified when it returns.
                 let Some(backend) = shared.registry.get(&id) else { break };
                 let Some(looked) = verify_remote(shared, (&id, &backend), root)? else {
-                    // Not by a look at all contents: a place may fail every second.
+                    // Requeue these directly: a backend may fail every second, too often for a full
+                    // scan.
                     shared.machine.look_again(&id, of_one[n..].iter().map(|(_, root)| root));
                     break;
                 };
@@ -168,10 +170,10 @@ fn verify_slice(
     Ok((count, all))
 }
 
-/// What was found, and the bytes that were read.
+/// The outcomes of a verification and the number of bytes read.
 type Verification = (Vec<(Cid, Outcome)>, u64);
 
-/// A copy at a backend; `None` when that does not answer.
+/// Verifies a replica on a backend. Returns `None` if the backend call fails.
 fn verify_remote(
     shared: &Shared,
     (id, backend): (&BackendId, &Arc<dyn Backend>),
@@ -197,14 +199,14 @@ fn verify_remote(
         }
         Err(ReplicationError::ShuttingDown) => Err(ReplicationError::ShuttingDown),
         Err(error) => {
-            tracing::warn!(%error, cid = %root, backend = %id, "a copy cannot be read back");
+            tracing::warn!(%error, cid = %root, backend = %id, "cannot verify a replica");
             Ok(Some((Vec::new(), 0)))
         }
     }
 }
 
-/// The local store's copy: every block is read from the disk and hashed. A wrong
-/// one is read from elsewhere and put in its place.
+/// Verifies local replicas by reading and hashing every block from disk. Corrupt blocks are
+/// replaced from a backend.
 pub(crate) fn verify_local_copy(
     shared: &Shared,
     roots: &[Cid],
@@ -218,31 +220,32 @@ pub(crate) fn verify_local_copy(
             }
             Ok((false, bytes)) => {
                 all += bytes;
-                // Else it was removed meanwhile, or is being written.
+                // Unless the record still counts and the root is absent, the replica was just
+                // removed or is being written.
                 let copy = current_copy(shared, &BackendId::local(), root)?;
                 let counts =
                     |c: CopyRecord| matches!(c.state, CopyState::Claimed | CopyState::Verified);
                 if copy.is_some_and(counts) && !shared.fetcher.is_here(root)? {
-                    tracing::error!(cid = %root, "the local copy is gone; it is brought again");
+                    tracing::error!(cid = %root, "the local replica is missing; downloading it again");
                     outcomes.push((*root, Outcome::Bad(CopyState::Lost)));
                 }
             }
             Err(ReplicationError::ShuttingDown) => return Err(ReplicationError::ShuttingDown),
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
-                tracing::error!(cid = %root, %error, "the local copy is damaged and no other is in reach");
+                tracing::error!(cid = %root, %error, "the local replica is corrupt and no good replica is reachable");
                 outcomes.push((*root, Outcome::Bad(CopyState::Corrupt)));
             }
             Err(error) => {
-                tracing::warn!(%error, cid = %root, "the local copy cannot be read back");
+                tracing::warn!(%error, cid = %root, "cannot verify the local replica");
             }
         }
     }
     Ok((outcomes, all))
 }
 
-/// The copy that a verdict is of, as its row has it: none of a content that nobody
-/// has, whose blocks may be collected while they are read, nor of one given up. When
-/// it is another one after the reading, nothing is known.
+/// Returns the replica record that a verification applies to, or `None` if the replica is released
+/// or the pin is unreferenced, since its blocks may be collected during the read. If the record
+/// changes during the read, the result must be discarded.
 pub(crate) fn current_copy(
     shared: &Shared,
     id: &BackendId,
@@ -259,11 +262,11 @@ pub(crate) fn outcome_of(id: &BackendId, root: &Cid, found: Found) -> Outcome {
         Found::Sound => Outcome::Audited,
         Found::Wrong => {
             telemetry::metrics().replication_copies_corrupt.inc();
-            tracing::error!(cid = %root, backend = %id, "a copy is corrupt; it is sent again");
+            tracing::error!(cid = %root, backend = %id, "a replica is corrupt; scheduling a repair");
             Outcome::Bad(CopyState::Corrupt)
         }
         Found::Missing => {
-            tracing::error!(cid = %root, backend = %id, "a copy is gone; it is sent again");
+            tracing::error!(cid = %root, backend = %id, "a replica is missing; scheduling a repair");
             Outcome::Bad(CopyState::Lost)
         }
     }

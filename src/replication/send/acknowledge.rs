@@ -1,4 +1,4 @@
-//! Waits for the copies of a policy's level.
+//! Waits until a pin has the replicas that its policy's consistency level requires.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::replication::policy::{OnDegraded, Policy, WriteResult};
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
-/// How often places are looked at: one that goes down wakes nobody.
+/// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// See [`crate::replication::Replicator::level`].
@@ -19,17 +19,17 @@ pub(crate) async fn wait(
     policy: Policy,
 ) -> Result<WriteResult, ReplicationError> {
     let start = Instant::now();
-    // Taken before the look, so that a change in between is seen.
+    // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut looks = 1u32;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
         let Some(mut record) = record.filter(|record| record.refs > 0) else {
-            // Unlinked or replaced meanwhile: nobody is left to wait for it.
+            // The file was unlinked or replaced, so there is nothing to wait for.
             return Ok(WriteResult::TargetAchieved);
         };
-        // What nobody looked at for long stands for nothing before it was audited.
+        // A replica that has not been verified for a long time counts only after an audit.
         let (age, now) = (shared.machine.options().dedup_proof, shared.clock.now());
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
@@ -57,8 +57,7 @@ pub(crate) async fn wait(
             }
         }
         if looks.is_power_of_two() && (aged || looks == 1) {
-            // Who waits does not wait for the end of a pause, too. An audit that failed
-            // is tried again.
+            // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.lanes().lock().hurry(&root);
             shared.ask_for(&[root]);
             shared.wake_workers();
@@ -92,7 +91,7 @@ fn degraded(
     }
 }
 
-/// Why each backend takes no copy.
+/// Describes why each location cannot provide another replica.
 fn describe_unavailable(shared: &Shared, places: &Places) -> String {
     let domain = places.domain_of(&BackendId::local());
     let mut reasons = vec![format!("local: {}", domain.unwrap_or("a cache, which is no copy"))];

@@ -1,9 +1,9 @@
-//! Nodes that a place holds with all that is below them, as far as that is known.
+//! Caches the nodes whose entire subtree a backend is known to hold.
 //!
-//! A node is put after all that it links to, so one that is there was whole when it was
-//! put. That was perhaps long ago: what was lost or rotted away under it since would be
-//! spread to every content that shares it. So a walk that sends looks below a node that
-//! is there, once in `dedup_proof_s` and life of the backend's handle.
+//! A node is uploaded after its children, so a present node was complete at that time. Blocks below
+//! it may since have been lost or corrupted, and that damage would spread to every new file that
+//! shares the node. An upload therefore checks below a present node once per `dedup_proof_s` and
+//! per backend handle.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -14,38 +14,38 @@ use parking_lot::Mutex;
 use crate::backends::Backend;
 use crate::types::{BackendId, Cid};
 
-/// Nodes that are remembered of a place; what is forgotten is looked below again.
+/// Maximum cached nodes per backend. A dropped node is checked again.
 const MAX_NODES: usize = 16_384;
 
-/// What is known of one place. It was opened anew: nothing.
+/// The cache of one backend. It is invalid once the backend has been reopened.
 #[derive(Default)]
 struct NodeCache {
     handle: Option<Weak<dyn Backend>>,
     nodes: HashMap<Cid, Instant>,
 }
 
-/// Of all places.
+/// The caches of all backends.
 #[derive(Default)]
 pub(crate) struct CompleteNodes(Mutex<HashMap<BackendId, NodeCache>>);
 
 impl CompleteNodes {
-    /// Nothing is known of a place any more: who sends there looks below each node.
+    /// Clears a backend's cache, so that uploads check below every node again.
     pub fn forget(&self, id: &BackendId) {
         self.0.lock().remove(id);
     }
 }
 
-/// One place, as a walk asks.
+/// A sender's view of one backend's cache.
 pub(crate) struct BackendNodes<'b> {
     pub id: &'b BackendId,
     pub backend: &'b Arc<dyn Backend>,
     pub whole: &'b CompleteNodes,
-    /// For how long it is relied on.
+    /// How long a cache entry stays valid.
     pub age: Duration,
 }
 
 impl BackendNodes<'_> {
-    /// Whether the node was found to be whole, not long ago.
+    /// Returns whether the node's subtree was recently found complete.
     pub fn is_whole(&self, node: &Cid) -> bool {
         let all = self.whole.0.lock();
         let Some(known) = all.get(self.id).filter(|known| known.is_of(self.backend)) else {
@@ -54,7 +54,7 @@ impl BackendNodes<'_> {
         known.nodes.get(node).is_some_and(|at| at.elapsed() <= self.age)
     }
 
-    /// These were walked to the end: all below them is there.
+    /// Records that the subtrees of `nodes` are complete.
     pub fn note(&self, nodes: &[Cid]) {
         if nodes.is_empty() {
             return;

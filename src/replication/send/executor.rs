@@ -1,8 +1,8 @@
 //! The workers that execute the tasks of the per-backend queues.
 //!
 //! Each backend has a few worker threads for its own queue, so a slow backend delays only its own
-//! replicas. The local store has workers too, which download contents that exist only on backends.
-//! A worker records a batch in one transaction. A crash before that repeats the batch, which then
+//! replicas. The local store has workers too, which download files that exist only on backends. A
+//! worker records a batch in one transaction. A crash before that repeats the batch, which then
 //! finds its blocks already stored.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -29,15 +29,15 @@ use crate::runtime::{Cancel, failpoint};
 use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
-/// How long a worker waits before it looks whether it is still wanted.
+/// How long a worker waits for a task before checking whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The same while the volume is idle. The scheduler wakes a worker that has a task.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Worker threads that run, by backend.
+/// For each backend, which worker slots have a running thread.
 pub(super) type WorkerSlots = Mutex<HashMap<BackendId, Vec<bool>>>;
 
-/// A worker's place among those of its lane; free again when it ends.
+/// A worker's slot in its backend's pool, freed on drop.
 pub(super) struct Slot {
     pub(super) id: BackendId,
     pub(super) n: usize,
@@ -69,7 +69,7 @@ impl Drop for TaskGuard<'_> {
     }
 }
 
-/// The next tasks of a lane; none after a while, or when the end has begun.
+/// Takes the next tasks from a backend's queue. Returns none after a timeout or on shutdown.
 fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
     let generation = notifier.generation();
     let most = match shared.machine.take(&slot.id, slot.n) {
@@ -77,7 +77,7 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
             if shared.machine.lanes().lock().wants_scan() {
                 shared.scheduler.notify();
             }
-            // There may be more for the next one.
+            // There may be more tasks for another worker.
             shared.wake_workers();
             return tasks;
         }
@@ -119,21 +119,21 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
         }
         failpoint::reach("replication.send.sent");
         if let Err(error) = shared.record(id, &outcomes) {
-            tracing::error!(%error, backend = %id, "results cannot be recorded; the work is repeated");
+            tracing::error!(%error, backend = %id, "cannot record replication results; the work will be repeated");
             shared.request_scan(false);
         }
         failpoint::reach("replication.send.recorded");
         drop(taken);
         resubmit_failed(shared, &outcomes);
         if !id.is_local() && shared.registry.get(id).is_none() {
-            // It is down: other places may take them at once.
+            // The backend is down, so replan these pins for other backends immediately.
             shared.submit(&roots);
         }
     }
 }
 
-/// Schedules the retries of contents that a worker has just released. Recording the results
-/// scheduled them too, but a scan in between skips busy contents and consumes their wake-up.
+/// Schedules the retries of pins that a worker has just finished with. Recording the results
+/// scheduled them too, but a scan in between skips busy pins and consumes their wake-up.
 fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
     for (root, _) in outcomes {
         match shared.namespace.queue_row(root) {
@@ -147,7 +147,7 @@ fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
     }
 }
 
-/// Bytes of the tasks that did not fail: what fails at once says nothing of the speed.
+/// Returns the bytes of the tasks that did not fail. Fast failures would distort the measured rate.
 fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
     let failed = |outcome: &Outcome| matches!(outcome, Outcome::Failed(_));
     let done: HashSet<&Cid> =
@@ -155,9 +155,9 @@ fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
     tasks.iter().filter(|task| done.contains(&task.root)).map(|task| task.bytes).sum()
 }
 
-/// Reads copies back that something waits for. One that is bad still is mended all the
-/// same: no good copy is known then, but a cache may have its blocks, or several bad
-/// copies all of them together.
+/// Verifies replicas that other work is waiting for. If a replica known to be bad is still bad, a
+/// repair is attempted although no good replica is known: the cache may hold the blocks, or several
+/// damaged replicas may together be complete.
 fn verify(
     shared: &Shared,
     (id, backend, down): (&BackendId, &Arc<dyn Backend>, Cancel),
@@ -205,8 +205,8 @@ fn verify(
     outcomes
 }
 
-/// Asks the places whose copies stay whether they have them. Nothing is deleted
-/// here: a copy that was given up is garbage for that place's collection.
+/// Confirms that the remaining replicas exist before releasing one. Deletes nothing; the backend's
+/// garbage collection removes a released replica.
 fn release(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut confirmed = match confirm(shared, id, &roots) {
@@ -221,8 +221,8 @@ fn release(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome
     roots.into_iter().map(released).collect()
 }
 
-/// Places other than `id` that have these contents at this moment; each is asked once for
-/// all of them.
+/// Returns, for each root, the locations other than `id` that confirm holding it now. Each location
+/// is queried once for all roots.
 pub(crate) fn confirm(
     shared: &Shared,
     id: &BackendId,
@@ -251,7 +251,7 @@ pub(crate) fn confirm(
                 there.push(shared.fetcher.here(root)?.is_some());
             }
         } else if let Some((backend, down)) = shared.registry.get_with_cancel(&witness) {
-            // Of one that does not answer nothing is known: it confirms nothing.
+            // A backend that does not respond confirms nothing.
             let answer = shared.calls.until(down).wait(backend.presence(&roots));
             there.extend(answer.iter().flatten().map(|p| matches!(p, Presence::Present(_))));
         }
@@ -262,7 +262,7 @@ pub(crate) fn confirm(
     Ok(confirmed)
 }
 
-/// Reads the local copy back from the disk; what is not here is brought.
+/// Verifies local replicas from disk, and downloads those that are missing.
 fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let mut outcomes = Vec::new();
     for task in tasks {
@@ -271,7 +271,7 @@ fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
                 if matches!(proven.first(), None | Some((_, Outcome::Bad(CopyState::Lost)))) =>
             {
                 match fetch_local(shared, std::slice::from_ref(task)).pop() {
-                    // It is known to be gone, whatever became of the bringing.
+                    // Record the loss even though the download failed.
                     Some((_, Outcome::Failed(_))) if !proven.is_empty() => outcomes.extend(proven),
                     brought => outcomes.extend(brought),
                 }
@@ -284,7 +284,7 @@ fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     outcomes
 }
 
-/// Heals the local copy (after a recovery, or a lost disk).
+/// Restores local replicas from the backends, for example after a recovery or a disk loss.
 fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
     let mut outcomes = Vec::new();
@@ -293,7 +293,7 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
             Ok(_) => Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack),
             Err(ReplicationError::ShuttingDown) => continue,
             Err(error) => {
-                tracing::warn!(%error, cid = %root, "a content cannot be brought here");
+                tracing::warn!(%error, cid = %root, "cannot download a file to the local store");
                 Outcome::Failed(error.to_string())
             }
         };
@@ -302,11 +302,11 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     outcomes
 }
 
-/// Why a content was not sent.
+/// Why the upload of a pin failed.
 #[derive(Debug, Default)]
 struct Failure {
     reason: String,
-    /// The place's own answer.
+    /// The backend's error, if the backend caused the failure.
     place: Option<BackendError>,
     stopped: bool,
 }
@@ -340,7 +340,7 @@ fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Ve
                 sent.push(task.root);
                 stored.clone()
             }
-            // Nothing is known of it; the row stays as it is.
+            // The outcome is unknown, so the queue row stays unchanged.
             Err(failure) if failure.stopped => continue,
             Err(failure) => {
                 telemetry::metrics().replication_rounds_failed.inc();
@@ -359,8 +359,8 @@ fn send(shared: &Shared, (id, down): (&BackendId, Cancel), tasks: &[Task]) -> Ve
     outcomes
 }
 
-/// Sends all in as few puts as can be. When these fail for a reason that may
-/// lie in one content, each is sent by itself.
+/// Uploads the tasks in as few puts as possible. If that fails for a reason that may be specific to
+/// one pin, each is retried separately.
 fn send_batch(
     shared: &Shared,
     (id, backend, calls): (&BackendId, &Arc<dyn Backend>, &BackendCalls),
@@ -368,14 +368,13 @@ fn send_batch(
 ) -> Vec<Result<(), Failure>> {
     let workers = (shared.registry.specs().len().max(1), shared.options.parallel_rounds.max(2));
     let most = backend.capabilities().parallel_puts.clamp(1, 4);
-    // Each worker fills one batch while others are on their way.
-    // Leaves that are read while they are sent need none of it.
+    // Each worker fills one batch while others are in flight. Lazily read leaves need no budget.
     let large =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
     let lent = shared.memory_budget.share(workers, large);
     let share = lent.bytes;
     let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, most);
-    // What keeps a record of each batch takes longer ones better, where there is room.
+    // A backend that keeps a record per batch prefers larger batches, if memory allows.
     let batches = backend.capabilities().layout == Layout::Batches;
     let full = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
     let batch_bytes = full.min(share / (in_flight + 1));
@@ -402,7 +401,7 @@ fn send_batch(
     for task in tasks {
         match together.add(&task.root) {
             Ok(()) => results.push(Ok(())),
-            // A call failed, and with it what else was in flight.
+            // A backend call failed, which also fails everything else in flight.
             Err(
                 error @ (ReplicationError::Backend(_)
                 | ReplicationError::WentDown
@@ -411,7 +410,7 @@ fn send_batch(
                 failed = Some(error);
                 break;
             }
-            // It cannot be read here: the others go on.
+            // This pin cannot be read locally; continue with the others.
             Err(error) => results.push(Err(error.into())),
         }
     }
@@ -421,7 +420,7 @@ fn send_batch(
             tasks.iter().map(alone).collect()
         }
         Some(error) => {
-            // One call failed, however many contents were in it: one blame.
+            // Count one failure against the backend, however many pins the call covered.
             let Failure { reason, mut place, stopped } = error.into();
             let failure = |_| Err(Failure { reason: reason.clone(), place: place.take(), stopped });
             tasks.iter().map(failure).collect()
@@ -429,7 +428,7 @@ fn send_batch(
     }
 }
 
-/// Whether a failure may come from what was sent, and not from the place.
+/// Returns whether an error may be caused by the uploaded data rather than by the backend.
 fn may_be_content_specific(kind: ErrorKind) -> bool {
     match kind {
         ErrorKind::NotFound

@@ -1,24 +1,24 @@
-//! Memory for what is on its way to backends, shared out among the workers.
+//! Divides the memory budget for uploads among the workers.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Loans at a time: half of all the bytes, in two.
+/// Number of equal loans into which the lendable half of the budget is split.
 const MAX_LOANS: usize = 2;
 
-/// Half of the bytes are every worker's in equal parts, for small contents; the rest is
-/// lent to who sends a large one, which fills a disk or a line only with several puts
-/// under way: in two parts, or as one where there is one place only.
+/// Half of the budget is divided equally among all workers, for small files. The other half is lent
+/// to uploads of large files, which need several puts in flight to saturate a disk or link. It is
+/// lent in two parts, or as a whole if there is only one backend.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     bytes: usize,
-    /// Parts that nobody has.
+    /// Number of loans available.
     free: AtomicUsize,
 }
 
-/// A worker's part, until it is dropped.
+/// A worker's share of the budget. Its loans are returned on drop.
 #[derive(Debug)]
 pub(crate) struct Share<'r> {
-    /// Bytes that it may hold.
+    /// Bytes that the worker may buffer.
     pub bytes: usize,
     lent: usize,
     free: &'r AtomicUsize,
@@ -35,8 +35,8 @@ impl MemoryBudget {
         Self { bytes, free: AtomicUsize::new(MAX_LOANS) }
     }
 
-    /// The part of one of so many workers of each of so many places, with a loan for a large
-    /// content if one is free.
+    /// Returns the share of one worker, given `places` backends with `workers` each. For a `large`
+    /// file it includes a loan, if one is available.
     pub fn share(&self, (places, workers): (usize, usize), large: bool) -> Share<'_> {
         let own = self.bytes / 2 / (places * workers).max(1);
         let wanted = if large { MAX_LOANS.div_ceil(places.max(1)) } else { 0 };

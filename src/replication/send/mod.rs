@@ -1,4 +1,4 @@
-//! Uploads contents to the backends, and lets writers wait for the resulting replicas.
+//! Uploads file data to the backends, and lets writers wait for the resulting replicas.
 
 pub(super) mod acknowledge;
 pub(super) mod complete_nodes;

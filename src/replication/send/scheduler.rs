@@ -12,7 +12,7 @@ use crate::replication::shared::Shared;
 use crate::runtime::Worker;
 use crate::types::BackendId;
 
-/// How long the scheduler waits before it looks at pauses and backends.
+/// Interval at which the scheduler rechecks backoffs and backend states.
 const TICK: Duration = Duration::from_millis(50);
 
 /// Starts the scheduler.
@@ -34,12 +34,12 @@ fn schedule(shared: &Arc<Shared>) {
                     shared.waiters.notify_all();
                 }
                 for id in turn.given_up {
-                    tracing::warn!(backend = %id, "away for longer than the grace period: its copies do not count, others are made");
+                    tracing::warn!(backend = %id, "backend unreachable for longer than the grace period; replacing its replicas");
                 }
                 turn.more
             }
             Err(error) => {
-                tracing::error!(%error, "the queue cannot be worked on; it is tried again");
+                tracing::error!(%error, "cannot process the replication queue; retrying");
                 shared.request_scan(false);
                 shared.calls.pause(Duration::from_secs(1));
                 false
@@ -52,13 +52,13 @@ fn schedule(shared: &Arc<Shared>) {
     }
 }
 
-/// Has copies read back that a reader found fault with.
+/// Queues the verification of replicas in which a read found a fault.
 fn verify_suspects(shared: &Shared) {
     let mut places = None;
     shared.fetcher.suspects.settle(|root, id| {
         let places = places.get_or_insert_with(|| shared.registry.places());
         match places.get(id) {
-            // Removed, and its copies with it.
+            // The backend was removed, and its replica records with it.
             None => return true,
             Some(place) if place.paused || !place.readable => return false,
             Some(_) => {}
@@ -72,14 +72,14 @@ fn verify_suspects(shared: &Shared) {
             }
             Ok(_) => true,
             Err(error) => {
-                tracing::warn!(%error, cid = %root, "a doubted copy cannot be looked at now");
+                tracing::warn!(%error, cid = %root, "cannot read the record of a suspect replica; retrying");
                 false
             }
         }
     });
 }
 
-/// Starts workers for lanes that lack some.
+/// Starts the missing workers of each backend queue.
 fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
     let standard = shared.options.parallel_rounds.max(2);
     let mut lanes = vec![(BackendId::local(), PlaceSettings::default())];
@@ -99,8 +99,8 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
             let slot = Slot { id: id.clone(), n, slots: Arc::clone(slots) };
             let shared = Arc::clone(shared);
             if let Err(error) = Worker::new("cairn-send").run(move || work(&shared, &slot)) {
-                // The slot went with the closure; the next turn tries again.
-                tracing::error!(%error, backend = %id, "no thread to send contents");
+                // Dropping the closure freed the slot, so the next tick retries.
+                tracing::error!(%error, backend = %id, "cannot start an upload worker; retrying");
             }
         }
     }

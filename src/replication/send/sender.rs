@@ -1,9 +1,9 @@
-//! Sends contents to one backend, children before parents.
+//! Uploads DAGs to one backend, children before parents.
 //!
-//! Blocks gather in a batch, many contents in one; full batches are put while
-//! the next one is read. Order: a node goes into a batch that is put after all with
-//! something below it are there, and `put_many` keeps the order within a batch, so a
-//! backend never holds a node without what it links to, wherever the work is cut off.
+//! Blocks of many files are gathered into a batch, and full batches are uploaded while the next is
+//! read. A node joins a batch only after all earlier batches with its descendants are stored, and
+//! `put_many` preserves the order within a batch. A backend therefore never holds a node without
+//! its children, wherever the upload is interrupted.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
@@ -23,53 +23,53 @@ use crate::replication::fetch::fetcher::Fetcher;
 use crate::replication::scrub::read_back::Found;
 use crate::types::{Block, Cid, cid};
 
-/// Bytes of blocks in one put. Each of a lane's workers has at most
-/// `in_flight` of these and one that is being filled.
+/// Size of one upload batch, in bytes. Each worker has at most `in_flight` batches uploading and
+/// one being filled.
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
-/// Blocks that a backend is asked for at a time: the next ones while others are on their way.
+/// Number of blocks per presence query. Later blocks are queried while earlier ones upload.
 const PRESENCE_BATCH: usize = 128;
-/// Blocks that are remembered as sent; what is forgotten is sent again.
+/// Limit on the blocks remembered as uploaded. A forgotten block may be uploaded again.
 const REMEMBERED: usize = 65_536;
 
-/// Leaves that are read while they are sent go together in so many, or so many bytes.
+/// Limits, in count and in bytes, on one put of lazy leaves, which are read as they are uploaded.
 const LAZY_LEAVES: usize = 128;
 const LAZY_BYTES: u64 = 128 << 20;
-/// Such calls at a time: each has some blocks in memory.
+/// Maximum concurrent lazy puts. Each holds a few blocks in memory.
 const MAX_LAZY_PUTS: usize = 2;
 
-/// One backend's end of the pipe, on a thread of its own.
+/// The upload pipeline to one backend, driven by a single worker thread.
 pub(crate) struct Sender<'s> {
     pub(crate) backend: &'s Arc<dyn Backend>,
     pub(crate) calls: &'s BackendCalls,
     fetcher: &'s Arc<Fetcher>,
     below: &'s BackendNodes<'s>,
     batch: Vec<Block>,
-    /// Leaves that go before `batch`, with their lengths.
+    /// Lazy leaves and their lengths, uploaded before `batch`.
     lazy_leaves: Vec<(Cid, u64)>,
     source: Arc<LocalLeaves>,
-    /// What was given to `batch` and `lazy_leaves`.
+    /// The blocks already added to `batch` or `lazy_leaves`.
     pushed: HashSet<Cid>,
     pub(crate) bytes: usize,
     batch_blocks: usize,
     batch_bytes: usize,
-    /// Of `batch`; each has a higher one than those before.
+    /// The sequence number of `batch`.
     number: u64,
     in_flight: JoinSet<(u64, Result<(), BackendError>)>,
-    /// Their numbers.
+    /// The sequence numbers of the batches in flight.
     in_flight_batches: BTreeSet<u64>,
     max_in_flight: usize,
-    /// Nodes, in order, and their bytes.
+    /// Nodes waiting for their children, in upload order.
     waiting: VecDeque<PendingNode>,
     waiting_bytes: usize,
-    /// A node that waited is in `batch`.
+    /// Whether `batch` contains a node taken from `waiting`.
     released: bool,
-    /// Nodes that are whole once this batch and all before it are there.
+    /// Nodes whose subtree is complete once the given batch and all earlier ones are stored.
     pub(crate) walked: VecDeque<(u64, Cid)>,
 }
 
-/// Reads leaves when their turn comes. Why one cannot be read is kept: the place did nothing
-/// wrong.
+/// Reads lazy leaves on demand. Saves the first read error, so that it is not attributed to the
+/// backend.
 struct LocalLeaves {
     fetcher: Arc<Fetcher>,
     pub(crate) failure: Mutex<Option<ReplicationError>>,
@@ -85,12 +85,12 @@ impl Source for LocalLeaves {
     }
 }
 
-/// A node that goes when what is below it is there.
+/// A node that is uploaded once its descendants are stored.
 struct PendingNode {
-    /// That is in this batch, or in earlier ones.
+    /// The last batch that may contain a descendant.
     below: u64,
     pub(crate) cid: Cid,
-    /// `None`: the node itself is there already.
+    /// The node's bytes, or `None` if the backend already has the node.
     pub(crate) data: Option<Bytes>,
 }
 
@@ -102,8 +102,8 @@ impl<'s> Sender<'s> {
         below: &'s BackendNodes<'s>,
         (max_in_flight, batch_bytes): (usize, usize),
     ) -> Self {
-        // A place of single objects syncs each: more puts at a time bring more
-        // than longer ones. A place of archives writes each put as one, or keeps it as one.
+        // A backend with one object per block syncs each, so concurrency helps more than batch
+        // size. A backend with packs or batches stores each put as a unit.
         let batch_blocks = match backend.capabilities().layout {
             Layout::Blocks => 16,
             Layout::Packs | Layout::Batches => 1024,
@@ -134,8 +134,8 @@ impl<'s> Sender<'s> {
         }
     }
 
-    /// Adds a content. It is there only when [`Sender::finish`] said so. After
-    /// an error nothing of it but children of nodes is sent.
+    /// Adds a DAG to the upload. It is durable only once [`Sender::finish`] succeeds. After an
+    /// error, no node is uploaded without its children.
     pub fn add(&mut self, root: &Cid) -> Result<(), ReplicationError> {
         if inline_block(root).is_some() {
             return Ok(());
@@ -147,9 +147,8 @@ impl<'s> Sender<'s> {
         self.add_dag(root)
     }
 
-    /// Walks a DAG, pruned where the backend already holds a leaf of the right length,
-    /// or a node that was found whole not long ago; below other nodes that are there,
-    /// what is missing is sent.
+    /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
+    /// length, and subtrees recently found complete. Descends into other present nodes.
     fn add_dag(&mut self, root: &Cid) -> Result<(), ReplicationError> {
         let (calls, backend, fetcher) = (self.calls, self.backend, self.fetcher);
         let below = self.below;
@@ -159,20 +158,22 @@ impl<'s> Sender<'s> {
             *failure.borrow_mut() = Some(error);
             stopped()
         };
-        // Answers for the children of nodes on the path, and those that are to be asked for.
+        // Presence results for the children of nodes on the current path, and the children still to
+        // query.
         let there: RefCell<HashMap<Cid, bool>> = RefCell::default();
         let ahead: RefCell<VecDeque<(Cid, Option<u64>)>> = RefCell::default();
-        // Those that are read while they are sent.
+        // Leaves that will be read as they are uploaded.
         let lazy_leaves: RefCell<HashMap<Cid, u64>> = RefCell::default();
         let late_from = backend.leaves_from().unwrap_or(u64::MAX);
         let look = |wanted: &[(Cid, Option<u64>)]| {
-            // A sparse file's node links to one leaf of zeros a thousand times.
+            // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
             let mut asked = HashSet::new();
             let wanted: Vec<_> = wanted.iter().filter(|(id, _)| asked.insert(*id)).collect();
             let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
             let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
             let ask = |cids: &[Cid]| calls.wait(backend.presence(cids)).map_err(fail);
-            // Leaves go in their order: where the ends of a run are missing, so is the rest.
+            // Leaves are uploaded in order, so if both ends of a run are missing, assume that all
+            // of it is.
             let found = match cids.as_slice() {
                 [first, _, .., last]
                     if wanted.iter().all(|(_, len)| is_late(len))
@@ -239,7 +240,7 @@ impl<'s> Sender<'s> {
                     return sender.push_lazy(*id, len).map_err(fail);
                 }
                 let held = held_nodes.borrow_mut().remove(id);
-                // Some profiles have leaves that are nodes, too.
+                // Some profiles encode leaves as nodes.
                 if !held && (id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty())
                 {
                     return sender.push(Block { cid: *id, data: data.clone() }).map_err(fail);
@@ -250,7 +251,7 @@ impl<'s> Sender<'s> {
         outcome(failure.into_inner(), walked)
     }
 
-    /// A node, after all that is below it; without its data when it is there.
+    /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.
     pub(crate) fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<(), ReplicationError> {
         if data.is_some() && !self.pushed.insert(*id) {
             return Ok(());
@@ -266,7 +267,7 @@ impl<'s> Sender<'s> {
         Ok(())
     }
 
-    /// Gives nodes to the batch whose children are there, or before them in it.
+    /// Moves waiting nodes into the batch once their children are stored or precede them in it.
     fn release(&mut self) -> Result<(), ReplicationError> {
         let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
             in_flight_batches.first().is_none_or(|first| *first > next.below)
@@ -274,7 +275,7 @@ impl<'s> Sender<'s> {
         while let Some(next) =
             self.waiting.pop_front_if(|next| is_due(next, &self.in_flight_batches))
         {
-            // Nothing of this batch is below one that finds it empty.
+            // A node that is already stored does not depend on an empty batch.
             let last = self.number - u64::from(next.data.is_none() && self.is_empty());
             self.walked.push_back((last, next.cid));
             if let Some(data) = next.data {
@@ -287,8 +288,7 @@ impl<'s> Sender<'s> {
         Ok(())
     }
 
-    /// Tells of nodes that are whole as soon as that is durable: what fails later goes on
-    /// from there.
+    /// Records complete subtrees as soon as they are durable, so that a retry resumes from there.
     fn settle(&mut self) {
         let open = self.in_flight_batches.first().copied().unwrap_or(self.number);
         let done = self.walked.partition_point(|(last, _)| *last < open);
@@ -296,7 +296,7 @@ impl<'s> Sender<'s> {
         self.below.note(&nodes);
     }
 
-    /// Whether a leaf was not given to this sender, as far as is remembered.
+    /// Records a leaf. Returns false if it is remembered as already added.
     fn is_new(&mut self, id: &Cid) -> bool {
         if self.pushed.len() >= REMEMBERED {
             self.pushed.clear();
@@ -321,12 +321,12 @@ impl<'s> Sender<'s> {
         }
     }
 
-    /// Whether nothing is gathered.
+    /// Returns true if the current batch is empty.
     fn is_empty(&self) -> bool {
         self.batch.is_empty() && self.lazy_leaves.is_empty()
     }
 
-    /// Puts what is gathered: leaves, then what may link to them.
+    /// Takes the current batch and returns a future that uploads it, lazy leaves first.
     fn put(&mut self) -> impl Future<Output = Result<(), BackendError>> + Send + use<> {
         let (batch, lazy_leaves) =
             (std::mem::take(&mut self.batch), std::mem::take(&mut self.lazy_leaves));
@@ -341,7 +341,7 @@ impl<'s> Sender<'s> {
         }
     }
 
-    /// Why something could not be read here that was to be sent.
+    /// Takes the error of a lazy leaf that could not be read, if any.
     pub fn fault(&self) -> Option<ReplicationError> {
         self.source.failure.lock().take()
     }
@@ -355,7 +355,8 @@ impl<'s> Sender<'s> {
         Ok(())
     }
 
-    /// Begins to put what is gathered; waits only for a place in flight.
+    /// Starts uploading the current batch. Blocks only while the limit on puts in flight is
+    /// reached.
     fn flush(&mut self) -> Result<(), ReplicationError> {
         if self.is_empty() {
             return Ok(());
@@ -365,7 +366,7 @@ impl<'s> Sender<'s> {
         let number = self.number;
         self.number += 1;
         if std::mem::take(&mut self.released) {
-            // What waits may link to a node in it.
+            // Waiting nodes may link to a node in this batch.
             self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
         }
         let (in_flight, in_flight_batches) = (&mut self.in_flight, &mut self.in_flight_batches);
@@ -393,7 +394,7 @@ impl<'s> Sender<'s> {
         })
     }
 
-    /// Returns when all that was added is durable there.
+    /// Blocks until everything added is durable on the backend.
     pub fn finish(&mut self) -> Result<(), ReplicationError> {
         loop {
             self.release()?;
@@ -413,9 +414,8 @@ impl<'s> Sender<'s> {
         Ok(())
     }
 
-    /// Replaces every wrong or missing block of a content at the backend. A put
-    /// alone would not: a block of the right length counts as there. Nothing is
-    /// deleted on the word of a call that failed.
+    /// Replaces every corrupt or missing block of a replica. A plain upload would skip a corrupt
+    /// block of the right length. A read that merely fails never causes a deletion.
     pub fn repair(&self, root: &Cid) -> Result<(), ReplicationError> {
         let failure = RefCell::new(None);
         let fail = |error: ReplicationError| {
@@ -458,7 +458,7 @@ fn finish_put(put: Option<Put>, in_flight_batches: &mut BTreeSet<u64>) -> Result
     match put {
         None => Ok(()),
         Some(Ok((number, result))) => {
-            // What failed never counts as there.
+            // A failed batch stays in the set, so it never counts as stored.
             result?;
             in_flight_batches.remove(&number);
             Ok(())

@@ -1,7 +1,8 @@
-//! Sends leaves while their file is still written (decision 0034).
+//! Streaming upload: uploads leaves while their file is still being written (decision 0034).
 //!
-//! Nothing is recorded and nobody is blamed: a leaf that arrives is garbage there until the
-//! sender of a content finds it, and what does not arrive is sent by that one.
+//! This is best effort. Nothing is recorded, and failures do not count against the backend. An
+//! uploaded leaf is garbage until the file's regular upload finds it, and that upload also sends
+//! any leaf that is missing.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -16,15 +17,15 @@ use crate::replication::policy::Policy;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
-/// Runs on their way to one place: one is written while the other is synced.
+/// Concurrent runs per backend: one is written while the other is synced.
 const MAX_IN_FLIGHT: usize = 2;
-/// Runs that wait for one place.
+/// Maximum queued runs per backend.
 const MAX_QUEUED: usize = 1024;
-/// A place has so many times the file's bytes free. The file may become too large for it,
-/// and what was sent would take the room of others until a collection.
+/// A backend must have this multiple of the file's size free. If the file outgrew the backend, the
+/// uploaded leaves would waste space until the next garbage collection.
 const HEADROOM: u64 = 8;
 
-/// What waits for each place.
+/// The streaming upload permits of each backend.
 #[derive(Default)]
 pub(crate) struct StreamingUploads(Mutex<HashMap<BackendId, BackendPermits>>);
 
@@ -49,7 +50,7 @@ pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<
     let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &places) else {
         return false;
     };
-    // Where nothing is collected, what never becomes a file would stay for ever.
+    // Without garbage collection, leaves that never become part of a file would stay forever.
     let collected = chosen.iter().filter(|place| place.settings.collect);
     let begun = collected.filter(|place| begin(shared, &place.id, run).is_some()).count();
     begun + usize::from(places.local_replica().is_some()) >= usize::from(policy.target)
@@ -58,7 +59,7 @@ pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<
 fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     let (backend, (_, down)) = (shared.registry.paced(id)?, shared.registry.get_with_cancel(id)?);
     let from = backend.leaves_from()?;
-    // There a put is a pin, and tells the network of what may never be a file.
+    // On such a backend a put creates a pin, which announces data that may never become a file.
     let pins = backend.capabilities().layout == Layout::Batches;
     if pins || run.rows().iter().any(|(_, len)| *len < from) {
         return None;
@@ -78,7 +79,7 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
             () = down.cancelled() => {}
             ended = upload => {
                 if let Err(error) = ended {
-                    tracing::debug!(%error, backend = %id, "leaves are left to the commit");
+                    tracing::debug!(%error, backend = %id, "streaming upload failed; the leaves will be uploaded after the commit");
                 }
             }
         }
@@ -86,7 +87,8 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     Some(())
 }
 
-/// Those that are not there, unless the file was committed meanwhile or the place paused.
+/// Uploads the missing leaves of a run, unless the file has been committed or the backend no longer
+/// accepts data.
 async fn put(registry: &Registry, id: &BackendId, run: &Weak<Leaves>) -> Result<(), BackendError> {
     let (Some(run), Some(backend)) = (run.upgrade(), registry.paced(id)) else { return Ok(()) };
     if !registry.places().get(id).is_some_and(|place| place.takes(run.bytes())) {

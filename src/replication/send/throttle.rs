@@ -1,5 +1,4 @@
-//! How fast contents are sent to a place: no faster than the user lets them, and how
-//! fast that was.
+//! Limits and measures the rate at which file data is uploaded to a backend.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,10 +12,10 @@ use crate::backends::{Backend, BackendError, BackendSpec};
 use crate::replication::machine::Fleet;
 use crate::types::BackendId;
 
-/// After so many bytes the speed is told, though more are under way.
+/// The rate is reported after this many bytes, even while other puts are in flight.
 const REPORT_BYTES: u64 = 16 << 20;
 
-/// Bytes that were sent since `since`, by all who send there at once.
+/// A measurement window: the bytes uploaded since `since` by all concurrent puts.
 #[derive(Debug)]
 struct Window {
     in_flight: u32,
@@ -24,14 +23,14 @@ struct Window {
     bytes: u64,
 }
 
-/// Around the puts of contents. Checkpoints are sent without it: they are small, and
-/// must not wait behind a day of contents.
+/// Middleware for uploads of file data. Checkpoints bypass it, because they are small and must not
+/// queue behind a long backlog.
 pub(crate) struct Throttle {
     id: BackendId,
     fleet: Arc<RwLock<Fleet>>,
     rate: Option<Rate>,
-    /// Where puts are long, they leave some of the place's calls to readers: two places that
-    /// heal each other read from one another meanwhile.
+    /// Limits long-running puts, to leave some of the backend's calls for reads. Two backends that
+    /// repair each other must both stay readable.
     puts: Option<Semaphore>,
     window: Mutex<Window>,
 }
@@ -39,7 +38,7 @@ pub(crate) struct Throttle {
 impl Throttle {
     pub fn new(spec: &BackendSpec, backend: &dyn Backend, fleet: Arc<RwLock<Fleet>>) -> Self {
         let window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
-        // Of twice `parallel_puts`, which `wrap::standard` lets in.
+        // Three quarters of the calls that `wrap::standard` admits (twice `parallel_puts`).
         let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
             id: spec.id.clone(),
@@ -50,7 +49,7 @@ impl Throttle {
         }
     }
 
-    /// A put begins.
+    /// Registers a put in the measurement window.
     fn begin(&self) -> PutGuard<'_> {
         let mut window = self.window.lock();
         if window.in_flight == 0 {
@@ -61,7 +60,7 @@ impl Throttle {
     }
 }
 
-/// A put that is under way.
+/// A put in flight. Updates the measured rate on drop.
 struct PutGuard<'p> {
     pace: &'p Throttle,
     stored: u64,
@@ -112,7 +111,7 @@ impl Around for Throttle {
         result
     }
 
-    /// One would go at full speed, and leave a long silence.
+    /// Under a rate limit, a long call would burst at full speed and then leave a long gap.
     fn takes_long_calls(&self) -> bool {
         self.rate.is_none()
     }

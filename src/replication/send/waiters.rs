@@ -1,4 +1,4 @@
-//! Who waits for the copies of a content; no thread is held.
+//! Async notifications for callers that wait for a pin's replicas.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use tokio::sync::watch;
 
 use crate::types::Cid;
 
-/// Enough that a result wakes few who wait for another content.
+/// Number of shards, enough that a result rarely wakes the waiters of other pins.
 const SHARDS: usize = 64;
 
-/// One condition for a share of all contents.
+/// A notification channel shared by a subset of all pins.
 #[derive(Debug, Default)]
 pub(crate) struct Shard(watch::Sender<u64>);
 
 impl Shard {
-    /// To be taken before the content is looked at.
+    /// Subscribes to changes. Call this before checking the pin.
     pub fn watch(&self) -> Watch {
         Watch(self.0.subscribe())
     }
@@ -24,19 +24,18 @@ impl Shard {
     }
 }
 
-/// A look at a shard.
+/// A subscription to a shard.
 pub(crate) struct Watch(watch::Receiver<u64>);
 
 impl Watch {
-    /// Returns when a content of the shard has changed since the look before, or
-    /// late.
+    /// Waits until a pin in the shard has changed since the last call, or for at most `most`.
     pub async fn changed(&mut self, most: Duration) {
-        // An error says that nothing changes any more: the next look finds out.
+        // The result can be ignored, because the caller rechecks the pin either way.
         drop(tokio::time::timeout(most, self.0.changed()).await);
     }
 }
 
-/// All shards.
+/// The waiters of all pins, sharded by CID.
 #[derive(Debug)]
 pub(crate) struct Waiters(Vec<Shard>);
 
@@ -47,7 +46,7 @@ impl Waiters {
 
     pub fn of(&self, root: &Cid) -> &Shard {
         let byte = root.hash().digest().last().copied().unwrap_or(0);
-        // The index is below SHARDS by the remainder.
+        // The modulo keeps the index in bounds.
         &self.0[usize::from(byte) % SHARDS]
     }
 
