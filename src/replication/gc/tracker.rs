@@ -121,7 +121,7 @@ impl Tracker {
         }
         // Record this before the call, which may take effect even if this future is dropped.
         let until = Instant::now() + UNCONFIRMED_DELETE_WINDOW;
-        self.has_unconfirmed_delete(&due, until);
+        self.record_unconfirmed_deletes(&due, until);
         backend.delete_many(&due).await?;
         let mut state = self.state.lock();
         for cid in &due {
@@ -130,7 +130,7 @@ impl Tracker {
         Ok(due)
     }
 
-    fn has_unconfirmed_delete(&self, cids: &[Cid], until: Instant) {
+    fn record_unconfirmed_deletes(&self, cids: &[Cid], until: Instant) {
         let mut state = self.state.lock();
         let now = Instant::now();
         state.unconfirmed_deletes.retain(|_, until| *until > now);
