@@ -1,4 +1,5 @@
-//! The storage kinds, one folder each. `object` is the code that S3, Azure, GCS and `WebDAV` share.
+//! The storage kinds, one module each. `object` holds the code shared by S3, Azure, GCS and
+//! `WebDAV`.
 
 pub(super) mod azure;
 pub(super) mod cluster;

@@ -15,10 +15,10 @@ use super::errno;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::as_is::{FileVisitor, Files};
 
-/// Files that a listing is ahead of who takes them.
+/// Number of entries that the directory walk may buffer ahead of the consumer.
 const LISTING_BUFFER: usize = 1024;
 
-/// A folder whose files are others'.
+/// Read-only access to a directory of files that Cairn does not manage.
 pub(crate) struct Folder {
     root: Arc<PathBuf>,
     domain: String,
@@ -26,8 +26,10 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
+    /// Opens the directory at `root`.
+    ///
     /// # Errors
-    /// By errno, when there is no such folder.
+    /// Fails with the error mapped from errno if `root` is not an accessible directory.
     pub fn open(root: PathBuf) -> Result<Self, BackendError> {
         let found = std::fs::metadata(&root).and_then(|found| {
             let is_folder = found.is_dir();
@@ -40,7 +42,7 @@ impl Folder {
     }
 }
 
-/// `None` when there is no such file.
+/// Maps a missing or truncated file to `None`, and any other I/O error to a backend error.
 fn absent_or<T>(
     root: &Path,
     path: &str,
@@ -54,7 +56,8 @@ fn absent_or<T>(
     }
 }
 
-/// Walks a folder; links to folders are not followed, as they may lead in circles.
+/// Sends the relative path and size of every file below `root` to `found`. Symbolic links to
+/// directories are not followed, because they can form cycles.
 fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<(), BackendError> {
     let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -66,7 +69,7 @@ fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<(), BackendE
                 folders.push(path);
                 continue;
             }
-            // One that is gone meanwhile, and a link to nothing.
+            // Skip files deleted during the walk and dangling symbolic links.
             let Ok(about) = std::fs::metadata(&path) else { continue };
             let name = path.strip_prefix(root).ok().and_then(Path::to_str);
             if let (true, Some(name)) = (about.is_file(), name)

@@ -20,17 +20,17 @@ use crate::backends::settings::PlaceOptions;
 use crate::runtime::{Room, Worker};
 use crate::types::{Block, Cid};
 
-/// Why a place may be read-only without being set so.
+/// Reason reported when the backend is read-only without being configured that way.
 const MOUNTED_READ_ONLY: &str = "its filesystem is mounted read-only";
 
 fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// Leaves of so many bytes are read one by one, and many share their syncs (decision 0034).
+/// Leaves of at least this many bytes are read one at a time and synced in batches (decision 0034).
 const LEAVES_FROM: u64 = 256 << 10;
 
-/// A directory that stores blocks.
+/// A backend that stores blocks in a local directory.
 pub struct DirBackend {
     pub(super) blocks: Arc<Blocks>,
     pub(super) domain: String,
@@ -39,12 +39,13 @@ pub struct DirBackend {
 }
 
 impl DirBackend {
-    /// Opens the place; `create` makes it when the directory is missing or empty.
+    /// Opens the backend at `root`. With `create`, initializes it if the directory is missing or
+    /// empty.
     ///
     /// # Errors
-    /// `Unavailable` when there is no place and none may be made; `Unsupported`
-    /// for a newer format; `Invalid` for a directory with other things in it;
-    /// by errno otherwise.
+    /// Returns `Unavailable` if the backend does not exist and may not be created, `Unsupported`
+    /// for a newer format, and `Invalid` if the directory contains unrelated files. Other errors
+    /// are mapped from errno.
     pub fn open(root: &Path, options: PlaceOptions, create: bool) -> Result<Self, BackendError> {
         let path = std::path::absolute(root)
             .map_err(|error| super::errno::explain(root, "find", super::errno::errno_of(&error)))?;
@@ -63,12 +64,12 @@ impl DirBackend {
         Ok(Self { blocks, domain, read_only, threads: Arc::new(Semaphore::new(THREADS)) })
     }
 
-    /// The id in the place's marker: the same for two paths to one place.
+    /// Returns the ID in the backend's marker. Two paths to the same backend yield the same ID.
     pub fn id(&self) -> Uuid {
         self.blocks.place.id
     }
 
-    /// Files among the blocks that are not blocks, as listings met them.
+    /// Returns how many non-block files listings have skipped in `blocks`.
     pub fn ignored_files(&self) -> u64 {
         self.blocks.ignored()
     }
@@ -91,21 +92,21 @@ impl DirBackend {
     }
 }
 
-/// Counts what is there, behind everything else, until the backend is dropped.
+/// Counts the stored bytes on a background thread, which stops early if the backend is dropped.
 fn count_in_background(blocks: &Arc<Blocks>) {
     let weak = Arc::downgrade(blocks);
     let work = move || {
-        // Only borrowed for the count: the last owner may be this thread.
+        // Hold a strong reference only while counting. This thread may end up as the last owner.
         let Some(blocks) = weak.upgrade() else { return };
         let counted = blocks.count(|| Arc::strong_count(&blocks) > 1);
         if let Err(errno) = &counted {
             let path = blocks.place.path.display();
-            tracing::warn!(%path, %errno, "the blocks of a backend could not be counted");
+            tracing::warn!(%path, %errno, "cannot count the backend's blocks; its usage is unknown");
         }
         blocks.counter.end(counted.unwrap_or(false));
     };
     if let Err(error) = Worker::new("cairn-count").run(work) {
-        tracing::warn!(%error, "no thread to count the blocks of a backend");
+        tracing::warn!(%error, "cannot start a thread to count the backend's blocks");
         blocks.counter.end(false);
     }
 }
@@ -134,7 +135,7 @@ impl Backend for DirBackend {
             durable: true,
             read_only: self.read_only.is_some(),
             failure_domain: self.domain.clone(),
-            // Enough for a disk's journal to commit several syncs together.
+            // Enough concurrency for the filesystem journal to commit several syncs together.
             parallel_puts: 8,
         }
     }
@@ -155,7 +156,7 @@ impl Backend for DirBackend {
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
         self.refuse_writes()?;
-        // The thread stops reading when this call is given up.
+        // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
         let given = Arc::new(leaves.clone());
         let leaves = Arc::downgrade(&given);
         let rows = given.rows().to_vec();

@@ -6,11 +6,12 @@ use tokio::sync::Semaphore;
 
 use crate::backends::error::{BackendError, ErrorKind};
 
-/// Calls at a time, and threads that hang when the disk never answers. A call
-/// that is given up keeps its thread; the others wait for one, and are late.
+/// Maximum concurrent calls, which also bounds the threads that an unresponsive disk can hang. A
+/// cancelled call keeps its thread until it returns; further calls wait for a permit and may time
+/// out.
 pub(super) const THREADS: usize = 16;
 
-/// Work that blocks, on one of a place's threads.
+/// Runs `work` on the blocking pool while holding one of the backend's `threads` permits.
 pub(super) async fn run<S: Send + Sync + 'static, T: Send + 'static>(
     threads: &Arc<Semaphore>,
     state: &Arc<S>,

@@ -22,39 +22,42 @@ use crate::backends::layout::blocks::shard_of;
 use crate::runtime::{buffers, descriptor_share, failpoint};
 use crate::types::{Block, Cid, cid};
 
-/// Blocks on a page at most, whatever was asked for.
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
-/// Files that are written before they are synced together, where the limit of
-/// descriptors allows so many.
+/// Maximum number of files written and then synced as one batch. A low file descriptor limit
+/// reduces it.
 const CHUNK_FILES: usize = 128;
-/// Their bytes.
+/// Maximum size of one batch, in bytes.
 const CHUNK_BYTES: usize = 32 << 20;
-/// The same of leaves, which are not held in memory meanwhile.
+/// Maximum number of files in a batch of leaves. Leaves are not held in memory while the batch is
+/// written.
 const CHUNK_LEAVES: usize = 32;
 
-/// Whether blocks pass through the kernel's cache as a stream does: the disk writes one while
-/// the next is read, and none stays there. So they are read back from the medium, too.
+/// Whether blocks are streamed through the page cache. In bulk mode, write-back of one block
+/// overlaps with reading the next, and each block is dropped from the cache once synced, so later
+/// reads hit the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Bulk {
     Yes,
     No,
 }
 
-/// The block files: `blocks/<shard>/<cid>`.
+/// The block files of a backend, stored as `blocks/<shard>/<cid>`.
 pub(super) struct Blocks {
     pub place: Root,
     pub counter: Counter,
     pub capacity: Option<u64>,
-    /// Bytes of packs, which count as used, too.
+    /// Total size of the packs in bytes. Counts toward the used space.
     pub packed: AtomicU64,
     shards: Mutex<HashMap<String, ShardState>>,
     ignored: AtomicU64,
 }
 
-/// Whether a shard's entries are on the medium. A file that is only visible may
-/// be gone after a power cut, so neither `put` nor `presence` claims it before
-/// the directory was synced; and not at all by files that were there when a
-/// sync failed (the kernel reports a failed write-back once, then forgets it).
+/// Tracks whether a shard's directory entries are durable.
+///
+/// A visible file can still be lost in a power failure, so neither `put` nor `presence` reports it
+/// as stored until its directory is synced. After a failed sync, the shard's existing files are not
+/// trusted, because the kernel reports a write-back error only once.
 #[derive(Default)]
 struct ShardState {
     renames: u64,
@@ -75,7 +78,7 @@ impl Blocks {
         }
     }
 
-    /// Files in `blocks` that are not blocks, as the last listings met them.
+    /// Returns how many non-block files listings have skipped in `blocks`.
     pub(super) fn ignored(&self) -> u64 {
         self.ignored.load(Ordering::Relaxed)
     }
@@ -88,14 +91,15 @@ impl Blocks {
         }
     }
 
-    /// Opens shards that will be written; their own entries are durable then.
+    /// Opens shards for writing, creating them if needed. On return, their entries in `blocks` are
+    /// durable.
     fn make_shards(&self, shards: &BTreeSet<String>) -> Result<BTreeMap<String, OwnedFd>, Errno> {
         let fresh: Vec<&String> = {
             let known = self.shards.lock();
             shards.iter().filter(|shard| !known.contains_key(*shard)).collect()
         };
         for shard in &fresh {
-            // Also when it was there: another process may have just made it.
+            // Sync even if the shard already exists: another process may have just created it.
             self.counter.create(shard, || make_dir(&self.place.blocks, shard))?;
         }
         if !fresh.is_empty() {
@@ -107,7 +111,7 @@ impl Blocks {
         }
         let open = |shard: &String| {
             let dir = match open_dir(&self.place.blocks, shard) {
-                // Somebody removed the empty folder.
+                // The empty shard directory was removed externally.
                 Err(Errno::NOENT) => {
                     make_dir(&self.place.blocks, shard)?;
                     self.place.sync.dir(&self.place.blocks)?;
@@ -120,7 +124,7 @@ impl Blocks {
         shards.iter().map(open).collect()
     }
 
-    /// Brings shards' entries to the medium, unless they are there.
+    /// Syncs the shard directories that may have unsynced entries. A failure marks them as suspect.
     fn sync_shards(&self, dirs: &[(&str, &OwnedFd)]) -> Result<(), Errno> {
         let mut due = Vec::new();
         for (shard, dir) in dirs {
@@ -147,7 +151,7 @@ impl Blocks {
         self.shards.lock().get(shard).is_some_and(|state| state.suspect)
     }
 
-    /// The length of a block's file, when there is one.
+    /// Returns the length of a block file, or `None` if it does not exist.
     fn length(dir: &OwnedFd, name: &str) -> Result<Option<u64>, Errno> {
         match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile => {
@@ -159,11 +163,12 @@ impl Blocks {
         }
     }
 
-    /// Stores blocks in order: the bytes of a chunk go to the medium together,
-    /// then it is made visible. Directories are synced once for a run of raw
-    /// blocks, and before each other block is made visible: what a crash leaves
-    /// is a prefix, but for the order of raw blocks (which link to nothing)
-    /// between two nodes. Nothing is acknowledged before all is on the medium.
+    /// Stores `blocks` in order, and returns only once all of them are durable.
+    ///
+    /// The files of a batch are synced together and then renamed into place. Directories are synced
+    /// once per run of raw blocks, and before any other block becomes visible. A crash therefore
+    /// leaves a prefix of `blocks`, except that raw blocks (which have no links) between two nodes
+    /// may persist in any order.
     pub(super) fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         self.place.check()?;
@@ -183,7 +188,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// As [`Blocks::put_all`], of leaves with their lengths; each is read when it is written.
+    /// Like [`Blocks::put_all`], for leaves given as CID and length. Each leaf is read just before
+    /// it is written.
     pub(super) fn put_leaves(
         &self,
         rows: &[(Cid, u64)],
@@ -200,7 +206,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// `read` gives the bytes of the row at an index.
+    /// Writes, syncs and publishes one batch. `read` returns the data of the row at the given
+    /// index.
     fn put_chunk(
         &self,
         rows: &[(Cid, u64)],
@@ -257,7 +264,7 @@ impl Blocks {
         self.sync_shards(&dirs).map_err(|errno| self.place.fail("sync", errno))
     }
 
-    /// Gives a file its name.
+    /// Renames a temporary file to its final name, and updates the byte count and the shard state.
     fn publish(
         &self,
         shard: &str,
@@ -268,7 +275,7 @@ impl Blocks {
     ) -> Result<(), Errno> {
         let change = self.counter.change(shard);
         self.shards.lock().entry(shard.to_owned()).or_default().renaming += 1;
-        // Again, under the lock: another put may have been first.
+        // Check the length again under the lock: a concurrent put may have stored the block.
         let moved = Self::length(dir, name).and_then(|before| {
             file.move_to(dir.as_fd(), name)?;
             change.apply(before.unwrap_or(0), len);
@@ -281,7 +288,7 @@ impl Blocks {
         moved
     }
 
-    /// Blocks, and packs.
+    /// Returns the used bytes: the block total `blocks` plus the size of the packs.
     pub(super) fn used(&self, blocks: Option<u64>) -> Option<u64> {
         blocks.map(|used| used.saturating_add(self.packed.load(Ordering::Relaxed)))
     }
@@ -305,16 +312,16 @@ impl Blocks {
         Err(BackendError::new(ErrorKind::Full, message))
     }
 
-    /// The bytes of a block, or of a part.
+    /// Reads a block, or the given byte range of it.
     pub(crate) fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         let fail = |errno| self.place.fail(&format!("read block {cid} in"), errno);
         let name = cid.to_string();
         let path = format!("{}/{name}", shard_of(&name));
-        // Not blocking: what has the name might be a FIFO.
+        // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file = match rustix::fs::openat(&self.place.blocks, &path, flags, Mode::empty()) {
             Err(Errno::NOENT) => {
-                // Absent only when the place itself is there.
+                // Report the block as missing only if the backend itself is still available.
                 self.place.check()?;
                 let message = format!("{} has no block {cid}", self.place.path.display());
                 return Err(BackendError::new(ErrorKind::NotFound, message));
@@ -340,16 +347,16 @@ impl Blocks {
         }
     }
 
-    /// Whether each is there, durably.
+    /// Returns whether each block is durably stored.
     pub(super) fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let found = cids.iter().map(|cid| {
             self.presence_of(cid).unwrap_or_else(|errno| {
-                tracing::debug!(%errno, %cid, "presence is unknown");
+                tracing::debug!(%errno, %cid, "cannot determine whether the block is stored");
                 Presence::Unknown
             })
         });
         let found: Vec<Presence> = found.collect();
-        // After the look-ups: what they say holds if the place is there now.
+        // Check after the lookups: their results are valid only if the backend is still available.
         self.place.check()?;
         Ok(found)
     }
@@ -363,7 +370,7 @@ impl Blocks {
         Ok(if self.is_suspect(&shard) { Presence::Unknown } else { Presence::Present(len) })
     }
 
-    /// Removes blocks, durably.
+    /// Deletes blocks and syncs their directories.
     pub(super) fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.place.check()?;
         for chunk in cids.chunks(descriptor_share(32, CHUNK_FILES)) {
@@ -382,7 +389,7 @@ impl Blocks {
                         Err(errno) => return Err(fail(errno)),
                     }
                 }
-                // Also when it was not there: its removal may not be durable yet.
+                // Sync even if the file was already gone: its removal may not be durable yet.
                 dirs.insert(shard, dir);
             }
             let dirs: Vec<_> = dirs.values().map(AsFd::as_fd).collect();
@@ -392,8 +399,8 @@ impl Blocks {
         Ok(())
     }
 
-    /// A page of the listing, in order of shard and then of CID text; the cursor
-    /// is the last CID's text.
+    /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
+    /// CID of the previous page.
     pub(super) fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         let fail = |errno| self.place.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
@@ -407,7 +414,7 @@ impl Blocks {
             if after.as_ref().is_some_and(|(start, _)| shard < *start) {
                 continue;
             }
-            // Taken away meanwhile: nothing is in it.
+            // Skip a shard that was removed during the listing.
             let Some(dir) = self.open_shard(&shard).map_err(fail)? else { continue };
             for name in entries(&dir).map_err(fail)? {
                 if after.as_ref().is_some_and(|(start, last)| shard == *start && *name <= **last) {
@@ -419,7 +426,7 @@ impl Blocks {
                     .filter(|cid| shard_of(&name) == shard && cid.to_string() == name);
                 let Some(cid) = cid else {
                     self.ignored.fetch_add(1, Ordering::Relaxed);
-                    tracing::debug!(name, shard, "a file that is not a block is ignored");
+                    tracing::debug!(name, shard, "ignoring a file that is not a block");
                     continue;
                 };
                 match Self::length(&dir, &name) {
@@ -438,7 +445,7 @@ impl Blocks {
         Ok(page)
     }
 
-    /// Counts the bytes of all shards; ends early when `wanted` says no.
+    /// Counts the bytes in all shards. Stops early and returns `false` if `wanted` returns `false`.
     pub(super) fn count(&self, wanted: impl Fn() -> bool) -> Result<bool, Errno> {
         for shard in self.shard_names()? {
             if !wanted() {
@@ -448,7 +455,7 @@ impl Blocks {
                 let Some(dir) = self.open_shard(&shard)? else { return Ok(0) };
                 let mut sum = 0;
                 for name in entries(&dir)? {
-                    // What is no regular file is no block.
+                    // Only regular files count as blocks.
                     sum += Self::length(&dir, &name).ok().flatten().unwrap_or(0);
                 }
                 Ok::<u64, Errno>(sum)

@@ -6,8 +6,10 @@ use rustix::io::Errno;
 
 use crate::backends::error::{BackendError, ErrorKind};
 
-/// What an errno means for the place, and what its owner can do. A missing
-/// block or name is the caller's to tell; `NOENT` here means the place itself.
+/// Converts an errno to a backend error with a hint for the operator.
+///
+/// `NOENT` is taken to mean that the backend itself is missing. Callers must handle a missing block
+/// or name before calling this.
 pub(super) fn explain(path: &Path, action: &str, errno: Errno) -> BackendError {
     let (kind, hint) = match errno {
         Errno::ACCESS | Errno::PERM => {
@@ -42,14 +44,16 @@ pub(super) fn explain(path: &Path, action: &str, errno: Errno) -> BackendError {
     BackendError::new(kind, message).caused_by(errno)
 }
 
-/// The errno in an error of `std`, or EIO when it has none (a short write).
+/// Returns the errno of an I/O error, or `EIO` if it has none (such as a short write).
 pub(super) fn errno_of(error: &std::io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::IO, Errno::from_raw_os_error)
 }
 
-/// What a read says when the disk could not bring a block (a bad sector, or what leads to
-/// the file is damaged: ext4 and XFS say `EBADMSG`, `EUCLEAN`). `place` asks the place
-/// itself, by a small write or read: is that well, the copy is bad; else the place is.
+/// Classifies a failed block read as either a corrupt replica or a failed backend.
+///
+/// A bad sector yields `EIO`; ext4 and XFS report damaged metadata as `EBADMSG` or `EUCLEAN`. For
+/// these errors, `place` probes the backend with a small write or read. If the disk responds, the
+/// replica is `Corrupt`; otherwise the probe's error is returned.
 pub(super) fn of_block(
     error: BackendError,
     place: impl FnOnce() -> Result<(), BackendError>,
@@ -59,7 +63,7 @@ pub(super) fn of_block(
         return error;
     }
     match place() {
-        // It takes no writes, and can be read.
+        // A backend that only rejects writes is still readable, so it does not count as failed.
         Err(dead)
             if !matches!(dead.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied) =>
         {

@@ -1,17 +1,18 @@
-//! A directory as a backend: one file a block, but for small ones that come together.
+//! The directory backend. Each block is one file, except for small blocks, which are grouped into
+//! packs.
 //!
 //! ```text
 //! cairn-backend.json    {"format":1,"id":UUID,"created":SECONDS}
-//! blocks/<xx>/<cid>     a block; <xx> as `layout::blocks::shard_of` says
-//! packs/                small blocks together: `pack`
-//! names/<name>          the CID's text and a newline
+//! blocks/<xx>/<cid>     a block; <xx> is given by `layout::blocks::shard_of`
+//! packs/                packs of small blocks; see `pack`
+//! names/<name>          the CID as text, followed by a newline
 //! tmp/                  files being written
 //! ```
 //!
-//! A block is written to `tmp`, synced, renamed and its directory synced, so it
-//! is there whole or not at all. Files are found by CID, so the place can be
-//! copied by any tool. Several processes may use one place. The open directory
-//! keeps its disk busy: unmount the disk after the volume.
+//! Block writes are atomic: the file is written to `tmp`, synced and renamed, and then its
+//! directory is synced. Files are located by CID, so any tool can copy the backend. Several
+//! processes may use one backend concurrently. The open directory keeps its disk busy, so unmount
+//! the volume before the disk.
 
 mod as_is;
 mod backend;

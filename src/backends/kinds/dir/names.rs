@@ -1,4 +1,4 @@
-//! Names in a directory, one small file each.
+//! Stores the names of a directory backend, one small file per name.
 
 use std::fs::File;
 use std::io::Read;
@@ -13,13 +13,13 @@ use crate::backends::error::BackendError;
 use crate::runtime::failpoint;
 use crate::types::Cid;
 
-/// A name's file holds one CID; more bytes are not ours.
+/// Read limit for a name file, in bytes. A valid file holds a single CID and is much smaller.
 const FILE_MAX: u64 = 4096;
-/// Folders below each other; a name of 200 bytes has at most 100 parts.
+/// Maximum directory depth. A name of 200 bytes has at most 100 components.
 const DEPTH_MAX: usize = 100;
 
-/// Points `name` at `cid`: a file `names/NAME` with the CID and a newline. One
-/// name may not be the folder of another (`a` and `a/b`).
+/// Points `name` at `cid` by writing the CID and a newline to `names/NAME`. A name cannot be the
+/// parent directory of another name (`a` and `a/b`).
 pub(super) fn put(place: &Root, name: &str, cid: &Cid) -> Result<(), BackendError> {
     check::name(name)?;
     let fail = |errno| place.fail(&format!("write the name `{name}` in"), errno);
@@ -35,7 +35,7 @@ pub(super) fn put(place: &Root, name: &str, cid: &Cid) -> Result<(), BackendErro
         name.rsplit_once('/').map_or(("", name), |(parents, leaf)| (parents, leaf));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
         make_dir(&dir, part).map_err(fail)?;
-        // Also when it was there: its maker may not have synced it yet.
+        // Sync even if the directory already exists: its creator may not have synced it yet.
         place.sync.dir(&dir).map_err(fail)?;
         dir = open_dir(&dir, part).map_err(fail)?;
     }
@@ -44,7 +44,7 @@ pub(super) fn put(place: &Root, name: &str, cid: &Cid) -> Result<(), BackendErro
     place.sync.dir(&dir).map_err(fail)
 }
 
-/// Names that begin with `prefix`, sorted.
+/// Returns the names that start with `prefix`, sorted.
 pub(super) fn list(place: &Root, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
     let mut found = Vec::new();
     walk(place, "", prefix, 0, &mut found)?;
@@ -61,22 +61,22 @@ fn walk(
 ) -> Result<(), BackendError> {
     let fail = |errno| place.fail("list the names of", errno);
     let dir = match open_dir(&place.names, if folder.is_empty() { "." } else { folder }) {
-        // Taken away meanwhile.
+        // The directory was removed during the walk.
         Err(Errno::NOENT) if depth > 0 => return Ok(()),
         other => other.map_err(fail)?,
     };
     for entry in entries(&dir).map_err(fail)? {
         let name = if folder.is_empty() { entry } else { format!("{folder}/{entry}") };
-        // Neither in what is asked for nor on the way to it.
+        // Skip entries that neither match the prefix nor are ancestors of a match.
         if !name.starts_with(prefix) && !prefix.starts_with(&format!("{name}/")) {
             continue;
         }
         if check::name(&name).is_err() {
-            tracing::debug!(name, "a file in `names` that is not a name is ignored");
+            tracing::debug!(name, "ignoring a file in `names` that is not a valid name");
             continue;
         }
         let stat = match rustix::fs::statat(&place.names, &name, AtFlags::empty()) {
-            // Removed meanwhile, or a broken symbolic link.
+            // The entry was removed during the walk, or is a broken symbolic link.
             Err(Errno::NOENT | Errno::LOOP) => continue,
             other => other.map_err(fail)?,
         };
@@ -106,7 +106,7 @@ fn read(place: &Root, name: &str) -> Result<Option<Cid>, BackendError> {
     Ok(Some(check::name_value(&text)))
 }
 
-/// Removes a name; its folders stay.
+/// Deletes a name, leaving its parent directories in place.
 pub(super) fn delete(place: &Root, name: &str) -> Result<(), BackendError> {
     check::name(name)?;
     let fail = |errno| place.fail(&format!("remove the name `{name}` of"), errno);

@@ -1,4 +1,5 @@
-//! Packs in a directory: `packs/<name>`, and a head that is changed under a lock.
+//! The pack store of a directory backend. Packs are stored as `packs/<name>`, and the head is
+//! updated under a file lock.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,7 +29,7 @@ const FOLDER: &str = "packs";
 const HEAD: &str = "head";
 const LOCK: &str = "lock";
 
-/// The folder `packs` of a place.
+/// A [`PackStore`] on the `packs` directory of a backend.
 pub(crate) struct Packs {
     folder: Arc<Folder>,
     threads: Arc<Semaphore>,
@@ -39,12 +40,12 @@ struct Folder {
     dir: OwnedFd,
     identity: (u64, u64),
     writable: bool,
-    /// Packs whose names a sync failed to bring to the medium: they are not believed.
+    /// Packs whose directory sync failed. They may not be durable, so they are reported as absent.
     suspect: Mutex<BTreeSet<String>>,
 }
 
 impl DirBackend {
-    /// Where packs lie; the folder is made where it may be.
+    /// Opens the pack store, creating its directory if the backend is writable.
     pub(crate) fn packs(&self) -> Result<Packs, BackendError> {
         let place = &self.blocks.place;
         let fail = |errno| place.fail("open the folder `packs` of", errno);
@@ -62,7 +63,8 @@ impl DirBackend {
         }
         .map_err(fail)?;
         if writable {
-            // What a crash left visible only is durable before it is believed.
+            // A crash may have left entries that are visible but not durable. Sync before trusting
+            // them.
             place.sync.dir(&dir).map_err(fail)?;
         }
         let identity = identity(&rustix::fs::fstat(&dir).map_err(fail)?);
@@ -71,7 +73,7 @@ impl DirBackend {
         Ok(Packs { folder: Arc::new(folder), threads: Arc::clone(&self.threads) })
     }
 
-    /// Whether packs lie there, or may come.
+    /// Returns whether the `packs` directory exists, even if it is empty.
     pub(crate) fn has_packs(&self) -> bool {
         self.blocks.place.path.join(FOLDER).is_dir()
     }
@@ -82,7 +84,8 @@ impl Folder {
         self.blocks.place.fail(action, errno)
     }
 
-    /// As [`super::place::Root::check`]; and the folder is the one that was opened.
+    /// Runs [`super::root::Root::check`], and also checks that `packs` is still the directory that
+    /// was opened.
     fn check(&self) -> Result<(), BackendError> {
         let place = &self.blocks.place;
         place.check()?;
@@ -98,7 +101,7 @@ impl Folder {
         }
     }
 
-    /// Writes a file whole, durably, under its name.
+    /// Writes the file `name` atomically and durably.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<(), BackendError> {
         self.check()?;
         let place = &self.blocks.place;
@@ -122,11 +125,11 @@ impl Folder {
     }
 
     fn open(&self, name: &str) -> Result<Option<File>, BackendError> {
-        // Not blocking: what has the name might be a FIFO.
+        // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         match rustix::fs::openat(&self.dir, name, flags, Mode::empty()) {
             Ok(file) => Ok(Some(File::from(file))),
-            // Absent only when the place itself is there.
+            // Report the pack as missing only if the backend itself is still available.
             Err(Errno::NOENT) => self.check().map(|()| None),
             Err(errno) => Err(self.fail("read a pack in", errno)),
         }
@@ -161,7 +164,7 @@ impl Folder {
     }
 
     fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
-        // Another description of it: a directory is read from its beginning.
+        // Open a new file description so that the directory is read from the start.
         let dir = open_dir(&self.dir, ".").map_err(|errno| self.fail("list", errno))?;
         let names = entries_after(dir, after).map_err(|errno| self.fail("list", errno))?;
         let mut found = Vec::new();
@@ -194,7 +197,7 @@ impl Folder {
         let lock = rustix::fs::openat(&self.dir, LOCK, flags, Mode::RUSR | Mode::WUSR);
         let lock = lock.map_err(fail)?;
         match rustix::fs::flock(&lock, FlockOperation::LockExclusive) {
-            // A filesystem without locks: the fence of names has to do.
+            // If the filesystem has no locks, rely on fencing through names alone.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::INVAL) => {}
             Err(errno) => return Err(fail(errno)),
         }
@@ -240,7 +243,7 @@ impl PackStore for Packs {
         self.run(move |folder| folder.length(&name)).await
     }
 
-    /// For each page all of the directory is read and sorted.
+    /// Uses large pages, because every page reads and sorts the whole directory.
     fn page(&self) -> usize {
         1 << 16
     }

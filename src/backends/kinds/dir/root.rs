@@ -17,13 +17,15 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::runtime::Writeback;
 
-/// What stands in a place; all that an unfinished creation may have left.
+/// Entries allowed in a directory without a marker. They cover everything that an interrupted
+/// initialization can leave behind.
 const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
-/// Without locks, a temporary file of this age is taken to be left by a crash.
+/// On filesystems without locks, a temporary file of this age is assumed to be left over from a
+/// crash.
 const STALE_AGE: Duration = Duration::from_hours(24);
 
-/// The directory that was opened. All work is relative to its descriptors, so
-/// that nothing is ever written into another directory that took its path.
+/// The open root directory of a backend. Operations are relative to its file descriptors, so
+/// nothing is ever written to another directory that later takes over the path.
 pub(super) struct Root {
     pub path: PathBuf,
     pub id: Uuid,
@@ -45,7 +47,7 @@ pub(super) fn open_dir(at: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     rustix::fs::openat(at, path, flags, Mode::empty())
 }
 
-/// Whether the directory was made by this call.
+/// Creates a directory. Returns `false` if it already exists.
 pub(super) fn make_dir(at: impl AsFd, name: &str) -> Result<bool, Errno> {
     match rustix::fs::mkdirat(at, name, Mode::RWXU) {
         Ok(()) => Ok(true),
@@ -54,29 +56,29 @@ pub(super) fn make_dir(at: impl AsFd, name: &str) -> Result<bool, Errno> {
     }
 }
 
-/// Has the effect of `close` on the file's data, and keeps the file open and locked. Some network
-/// filesystems upload, or report a failed upload, only then.
+/// Flushes the file's data as `close` would, but keeps the file open and locked. Some network
+/// filesystems upload data, or report a failed upload, only on `close`.
 pub(super) fn flush(file: &File) -> Result<(), Errno> {
     let copy = file.try_clone().map_err(|error| errno_of(&error))?;
     nix::unistd::close(copy).map_err(|errno| Errno::from_raw_os_error(errno as i32))
 }
 
-/// Entries of a directory that are text, without `.` and `..`, sorted.
+/// Returns the sorted UTF-8 entry names of a directory, without `.` and `..`.
 pub(super) fn entries(dir: impl AsFd) -> Result<Vec<String>, Errno> {
     entries_after(dir, "")
 }
 
-/// Those after a name.
+/// Like [`entries`], but returns only the names that sort after `after`.
 pub(super) fn entries_after(dir: impl AsFd, after: &str) -> Result<Vec<String>, Errno> {
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::read_from(dir)? {
         let entry = entry?;
         match entry.file_name().to_str() {
             Ok("." | "..") => {}
-            // Before it is copied and sorted: of very many, few are new.
+            // Filter before copying and sorting: in a large directory, few names are new.
             Ok(name) if name <= after => {}
             Ok(name) => names.push(name.to_owned()),
-            Err(_) => tracing::debug!("a file whose name is not text is ignored"),
+            Err(_) => tracing::debug!("ignoring a file whose name is not valid UTF-8"),
         }
     }
     names.sort_unstable();
@@ -84,7 +86,8 @@ pub(super) fn entries_after(dir: impl AsFd, after: &str) -> Result<Vec<String>, 
 }
 
 impl Root {
-    /// Opens a place, or makes one.
+    /// Opens the backend at `path`, initializing it first if needed when both `create` and
+    /// `writable` are set.
     pub(super) fn open(path: &Path, create: bool, writable: bool) -> Result<Self, BackendError> {
         let fail = |action: &'static str| move |errno| explain(path, action, errno);
         if create && writable {
@@ -105,7 +108,7 @@ impl Root {
             }
         };
         let folder = |name: &str| match open_dir(&root, name) {
-            // A tool that copied the place may have left out empty folders.
+            // A tool that copied the backend may have skipped empty directories.
             Err(Errno::NOENT) if writable => {
                 make_dir(&root, name)?;
                 Syncer::new(&root).dir(&root)?;
@@ -115,7 +118,7 @@ impl Root {
         };
         let blocks = folder("blocks").map_err(fail("open the folder `blocks` of"))?;
         let names = folder("names").map_err(fail("open the folder `names` of"))?;
-        // A read-only place never uses its tmp.
+        // A read-only backend never uses `tmp`, so any descriptor will do.
         let tmp = match folder("tmp") {
             Err(Errno::NOENT) if !writable => open_dir(&root, "."),
             other => other,
@@ -140,9 +143,9 @@ impl Root {
         Ok(place)
     }
 
-    /// Fails unless the path still leads to the directory that was opened: a
-    /// disk that was unmounted or a folder that was replaced is not written to,
-    /// and says nothing about what is absent. Two `stat` calls.
+    /// Fails unless the path still refers to the directory that was opened. This prevents writing
+    /// to an unmounted disk or a replaced directory, and reporting its blocks as missing. Costs two
+    /// `stat` calls.
     pub(super) fn check(&self) -> Result<(), BackendError> {
         let same =
             |path: &Path, wanted| rustix::fs::stat(path).map(|stat| identity(&stat) == wanted);
@@ -165,21 +168,22 @@ impl Root {
         explain(&self.path, action, errno)
     }
 
-    /// Writes `data` into a new file in `tmp`; it is still to be synced.
+    /// Writes `data` to a new file in `tmp`. The caller must sync it.
     pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>, BackendError> {
-        // Unique among processes and among several openings in one process.
+        // The name must be unique across processes and across instances within one process.
         let name = Uuid::new_v4().simple().to_string();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR)
             .map_err(|errno| self.fail("write in", errno))?;
         let file = File::from(fd);
         let temporary = Temporary { name: TemporaryName { place: self, name, moved: false }, file };
-        // The lock says "in use" to another process that clears `tmp`. It is exclusive because
-        // NFS refuses a shared lock on a write-only file, and on SMB one forbids writing.
+        // The lock marks the file as in use for other processes that clean `tmp`. It is exclusive
+        // because NFS refuses a shared lock on a write-only file, and on SMB a shared lock forbids
+        // writing.
         if let Err(errno) =
             rustix::fs::flock(&temporary.file, FlockOperation::NonBlockingLockExclusive)
         {
-            tracing::debug!(%errno, "no lock on a temporary file");
+            tracing::debug!(%errno, "cannot lock a temporary file");
         }
         (&temporary.file)
             .write_all(data)
@@ -187,16 +191,16 @@ impl Root {
         Ok(temporary)
     }
 
-    /// Removes files that a crash left in `tmp`; those in use are locked.
+    /// Removes files that a crash left in `tmp`. Files in use are locked and are kept.
     fn remove_stale(&self) {
         let names = entries(&self.tmp).unwrap_or_else(|errno| {
-            tracing::debug!(%errno, "tmp cannot be listed");
+            tracing::debug!(%errno, "cannot list tmp; skipping its cleanup");
             Vec::new()
         });
         for name in names {
             match self.remove_if_stale(&name) {
-                Ok(()) => tracing::info!(name, "removed a file that a crash left"),
-                Err(errno) => tracing::debug!(name, %errno, "a temporary file stays"),
+                Ok(()) => tracing::info!(name, "removed a temporary file left by a crash"),
+                Err(errno) => tracing::debug!(name, %errno, "keeping a temporary file"),
             }
         }
     }
@@ -215,9 +219,11 @@ impl Root {
         rustix::fs::unlinkat(&self.tmp, name, AtFlags::empty())
     }
 
-    /// Asks the disk itself: of one that died, what the kernel has in memory can be read
-    /// and written for a long time. Where nothing can be written (the kernel mounts a
-    /// disk with errors read-only), a few bytes are read.
+    /// Probes the physical disk with a small synced write. The page cache can keep serving reads
+    /// and writes long after a disk has failed.
+    ///
+    /// If the backend cannot be written (the kernel remounts a failing disk read-only), reads a few
+    /// bytes instead.
     pub(super) fn try_disk(&self, writable: bool) -> Result<(), BackendError> {
         let wrote = if writable { self.try_write() } else { Ok(()) };
         let refused = matches!(
@@ -230,20 +236,20 @@ impl Root {
         wrote
     }
 
-    /// Reads the marker from the disk.
+    /// Reads the start of the marker, bypassing the page cache if possible.
     fn try_read(&self) -> Result<(), BackendError> {
         let fail = |errno| self.fail("read the marker of", errno);
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let marker =
             rustix::fs::open(self.path.join(MARKER), flags, Mode::empty()).map_err(fail)?;
-        // Out of the kernel's memory. Where that is not to be had, it is read from there.
+        // Evict the marker from the page cache. If that fails, the read may be served from memory.
         if let Err(errno) = rustix::fs::fadvise(&marker, 0, None, Advice::DontNeed) {
-            tracing::debug!(%errno, "the marker may be read from memory");
+            tracing::debug!(%errno, "cannot evict the marker from the page cache");
         }
         rustix::io::read(&marker, &mut [0; 16]).map(drop).map_err(fail)
     }
 
-    /// Writes a few bytes, durably, and takes them away again.
+    /// Writes and syncs a small probe file, then removes it.
     fn try_write(&self) -> Result<(), BackendError> {
         let name = format!("probe-{}", Uuid::new_v4().simple());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -253,16 +259,17 @@ impl Root {
         let wrote = rustix::io::write(&fd, b"probe").and_then(|_| rustix::fs::fdatasync(&fd));
         let fd = File::from(fd);
         let wrote = wrote.and_then(|()| flush(&fd));
-        // Some shares cannot remove an open file.
+        // Some network shares cannot remove an open file.
         drop(fd);
         rustix::fs::unlinkat(&self.tmp, &name, AtFlags::empty()).map_err(fail)?;
         wrote.map_err(fail)
     }
 }
 
-/// A file in `tmp`; goes when it was not moved to its place.
+/// A file in `tmp`. It is deleted on drop unless it was moved to its final name.
 pub(super) struct Temporary<'a> {
-    /// Dropped first: some shares cannot remove an open file.
+    /// Declared before `name` so that it is closed first: some network shares cannot remove an open
+    /// file.
     file: File,
     name: TemporaryName<'a>,
 }
@@ -278,26 +285,26 @@ impl Temporary<'_> {
         self.file.as_fd()
     }
 
-    /// Lets the disk begin with it.
+    /// Starts write-back of the file without waiting for it.
     pub(super) fn write_back(&self) {
         Writeback::all(&self.file);
     }
 
-    /// Frees the memory that caches it, once it is synced.
+    /// Evicts the file from the page cache. Call this after syncing it.
     pub(super) fn uncache(&self) {
         if let Err(errno) = rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed) {
-            tracing::debug!(%errno, "a block stays in the kernel's cache");
+            tracing::debug!(%errno, "cannot evict a block from the page cache");
         }
     }
 
-    /// Moves it to `name` in `dir`, over what is there. Not durable before
-    /// `dir` is synced.
+    /// Renames the file to `name` in `dir`, replacing any existing file. The rename is not durable
+    /// until `dir` is synced.
     pub(super) fn move_to(self, dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
         let Self { file, name: mut from } = self;
         flush(&file)?;
         let rename = || rustix::fs::renameat(&from.place.tmp, &from.name, dir, name);
         match rename() {
-            // Some shares cannot rename an open file.
+            // Some network shares cannot rename an open file.
             Err(Errno::BUSY | Errno::TXTBSY | Errno::ACCESS) => {
                 drop(file);
                 rename()?;
@@ -315,12 +322,12 @@ impl Drop for TemporaryName<'_> {
             return;
         }
         if let Err(errno) = rustix::fs::unlinkat(&self.place.tmp, &self.name, AtFlags::empty()) {
-            tracing::debug!(%errno, "a temporary file stays until the next open");
+            tracing::debug!(%errno, "cannot remove a temporary file; leaving it until the next open");
         }
     }
 }
 
-/// Makes the directory and what leads to it, durably.
+/// Durably creates the directory and any missing parents.
 fn make_path(path: &Path) -> Result<(), BackendError> {
     if path.exists() {
         return Ok(());
@@ -328,7 +335,7 @@ fn make_path(path: &Path) -> Result<(), BackendError> {
     let fail = |error: std::io::Error| explain(path, "make", errno_of(&error));
     if let Some(parent) = path.parent() {
         make_path(parent)?;
-        // It holds every file's bytes, whatever the modes of the files.
+        // Owner-only, because the backend holds the data of every file regardless of its mode.
         match std::fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
                 return Err(fail(error));
@@ -355,8 +362,8 @@ fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendErr
     Marker::decode(&bytes, &path.display().to_string()).map(Some)
 }
 
-/// Makes a place in an empty directory, or in one whose creation was cut short;
-/// the marker is the last step.
+/// Initializes a backend in an empty directory, or completes an interrupted initialization. The
+/// marker is written last.
 fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
     let fail = |errno| explain(path, "make a backend in", errno);
     let strange =
@@ -383,19 +390,22 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
     flush(&file).map_err(fail)?;
     drop(file);
     match place_marker(&tmp, &name, root) {
-        // Another process has created it first, and may have cleared `tmp`.
+        // Another process may have created the marker first, and may have cleaned `tmp`.
         Ok(()) | Err(Errno::EXIST | Errno::NOENT) => {}
         Err(errno) => return Err(fail(errno)),
     }
     if let Err(errno) = rustix::fs::unlinkat(&tmp, &name, AtFlags::empty()) {
-        tracing::trace!(%errno, "the marker's temporary name was not removed");
+        tracing::trace!(%errno, "cannot remove the temporary marker file");
     }
     Syncer::new(root).dir(root).map_err(fail)?;
     read_marker(path, root)?.ok_or_else(|| fail(Errno::NOENT))
 }
 
-/// Gives the marker its name unless there is one, so that two processes which create the backend
-/// at once agree on its id. Filesystems report a missing feature with many errnos, even `EIO`.
+/// Moves the marker into place unless one exists, so that two processes creating the backend
+/// concurrently agree on its ID.
+///
+/// Any error but `EEXIST` falls through to the next method, because filesystems report an
+/// unsupported call with many different errnos, even `EIO`.
 fn place_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> {
     let or_try = |result, next: &dyn Fn() -> Result<(), Errno>| match result {
         Ok(()) | Err(Errno::EXIST) => result,
@@ -405,7 +415,8 @@ fn place_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> 
     let renamed = or_try(linked, &|| {
         rustix::fs::renameat_with(tmp, name, root, MARKER, RenameFlags::NOREPLACE)
     });
-    // Not atomic. The loser of a race sees the marker's id change, and distrusts its copies.
+    // The last resort is not atomic. The loser of a race sees the marker's ID change and stops
+    // trusting its replicas.
     or_try(renamed, &|| match rustix::fs::statat(root, MARKER, AtFlags::empty()) {
         Err(Errno::NOENT) => rustix::fs::renameat(tmp, name, root, MARKER),
         found => found.and(Err(Errno::EXIST)),

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use crate::backends::layout::pack;
 use crate::backends::settings::flag;
 
-/// What a directory's URL says of it.
+/// Settings parsed from the URL of a directory backend.
 pub(crate) struct DirSettings {
     pub path: PathBuf,
-    /// Small blocks share files.
+    /// Whether small blocks are grouped into packs.
     pub packs: bool,
     pub pack_size: usize,
 }
@@ -18,7 +18,7 @@ impl DirSettings {
         Self { path, packs: true, pack_size: pack::BYTES }
     }
 
-    /// Takes a parameter; `None` when it is none of these.
+    /// Applies a URL parameter. Returns `None` if `key` is not a directory setting.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "packs" => flag(key, value).map(|yes| self.packs = yes),
@@ -27,7 +27,7 @@ impl DirSettings {
         })
     }
 
-    /// What goes into packs there.
+    /// Returns the limits that determine which blocks are packed.
     pub fn limits(&self) -> pack::Limits {
         if self.packs {
             pack::Limits::small_files(self.pack_size)

@@ -1,7 +1,7 @@
-//! Refuses to create a backend on a filesystem that could not keep what it acknowledges.
+//! Refuses to create a backend on a filesystem that could lose acknowledged writes.
 //!
-//! A backend needs `fsync` of files, and a `rename` that replaces its target. It does without hard
-//! links, locks, modes and `fsync` of directories.
+//! A backend requires `fsync` on files and a `rename` that replaces its target. It does not require
+//! hard links, locks, file modes or `fsync` on directories.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,13 +16,13 @@ use super::errno::{errno_of, explain};
 use super::root::flush;
 use crate::backends::error::{BackendError, ErrorKind};
 
-/// Tries the needed calls in `tmp`, the folder for temporary files of the backend at `path`.
+/// Tests the required system calls in `tmp`, the temporary directory of the backend at `path`.
 pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {
     let names = [(); 2].map(|()| Uuid::new_v4().simple().to_string());
     let result = try_calls(path, tmp, &names);
     for name in &names {
         if let Err(errno) = rustix::fs::unlinkat(tmp, name, AtFlags::empty()) {
-            tracing::trace!(name, %errno, "a test file was not removed");
+            tracing::trace!(name, %errno, "cannot remove a test file");
         }
     }
     result
@@ -41,7 +41,8 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         let fd = rustix::fs::openat(tmp, name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
         let mut file = File::from(fd);
         file.write_all(b"test").map_err(|error| fail(errno_of(&error)))?;
-        // rclone can resize a file only in its write cache, whose uploads no call waits for.
+        // rclone can resize a file only if its write cache is on, and no call waits for that cache
+        // to upload.
         if on_rclone && file.set_len(8).is_ok() {
             return refuse(
                 "rclone caches writes there, and acknowledges fsync before it uploads",
@@ -56,7 +57,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         }
     }
     match rustix::fs::renameat(tmp, &names[0], tmp, &names[1]) {
-        // Another process that opens the backend has cleared `tmp`.
+        // `NOENT` means that another process opened the backend and cleaned `tmp`.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(errno @ (Errno::EXIST | Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS)) => {
             refuse(&format!("its filesystem cannot replace a file by rename: {errno}"), other)

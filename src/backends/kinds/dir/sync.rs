@@ -1,9 +1,9 @@
-//! Many files and directories to the medium at once.
+//! Syncs batches of files and directories, using either parallel `fsync` calls or one `syncfs`.
 //!
-//! Measured on ext4 (20 KB files, one disk): 512 files one after the other 421
-//! ms, by eight threads 80 ms, by one `syncfs` 19 ms; 16 files 16 ms each way.
-//! `syncfs` also writes what others left unwritten on that disk, so its cost is
-//! watched and weighed against the rest.
+//! Measured on ext4 with 20 KB files on one disk, 512 files take 421 ms sequentially, 80 ms on
+//! eight threads and 19 ms with one `syncfs`; 16 files take 16 ms with each method. `syncfs` also
+//! flushes unrelated dirty data on the filesystem, so the cost of both methods is tracked and the
+//! cheaper one is used.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-/// Syncs at once: more make a disk's journal commit no larger groups.
+/// Maximum concurrent syncs. More threads do not make the journal commit larger groups.
 const THREADS: usize = 8;
-/// Fewer are never worth a `syncfs`.
+/// Minimum batch size for which `syncfs` is considered.
 const SYNCFS_MIN: usize = 32;
-/// What one sync and a `syncfs` take until it is known.
+/// Initial cost estimates for one `fsync` and one `syncfs`.
 const INITIAL_COSTS: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
 
-/// Syncs for one place.
+/// Syncs the files and directories of one backend.
 pub(super) struct Syncer {
-    /// Whether `syncfs` there writes file data and says when that failed.
+    /// Whether `syncfs` on this filesystem writes file data and reports write-back errors.
     whole: bool,
-    /// Of one sync among many, and of one `syncfs`: moving averages.
+    /// Moving averages of the per-file `fsync` time in a batch, and of the time of one `syncfs`.
     costs: Mutex<(Duration, Duration)>,
     warned: AtomicBool,
 }
@@ -34,25 +34,25 @@ impl Syncer {
         Self { whole, costs: Mutex::new(INITIAL_COSTS), warned: AtomicBool::new(false) }
     }
 
-    /// Files with their bytes. They were opened before they were written, so
-    /// that a failed write-back is told to their descriptors.
+    /// Syncs `files`. The descriptors must have been opened before the writes, so that they receive
+    /// any write-back error.
     pub fn files(&self, files: &[BorrowedFd<'_>]) -> Result<(), Errno> {
         self.all(files, &|file| rustix::fs::fsync(file))
     }
 
-    /// Directories with their entries.
+    /// Syncs the entries of each directory in `dirs`.
     pub fn dirs(&self, dirs: &[BorrowedFd<'_>]) -> Result<(), Errno> {
         self.all(dirs, &|dir| self.dir(dir))
     }
 
-    /// A directory with its entries. Some filesystems (FUSE, CIFS, 9p) cannot
-    /// sync a directory: then everything of that filesystem is synced.
+    /// Syncs the entries of a directory. Falls back to `syncfs` on filesystems that cannot sync a
+    /// directory (FUSE, CIFS, 9p).
     pub fn dir(&self, dir: impl AsFd) -> Result<(), Errno> {
         match rustix::fs::fsync(&dir) {
             Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => {
                 if !self.warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
-                        "this filesystem cannot sync a directory; all of it is synced instead, and names are as durable as it makes them"
+                        "cannot sync a directory on this filesystem; using syncfs instead, so the durability of renames depends on the filesystem"
                     );
                 }
                 match rustix::fs::syncfs(&dir) {
@@ -73,7 +73,7 @@ impl Syncer {
         let count = u32::try_from(files.len()).unwrap_or(u32::MAX);
         let start = Instant::now();
         if self.is_syncfs_cheaper(count) {
-            // After an error of somebody else's file each says for itself.
+            // A `syncfs` error may belong to an unrelated file, so fall back to syncing each file.
             if rustix::fs::syncfs(first).is_ok() {
                 let costs = &mut *self.costs.lock();
                 costs.1 = (costs.1 * 3 + start.elapsed()) / 4;
@@ -84,7 +84,7 @@ impl Syncer {
         if files.len() >= SYNCFS_MIN {
             let costs = &mut *self.costs.lock();
             costs.0 = (costs.0 * 3 + start.elapsed() / count) / 4;
-            // So that it is tried again some time.
+            // Decay the `syncfs` estimate so that it is eventually retried.
             costs.1 = costs.1 * 15 / 16;
         }
         result
@@ -118,18 +118,18 @@ fn in_parallel(
     failed.into_inner()
 }
 
-/// Filesystems that are known to write everything on `syncfs`. FUSE does not.
+/// Returns whether the filesystem is known to write all data on `syncfs`. FUSE does not.
 fn supports_syncfs(at: impl AsFd) -> bool {
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
     const BTRFS: u32 = 0x9123_683e;
     const F2FS: u32 = 0xf2f5_2010;
-    // The magic numbers have 32 bits, whatever the field has.
+    // The magic numbers are 32 bits wide, regardless of the width of `f_type`.
     rustix::fs::fstatfs(at)
         .is_ok_and(|stat| [EXT, XFS, BTRFS, F2FS].contains(&(stat.f_type.cast_unsigned() as u32)))
 }
 
-/// Since Linux 5.8 `syncfs` says when a write-back failed.
+/// Returns whether the kernel is Linux 5.8 or later, where `syncfs` reports write-back errors.
 fn kernel_is_new() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release.split(['.', '-']).map(|part| part.trim().parse::<u32>().unwrap_or(0));
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn a_directory_that_cannot_be_synced_is_no_failure() {
         let syncer = Syncer::new(tempfile::tempfile().unwrap());
-        // A pipe answers EINVAL, as the directories of some filesystems do.
+        // `fsync` on a pipe returns EINVAL, as it does on directories of some filesystems.
         let (reader, _writer) = rustix::pipe::pipe().unwrap();
         assert_eq!(rustix::fs::fsync(&reader), Err(Errno::INVAL));
         assert_eq!(syncer.dir(&reader), Ok(()));
@@ -168,7 +168,7 @@ mod tests {
         assert!(syncer.is_syncfs_cheaper(512));
         syncer.costs.lock().1 = Duration::from_secs(1);
         assert!(!syncer.is_syncfs_cheaper(512));
-        // It does not stay out for ever.
+        // The estimate decays, so `syncfs` is not ruled out permanently.
         for _ in 0..200 {
             syncer.files(&all).unwrap();
         }

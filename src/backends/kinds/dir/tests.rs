@@ -1,3 +1,6 @@
+//! Tests of the directory backend: on-disk format, initialization, crash cleanup, capacity and
+//! error mapping.
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -63,7 +66,7 @@ async fn what_was_put_is_there_when_the_place_is_opened_again() {
 
 #[tokio::test]
 async fn a_place_of_format_1_is_read() {
-    // The golden place is copied, since opening may make missing folders.
+    // Work on a copy of the fixture, because opening it may create missing directories.
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/dir-1");
     let scene = Scene::new();
     copy(&golden, &scene.root());
@@ -100,7 +103,7 @@ async fn blocks_lie_where_the_documentation_says() {
     let name = cid::of_raw(b"cairn").to_string();
     let shard = &name[name.len() - 3..name.len() - 1];
     assert_eq!(fs::read(scene.root().join("blocks").join(shard).join(&name)).unwrap(), b"cairn");
-    // Base58 has both cases; a shard has one.
+    // Base58 is mixed-case, but shard names are lowercase.
     let zero = cid::v0(&cid::sha256(b"x")).to_string();
     assert!(zero.starts_with("Qm"));
     assert_eq!(shard_of(&zero), zero[43..45].to_lowercase());
@@ -111,7 +114,7 @@ async fn a_missing_place_is_unavailable_and_not_made() {
     let scene = Scene::new();
     assert_eq!(kind(scene.open(false)), ErrorKind::Unavailable);
     assert!(!scene.root().exists());
-    // The empty mountpoint of an unplugged disk.
+    // Simulate the empty mountpoint of an unplugged disk.
     fs::create_dir(scene.root()).unwrap();
     assert_eq!(kind(scene.open(false)), ErrorKind::Unavailable);
     assert_eq!(fs::read_dir(scene.root()).unwrap().count(), 0);
@@ -177,7 +180,7 @@ async fn a_replaced_directory_is_neither_written_nor_believed() {
         assert_eq!(kind(backend.delete(&kept.cid).await), unavailable);
         assert_eq!(kind(backend.probe().await), unavailable);
         assert_eq!(kind(backend.usage().await), unavailable);
-        // Then with an empty directory in its place.
+        // The second round runs with an empty directory at the original path.
         fs::create_dir_all(scene.root()).unwrap();
     }
     assert_eq!(fs::read_dir(scene.root()).unwrap().count(), 0);
@@ -275,7 +278,7 @@ async fn a_read_only_place_is_read_and_not_written() {
     assert_eq!(backend.get(&kept.cid, None).await.unwrap(), kept.data);
     assert_eq!(backend.presence(&[kept.cid]).await.unwrap(), [Presence::Present(4)]);
     backend.probe().await.unwrap();
-    // A probe reads from the disk itself: a listing alone may come from memory.
+    // The probe must read from the disk, because a listing could be served from the cache.
     let marker = scene.root().join("cairn-backend.json");
     fs::rename(&marker, scene.dir.path().join("aside")).unwrap();
     assert_eq!(kind(backend.probe().await), ErrorKind::Unavailable);
@@ -286,7 +289,7 @@ async fn a_read_only_place_is_read_and_not_written() {
     assert_eq!(kind(backend.put_name("n", &kept.cid).await), ErrorKind::ReadOnly);
     assert_eq!(kind(backend.delete_name("n").await), ErrorKind::ReadOnly);
     assert!(!scene.root().join("tmp").exists());
-    // A place that is not there is not made read-only.
+    // Opening read-only does not create a missing backend.
     let nowhere = scene.dir.path().join("nowhere");
     assert_eq!(kind(DirBackend::open(&nowhere, options, true)), ErrorKind::Unavailable);
     assert!(!nowhere.exists());
@@ -301,7 +304,7 @@ async fn a_damaged_name_is_listed_with_the_empty_cid() {
     let values: Vec<_> = backend.names("").await.unwrap().into_iter().map(|(_, id)| id).collect();
     assert_eq!(values, [block("1").cid, crate::types::cid::of_nothing()]);
     assert_eq!(backend.names("other").await.unwrap(), []);
-    // One name is not the folder of another.
+    // A name cannot be the parent directory of another name.
     assert_eq!(kind(backend.put_name("volumes", &block("1").cid).await), ErrorKind::Invalid);
 }
 
@@ -347,7 +350,7 @@ fn a_directory_that_may_not_be_entered_is_denied() {
     fs::set_permissions(scene.root(), fs::Permissions::from_mode(0o000)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // Root may enter everything, unless its thread gives that up.
+            // Root bypasses permission checks, so drop this thread's capabilities.
             rustix::thread::set_capabilities(
                 None,
                 CapabilitySets {

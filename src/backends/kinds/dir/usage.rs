@@ -5,14 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 
-/// Bytes of all block files: counted once after opening, shard by shard and
-/// behind the puts, then kept. What another process puts there meanwhile is
+/// The total size of all block files.
+///
+/// After the backend is opened, a background scan counts one shard at a time, concurrently with
+/// puts. From then on, the total is updated incrementally. Blocks added by another process are
 /// counted at the next open.
 #[derive(Default)]
 pub(super) struct Counter {
     used: AtomicU64,
-    /// Read-locked while a file comes or goes; write-locked while one shard is
-    /// counted. So each file is counted once: by the count or by its own change.
+    /// Read-locked while a file is added or removed, and write-locked while a shard is scanned.
+    /// Each file is therefore counted exactly once, either by the scan or by its own change.
     shards: RwLock<ShardCounts>,
     outcome: Mutex<Outcome>,
     ended: Condvar,
@@ -32,7 +34,7 @@ enum Outcome {
     Failed,
 }
 
-/// Held while a file of a shard comes or goes.
+/// Guard held while a file is added to or removed from a shard.
 pub(super) struct Change<'a> {
     counter: &'a Counter,
     counts: bool,
@@ -40,7 +42,7 @@ pub(super) struct Change<'a> {
 }
 
 impl Change<'_> {
-    /// A file of `before` bytes is now one of `after` bytes.
+    /// Records that a file's size changed from `before` to `after` bytes.
     pub(super) fn apply(&self, before: u64, after: u64) {
         if self.counts {
             self.counter.used.fetch_add(after, Ordering::Relaxed);
@@ -54,15 +56,15 @@ impl Change<'_> {
 }
 
 impl Counter {
-    /// Begins a change in `shard`.
+    /// Begins a change in `shard`, blocking the scan until the guard is dropped.
     pub(super) fn change(&self, shard: &str) -> Change<'_> {
         let guard = self.shards.read();
         let counts = guard.all || guard.shards.contains(shard);
         Change { counter: self, counts, _guard: guard }
     }
 
-    /// Runs `make`, which says whether it made `shard` new and empty: such a
-    /// shard needs no counting.
+    /// Runs `make`, which returns whether it created `shard`. A new shard is empty, so it is marked
+    /// as counted.
     pub(super) fn create<E>(
         &self,
         shard: &str,
@@ -76,7 +78,7 @@ impl Counter {
         Ok(is_new)
     }
 
-    /// Counts one shard by `count`, unless it is counted already.
+    /// Adds the result of `count` to the total, unless `shard` is already counted.
     pub(super) fn count<E>(
         &self,
         shard: &str,
@@ -90,7 +92,7 @@ impl Counter {
         Ok(())
     }
 
-    /// Ends the counting.
+    /// Records the outcome of the scan and wakes any waiters.
     pub(super) fn end(&self, complete: bool) {
         if complete {
             let mut counted = self.shards.write();
@@ -101,12 +103,12 @@ impl Counter {
         self.ended.notify_all();
     }
 
-    /// The bytes, when the counting has come to its end.
+    /// Returns the total in bytes, or `None` if the scan has not completed.
     pub(super) fn known(&self) -> Option<u64> {
         (*self.outcome.lock() == Outcome::Known).then(|| self.used.load(Ordering::Relaxed))
     }
 
-    /// The bytes; waits for the counting. `None` when it failed.
+    /// Waits for the scan and returns the total in bytes, or `None` if the scan failed.
     pub(super) fn wait(&self) -> Option<u64> {
         let mut outcome = self.outcome.lock();
         while *outcome == Outcome::Running {
