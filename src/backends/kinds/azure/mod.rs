@@ -1,7 +1,8 @@
-//! `azblob://CONTAINER/prefix?account=&...`: Azure's Blob Storage, and what speaks like it.
+//! The Azure kind, for Azure Blob Storage and compatible stores:
+//! `azblob://CONTAINER/prefix?account=&...`.
 //!
-//! No secret is a setting. Who asks is, in this order: what `auth=` gives, the environment,
-//! and for Azure itself what a machine or a workload there is given.
+//! The URL never contains secrets. Credentials are taken from `auth=`, then from the environment,
+//! and finally, for Azure endpoints only, from the managed or workload identity.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +15,18 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::types::Secret;
 
-/// What `auth=` gives.
+/// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \
     AZURE_STORAGE_SAS_TOKEN=... (or set one of them in the environment)";
 
-/// Names of an account's key, and of a SAS token, in files and in the environment.
+/// Variable names for the account key and the SAS token, in files and in the environment.
 const KEY: [&str; 2] = ["azure_storage_account_key", "azure_storage_key"];
 const SAS: [&str; 1] = ["azure_storage_sas_token"];
-/// Azure's own, of all its clouds.
+/// Host suffixes of Blob Storage in each Azure cloud.
 const AZURE: [&str; 3] =
     [".blob.core.windows.net", ".blob.core.chinacloudapi.cn", ".blob.core.usgovcloudapi.net"];
 
-/// What a URL says of a place in a container.
+/// Settings parsed from the URL of an Azure backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AzureSettings {
     container: String,
@@ -39,13 +40,13 @@ fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, more: &str) -> 
 }
 
 impl AzureSettings {
-    /// What stands before the `?`.
+    /// Parses the container and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let container = url.host_str().unwrap_or_default();
-        // "Naming and referencing containers, blobs, and metadata" of its REST API.
+        // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
         if !is_name(container, 3..=63, "-") || url.port().is_some() {
             return Err(format!(
                 "`{container}` is not a container's name (3 to 63 of a-z, 0-9, -): write \
@@ -56,7 +57,7 @@ impl AzureSettings {
         Ok(Self { container: container.to_owned(), common, account: None })
     }
 
-    /// Takes a parameter; `None` when there is no such setting.
+    /// Applies a URL parameter. Returns `None` if `key` is not an Azure setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "account" if is_name(value, 3..=24, "") => {
@@ -68,7 +69,7 @@ impl AzureSettings {
         })
     }
 
-    /// What no parameter shows alone.
+    /// Checks that an account is set and that the settings are consistent.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.account.is_none() {
             return Err("it says no account: write account=NAME".to_owned());
@@ -84,12 +85,13 @@ impl AzureSettings {
         &self.container
     }
 
-    /// The store's host, with its port when it is not the usual one.
+    /// Returns the store's host, with the port if it is not the default.
     pub(crate) fn host(&self) -> String {
         self.common.host(|| format!("{}.blob.core.windows.net", self.account()))
     }
 
-    /// Which place it is, whoever asks and however.
+    /// Returns a string that identifies the backend, independent of credentials and access
+    /// settings.
     pub(crate) fn identity(&self) -> String {
         let (account, prefix) = (self.account(), &self.common.prefix);
         format!("{}/{account}/{}/{prefix}", self.host(), self.container)
@@ -99,7 +101,7 @@ impl AzureSettings {
         self.common.location("azblob", &self.container, &self.host())
     }
 
-    /// Makes the operators; nothing is sent yet.
+    /// Builds the operators without sending any request.
     pub(crate) fn store(&self, key: Option<&AzureKey>) -> Result<Store, BackendError> {
         let endpoint = self.common.endpoint.as_ref().map_or_else(
             || format!("https://{}", self.host()),
@@ -132,7 +134,8 @@ impl AzureSettings {
         })
     }
 
-    /// The key that `auth=` gives, or the environment. Blocks while it reads.
+    /// Reads the credentials from the `auth=` source, or else from the environment. Performs
+    /// blocking I/O.
     pub(crate) fn key(&self) -> Result<Option<AzureKey>, BackendError> {
         let denied = |why: String| {
             let message = format!("{}: {why}", self.location());
@@ -153,7 +156,7 @@ impl AzureSettings {
             Some(((*name).to_owned(), Secret::new(value)))
         });
         match AzureKey::of(named.collect()) {
-            // What a machine of Azure is given is for Azure alone.
+            // Never send Azure managed identity credentials to another provider.
             None if !self.common.is_at(&AZURE) => Err(denied(format!(
                 "no credentials: write auth=file:PATH, which gives {AUTH_HELP}"
             ))),
@@ -162,12 +165,12 @@ impl AzureSettings {
     }
 }
 
-/// Who asks.
+/// Azure Storage credentials.
 #[derive(Clone)]
 pub(crate) enum AzureKey {
-    /// The account's own.
+    /// The storage account key.
     Account(Secret),
-    /// A token that allows some of it.
+    /// A shared access signature, which grants limited access.
     Sas(Secret),
 }
 

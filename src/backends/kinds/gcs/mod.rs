@@ -1,9 +1,10 @@
-//! `gcs://BUCKET/prefix?...`: Google's Cloud Storage by its JSON API, and what speaks like it.
+//! The GCS kind, for the JSON API of Google Cloud Storage and compatible stores:
+//! `gcs://BUCKET/prefix?...`.
 //!
-//! No secret is a setting. Who asks is what `auth=` gives, else what Google's libraries
-//! find: `GOOGLE_APPLICATION_CREDENTIALS`, gcloud's file, and what a machine there is given.
-//! Conditions go by the generation of an object; etags are not for that (its "Request
-//! preconditions").
+//! The URL never contains secrets. Credentials are taken from `auth=`, or else from Google's
+//! default sources: `GOOGLE_APPLICATION_CREDENTIALS`, gcloud's credentials file and the instance
+//! metadata. Conditional requests use object generations, because etags are not suitable for that
+//! (see "Request preconditions" in the GCS docs).
 
 use ::cid::multibase::Base;
 use opendal::services::Gcs;
@@ -15,15 +16,15 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::types::Secret;
 
-/// What `auth=` gives.
+/// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the key of a service account, the JSON that \
     Google made of it";
 
-/// Storage classes; what lies in each is read at once.
+/// Storage classes. All of them allow immediate reads.
 const CLASSES: [&str; 4] = ["STANDARD", "NEARLINE", "COLDLINE", "ARCHIVE"];
 const HOST: &str = "storage.googleapis.com";
 
-/// What a URL says of a place in a bucket.
+/// Settings parsed from the URL of a GCS backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GoogleSettings {
     bucket: String,
@@ -33,13 +34,13 @@ pub(crate) struct GoogleSettings {
 }
 
 impl GoogleSettings {
-    /// What stands before the `?`.
+    /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
         }
         let bucket = url.host_str().unwrap_or_default();
-        // "About Cloud Storage buckets": names with dots have up to 222.
+        // Names with dots may have up to 222 characters (see "About Cloud Storage buckets").
         let fits = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
         if !fits || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some() {
             return Err(format!(
@@ -51,7 +52,7 @@ impl GoogleSettings {
         Ok(Self { bucket: bucket.to_owned(), common, anonymous: false, storage_class: None })
     }
 
-    /// Takes a parameter; `None` when there is no such setting.
+    /// Applies a URL parameter. Returns `None` if `key` is not a GCS setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "anonymous" => flag(key, value).map(|yes| self.anonymous = yes),
@@ -66,7 +67,7 @@ impl GoogleSettings {
         })
     }
 
-    /// What no parameter shows alone.
+    /// Validates combinations of settings.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.anonymous && self.common.auth.is_some() {
             return Err("anonymous=1 asks without the key of auth=: leave one of them out".into());
@@ -78,12 +79,13 @@ impl GoogleSettings {
         &self.bucket
     }
 
-    /// The store's host, with its port when it is not the usual one.
+    /// Returns the store's host, with the port if it is not the default.
     pub(crate) fn host(&self) -> String {
         self.common.host(|| HOST.to_owned())
     }
 
-    /// Which place it is, whoever asks and however.
+    /// Returns a string that identifies the backend, independent of credentials and access
+    /// settings.
     pub(crate) fn identity(&self) -> String {
         format!("{}/{}/{}", self.host(), self.bucket, self.common.prefix)
     }
@@ -92,7 +94,7 @@ impl GoogleSettings {
         self.common.location("gcs", &self.bucket, &self.host())
     }
 
-    /// Makes the operators; nothing is sent yet.
+    /// Builds the operators without sending any request.
     pub(crate) fn store(&self, key: Option<&Secret>) -> Result<Store, BackendError> {
         let made = |class: Option<&str>| {
             let mut builder = Gcs::default()
@@ -111,7 +113,7 @@ impl GoogleSettings {
             }
             self.common.operator(builder, &self.location())
         };
-        // Pointers and the marker change and are read often: no class for what is seldom.
+        // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
         Ok(Store {
             blocks,
@@ -129,7 +131,7 @@ impl GoogleSettings {
         })
     }
 
-    /// The key that `auth=` gives. Blocks while it reads.
+    /// Reads the service account key from the `auth=` source, if one is set. Performs blocking I/O.
     pub(crate) fn key(&self) -> Result<Option<Secret>, BackendError> {
         let denied = |why: String| {
             BackendError::new(ErrorKind::Denied, format!("{}: {why}", self.location()))
@@ -143,7 +145,7 @@ impl GoogleSettings {
                 let none = || denied(format!("{source} is not {AUTH_HELP}"));
                 if is_json { Ok(Some(found)) } else { Err(none()) }
             }
-            // What a machine of Google is given is for Google alone.
+            // Never send Google instance credentials to another provider.
             None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {
                 Err(denied(format!(
                     "no credentials: write auth=file:PATH, which gives {AUTH_HELP}, or \

@@ -13,19 +13,22 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::layout::as_is::{FileVisitor, Files};
 
-/// Objects that others put under a prefix.
+/// Read-only access to objects under a prefix that Cairn does not manage.
 pub(crate) struct Objects(Store);
 
 impl Objects {
-    /// Asks whether there are any. Blocks its thread for at most ten seconds.
+    /// Opens the prefix and checks that it contains at least one object. Blocks the calling thread
+    /// for at most ten seconds.
     ///
     /// # Errors
-    /// `Unavailable` when there are none; by what the store says otherwise.
+    /// Returns `Unavailable` if the prefix is empty. Other errors are mapped from the store's
+    /// response.
     pub fn open(
         make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
     ) -> Result<Self, BackendError> {
         let store = make()?;
-        // Connections end with the runtime that they were made in: a store of its own.
+        // Connections are tied to the runtime that created them, so this check uses a separate
+        // store.
         let ask = move || async move { Self(make()?).check().await };
         client::block_on_open(&store.about.location, OPEN_DEADLINE, ask)?;
         Ok(Self(store))
@@ -39,7 +42,7 @@ impl Objects {
 fn absent_or<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal::Error> {
     match result {
         Ok(found) => Ok(Some(found)),
-        // It has another length than it had.
+        // The range is out of bounds, so the object's length has changed.
         Err(error) if status_of(&error) == Some(416) => Ok(None),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),

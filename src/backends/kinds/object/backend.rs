@@ -20,20 +20,20 @@ use crate::backends::http::client;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// An object store that stores blocks.
+/// A backend that stores blocks in an object store.
 pub(crate) struct ObjectBackend {
     pub(super) bucket: Arc<Bucket>,
     pub(super) options: PlaceOptions,
 }
 
 impl ObjectBackend {
-    /// Opens the place; `create` makes it where nothing is under its prefix. Blocks its
+    /// Opens the backend. With `create`, initializes it if the prefix is empty. Blocks the calling
     /// thread for at most ten seconds.
     ///
     /// # Errors
-    /// `Unavailable` when there is no place and none may be made, or no bucket;
-    /// `Unsupported` for a newer format; `Invalid` for a prefix with other things in it;
-    /// by what the store says otherwise.
+    /// Returns `Unavailable` if the bucket is missing, or if the backend does not exist and may not
+    /// be created; `Unsupported` for a newer format; and `Invalid` if the prefix contains unrelated
+    /// objects. Other errors are mapped from the store's response.
     pub fn open(
         make: impl Fn() -> Result<Store, BackendError> + Send + 'static,
         options: PlaceOptions,
@@ -41,7 +41,7 @@ impl ObjectBackend {
     ) -> Result<Self, BackendError> {
         let writable = !options.read_only;
         let store = make()?;
-        // Connections end with the runtime that they were made in: a store of its own.
+        // Connections are tied to the runtime that created them, so opening uses a separate store.
         let open_or_create =
             move || async move { open_or_create(&make()?, create && writable).await };
         let id = client::block_on_open(&store.about.location, OPEN_DEADLINE, open_or_create)?;
@@ -52,12 +52,12 @@ impl ObjectBackend {
         Ok(Self { bucket: Arc::new(bucket), options })
     }
 
-    /// Of the place's marker.
+    /// Returns the ID in the backend's marker.
     pub fn id(&self) -> Uuid {
         self.bucket.id
     }
 
-    /// Where small blocks share objects.
+    /// Returns the pack store, which groups small blocks into shared objects.
     pub fn packs(&self) -> Arc<super::packs::Packs> {
         Arc::new(super::packs::Packs(Arc::clone(&self.bucket)))
     }
@@ -87,7 +87,7 @@ impl Backend for ObjectBackend {
             range_reads: true,
             list: true,
             delete: true,
-            // It compares a checksum of the bytes that came, not their CID.
+            // The store verifies a checksum of the uploaded bytes, but not their CID.
             verifies: false,
             durable: self.bucket.store.durable,
             read_only: self.options.read_only,
@@ -148,7 +148,7 @@ impl Backend for ObjectBackend {
         self.bucket.check().await?;
         let (size, free) = self.bucket.room().await?;
         let Some(capacity) = self.options.capacity else {
-            // Others use it, too: what is ours is known from the records.
+            // The store may be shared, so Cairn's own usage is taken from the replica records.
             return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });
         };
         capacity::start(&self.bucket);

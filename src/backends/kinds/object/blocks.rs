@@ -18,7 +18,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid, printable};
 
-/// Blocks on a page at most, whatever was asked for.
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
 
 fn is_missing(error: &opendal::Error) -> bool {
@@ -26,8 +26,9 @@ fn is_missing(error: &opendal::Error) -> bool {
 }
 
 impl Bucket {
-    /// Stores blocks. Raw ones between two nodes go side by side, a node when all
-    /// before it are there: what a crash leaves is a prefix in the trait's sense.
+    /// Uploads `blocks`. Consecutive raw blocks are uploaded concurrently, and a node only after
+    /// all blocks before it are stored. A crash therefore leaves a prefix, as the `Backend` trait
+    /// requires.
     pub(crate) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         check_capacity(self, blocks).await?;
@@ -35,7 +36,7 @@ impl Bucket {
         while !rest.is_empty() {
             let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
             let (now, later) = rest.split_at(raw.max(1));
-            // One that is named twice is sent once.
+            // Upload duplicates only once.
             let mut seen = BTreeSet::new();
             let distinct = now.iter().filter(|block| seen.insert(block.cid));
             let puts: Vec<_> = distinct.map(|block| self.put_one(block)).collect();
@@ -58,15 +59,15 @@ impl Bucket {
                     return Ok(());
                 }
                 Err(error) => match status_of(&error) {
-                    // It is there, or somebody else writes it just now.
+                    // The object already exists, or another writer is uploading it.
                     Some(409 | 412) => {
                         if self.length(&key).await.map_err(fail)? == Some(len) {
                             return Ok(());
                         }
                     }
                     Some(501) => self.without_conditions(),
-                    // A store may say 412 and hang up before it has read the block, and the
-                    // answer is lost: what is there tells.
+                    // A store may respond with 412 and close the connection before reading the
+                    // body, which loses the response. Check whether the object exists.
                     None if is_broken(&error) => {
                         let there = self.length(&key).await.map_err(fail)?;
                         return if there == Some(len) { Ok(()) } else { Err(fail(error)) };
@@ -75,7 +76,8 @@ impl Bucket {
                 },
             }
         }
-        // Over a copy of the wrong length, or whatever is there where no condition is known.
+        // Write unconditionally: either the existing object has the wrong length, or conditional
+        // writes are not available.
         let before =
             if self.counter.counts() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
@@ -86,7 +88,7 @@ impl Bucket {
         Ok(())
     }
 
-    /// The length of an object; `None` when it is not there.
+    /// Returns the length of an object, or `None` if it does not exist.
     pub(crate) async fn length(&self, key: &str) -> Result<Option<u64>, opendal::Error> {
         match self.store.blocks.stat(key).await {
             Ok(found) => Ok(Some(found.content_length())),
@@ -95,7 +97,7 @@ impl Bucket {
         }
     }
 
-    /// The bytes of a block, or of a part.
+    /// Downloads a block, or the given byte range of it.
     pub(crate) async fn get(
         &self,
         cid: &Cid,
@@ -104,7 +106,7 @@ impl Bucket {
         let text = cid.to_string();
         let key = key_of(&text);
         let action = format!("read block {text} in");
-        // No request asks for nothing, or for what ends before it begins.
+        // An HTTP request cannot express an empty or inverted range.
         if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
             let len = self.length_of(cid, &key, &action).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
@@ -118,7 +120,7 @@ impl Bucket {
             Err(error) if is_missing(&error) => return Err(self.missing(cid).await),
             Err(error) => {
                 let failed = self.fail(&action, error);
-                // It broke off, or the object is shorter than the range.
+                // Either the response was truncated, or the object is shorter than the range.
                 if let Some(range) = range.filter(|_| failed.kind == ErrorKind::Corrupt) {
                     check::range(cid, Some(range), self.length_of(cid, &key, &action).await?)?;
                 }
@@ -147,7 +149,8 @@ impl Bucket {
         }
     }
 
-    /// That a block is not there, or (a bucket that is gone says the same) the place.
+    /// Returns the error for a block that was not found. A deleted bucket produces the same
+    /// response, so this checks the marker first.
     async fn missing(&self, cid: &Cid) -> BackendError {
         if let Err(error) = self.check().await {
             return error;
@@ -163,32 +166,32 @@ impl Bucket {
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Other);
         let mut found = self.length(&key).await.map_err(fail);
         if found.as_ref().is_err_and(says_nothing) {
-            // A hiccup of the store is over; trouble with this one object is not.
+            // Retry once to distinguish a transient error from a problem with this object.
             found = self.length(&key).await.map_err(fail);
         }
         match found {
             Ok(len) => Ok(len.map_or(Presence::Absent, Presence::Present)),
-            // It says nothing of the others either.
+            // An error on one object says nothing about the others, so do not fail the batch.
             Err(error) if says_nothing(&error) => {
-                tracing::debug!(%error, %cid, "presence is unknown");
+                tracing::debug!(%error, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Whether each is there.
+    /// Returns whether each block is stored.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
         let found: Vec<Presence> = stream::iter(asked).buffered(CONCURRENCY).try_collect().await?;
-        // After the questions: what they say holds if the place is there now.
+        // Check after the lookups: `Absent` is valid only if the backend still exists.
         if found.contains(&Presence::Absent) {
             self.check().await?;
         }
         Ok(found)
     }
 
-    /// Removes blocks, a thousand a request.
+    /// Deletes blocks, up to 1,000 per request where the store supports batches.
     pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let distinct: BTreeSet<&Cid> = cids.iter().collect();
         if distinct.is_empty() {
@@ -203,7 +206,7 @@ impl Bucket {
                 stream::iter(asked).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;
         }
         match self.remove(keys.clone()).await {
-            // One that is not there is gone; a bucket that is not there says so.
+            // A missing object counts as deleted, but a missing bucket is an error.
             Err(error) if is_missing(&error) => self.check().await?,
             other => other.map_err(fail)?,
         }
@@ -213,23 +216,24 @@ impl Bucket {
         Ok(())
     }
 
-    /// Removes objects, as many with a request as the store takes.
+    /// Deletes objects, in batches where the store supports them.
     pub(crate) async fn remove(&self, keys: Vec<String>) -> Result<(), opendal::Error> {
         let operator = &self.store.blocks;
         if self.store.tags == VersionTags::Etags {
             return operator.delete_iter(keys).await;
         }
-        // Google counts what is in a batch one by one, and fake-gcs-server takes none.
+        // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
         let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
         let ended: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
         let (missing, failed): (Vec<_>, Vec<_>) =
             ended.into_iter().filter_map(Result::err).partition(is_missing);
-        // All were asked; that one was not there may be said of the whole place.
+        // Every delete was attempted. Report other errors first, then `NotFound`, which may mean
+        // that the whole backend is gone.
         failed.into_iter().chain(missing).next().map_or(Ok(()), Err)
     }
 
-    /// A page of the listing, in order of shard and then of CID text; the cursor is the
-    /// last CID's text.
+    /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
+    /// CID of the previous page.
     pub(crate) async fn list(
         &self,
         from: Option<&str>,
@@ -249,7 +253,7 @@ impl Bucket {
             let known = text.parse::<Cid>().ok();
             let Some(cid) = known.filter(|cid| cid.to_string() == text && key_of(text) == key)
             else {
-                tracing::debug!(key = printable(key), "an object that is not a block is ignored");
+                tracing::debug!(key = printable(key), "ignoring an object that is not a block");
                 continue;
             };
             page.blocks.push((cid, entry.metadata().content_length()));

@@ -17,10 +17,10 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, Marker};
 use crate::types::{Cid, printable};
 
-/// What a probe writes.
+/// Key of the object that a health probe writes.
 const PROBE: &str = "tmp/probe";
 
-/// The id of the place; made where there is nothing, if `create`.
+/// Returns the ID in the backend's marker. With `create`, writes a new marker if there is none.
 pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, BackendError> {
     let (operator, location) = (&store.small, store.about.location.as_str());
     if let Some(id) = marker(operator, location).await? {
@@ -38,14 +38,14 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
     let text = Marker::new().encode()?;
     let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
     let written = match operator.write_options(MARKER, text.clone(), if_new).await {
-        // A store without conditions: the last one wins, and is read back.
+        // Without conditional writes the last writer wins. The marker is read back below.
         Err(error) if !store.conditional || matches!(status_of(&error), Some(400 | 405 | 501)) => {
             operator.write(MARKER, text).await.map(drop)
         }
         other => other.map(drop),
     };
     match written {
-        // Two that make it at once agree on one id: that of the first.
+        // On a conflict, another process created the marker first. Both then use its ID.
         Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
             Err(explain(location, "make a backend in", error))
         }
@@ -56,7 +56,8 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
     }
 }
 
-/// What lies under the prefix and is not ours: nobody's bucket is taken for a place.
+/// Fails if the prefix holds unrelated objects, so that a bucket in other use is never adopted as a
+/// backend.
 async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(), BackendError> {
     let fail = |error| explain(location, "list", error);
     let options = ListOptions { limit: Some(10), recursive: true, ..ListOptions::default() };
@@ -66,7 +67,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
         if path.is_empty() || path == "/" {
             continue;
         }
-        // What a creation that was cut short, or a removal of the marker, leaves.
+        // These remain after an interrupted initialization or after the marker was deleted.
         if ["blocks/", "names/", "tmp/"].iter().any(|ours| path.starts_with(ours)) {
             return Ok(());
         }
@@ -79,7 +80,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
     Ok(())
 }
 
-/// The id in the marker; `None` when there is none.
+/// Returns the ID in the marker, or `None` if there is no marker.
 async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>, BackendError> {
     match operator.read(MARKER).await {
         Ok(bytes) => Marker::decode(&bytes.to_vec(), location).map(|marker| Some(marker.id)),
@@ -89,8 +90,9 @@ async fn marker(operator: &Operator, location: &str) -> Result<Option<Uuid>, Bac
 }
 
 impl Bucket {
-    /// Fails unless the place that was opened is still there: a bucket that was deleted,
-    /// emptied or made anew says nothing about what is absent. One small read.
+    /// Fails unless the marker still has the ID that was read at open. This prevents reporting
+    /// blocks as missing from a bucket that was deleted, emptied or recreated. Costs one small
+    /// read.
     pub(crate) async fn check(&self) -> Result<(), BackendError> {
         let location = &self.store.about.location;
         let message = match marker(&self.store.small, location).await? {
@@ -101,17 +103,17 @@ impl Bucket {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    /// Writes a few bytes.
+    /// Writes a small probe object to check that the store accepts writes.
     pub(crate) async fn try_write(&self) -> Result<(), BackendError> {
         let written = self.store.small.write(PROBE, "probe\n").await;
         written.map(drop).map_err(|error| self.fail("write in", error))
     }
 }
 
-/// A place that was opened.
+/// An open backend in an object store.
 pub(super) struct Bucket {
     pub(super) store: Store,
-    /// Of the marker: the same for two ways to one place.
+    /// The ID in the marker. Two URLs for the same backend yield the same ID.
     pub(super) id: Uuid,
     pub(super) conditional: AtomicBool,
     pub(super) known: NameCache,
@@ -143,20 +145,21 @@ impl Counted for Bucket {
 }
 
 impl Bucket {
-    /// Whether writes ask for what is there before.
+    /// Returns whether writes use preconditions.
     pub(super) fn is_conditional(&self) -> bool {
         self.conditional.load(Ordering::Relaxed)
     }
 
-    /// The store does not know conditions: the last one wins from now on.
+    /// Disables conditional writes after the store rejected one as unsupported. From then on, the
+    /// last writer wins.
     pub(super) fn without_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
             let place = &self.store.about.location;
-            tracing::warn!(place, "the store has no conditional writes; conditional=0 says so");
+            tracing::warn!(place, "the store does not support conditional writes; writing unconditionally (set conditional=0)");
         }
     }
 
-    /// Bytes in all and those that are free, where the store tells.
+    /// Returns the total and free space in bytes, if the store reports them (`WebDAV` only).
     pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
         let Some(dav) = &self.store.dav else { return Ok((None, None)) };
         let told = dav.room(self.store.small.context()).await;

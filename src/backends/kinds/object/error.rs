@@ -1,4 +1,7 @@
-//! What went wrong at a store, and what its owner can do: one row for each way.
+//! Maps object store failures to backend errors, each with a hint for the operator.
+//!
+//! The transport records a [`Failure`] as the source of an opendal error. [`explain`] recovers it
+//! and classifies it by the store's error code and HTTP status.
 
 use std::error::Error as StdError;
 
@@ -8,25 +11,26 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
 use crate::backends::http::client::{TransportFailure, said};
 
-/// Where a request ended.
+/// The way in which a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The store said no: HTTP status, and its own word (`AccessDenied`), often empty.
+    /// The store returned an error: the HTTP status and the store's error code (such as
+    /// `AccessDenied`), which is often empty.
     Status(u16, String),
-    /// No answer came.
+    /// No response was received.
     NoAnswer(TransportFailure),
-    /// The answer broke off.
+    /// The response body was truncated.
     Short,
-    /// The answer is longer than any that was asked for.
+    /// The response body exceeds the size limit.
     TooLong,
 }
 
-/// A request without the answer that it wants.
+/// A failed request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct Failure {
     pub what: Cause,
-    /// What the store or the system says, without secrets, on one line.
+    /// The message from the store or the operating system, on one line and without secrets.
     pub text: String,
     pub retry_after_ms: Option<u64>,
 }
@@ -42,24 +46,24 @@ impl Failure {
         Self { what, text: said(text), retry_after_ms: None }
     }
 
-    /// The request or its answer's head did not come through.
+    /// Converts an error from sending the request or receiving the response headers.
     pub fn of_sending(error: reqwest::Error) -> Self {
         let (cut, text) = TransportFailure::of(error);
         Self { what: Cause::NoAnswer(cut), text, retry_after_ms: None }
     }
 
-    /// The answer's body did not come through.
+    /// Converts an error from reading the response body.
     pub fn of_reading(error: reqwest::Error) -> Self {
         let (cut, text) = TransportFailure::of(error);
         let what = if cut == TransportFailure::Late { Cause::NoAnswer(cut) } else { Cause::Short };
         Self { what, text, retry_after_ms: None }
     }
 
-    /// The store said no. `body`: what came with it, XML or JSON or nothing.
+    /// Parses an error response. `body` may be XML, JSON or empty.
     pub fn of_status(status: u16, body: &[u8], headers: &HeaderMap) -> Self {
         let body = String::from_utf8_lossy(body);
         let code = element(&body, "Code").or_else(|| {
-            // Azure's word, also in an answer that has no body.
+            // Azure sends its error code in a header, even if the response has no body.
             headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()).map(str::to_owned)
         });
         let code = code.unwrap_or_default();
@@ -67,14 +71,15 @@ impl Failure {
         if let Some(region) = headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok()) {
             text = format!("{text} (the bucket is in region {region})");
         }
-        // Azure's goes on with what only its support reads.
+        // Keep the first line only: Azure appends details that are meant for its support staff.
         let first = text.trim().lines().next().unwrap_or_default();
         let mut failure = Self::new(Cause::Status(status, said(&code)), first);
         failure.retry_after_ms = client::retry_after_ms(headers);
         failure
     }
 
-    /// As the library passes it through: it looks at the kind, we at the source.
+    /// Wraps the failure in an opendal error. opendal uses the error's kind, and [`failure_of`]
+    /// recovers its source.
     pub fn into_library(self) -> opendal::Error {
         use opendal::ErrorKind as Kind;
         let kind = match &self.what {
@@ -88,7 +93,7 @@ impl Failure {
         opendal::Error::new(kind, self.text.clone()).set_source(self)
     }
 
-    /// What it means for the place.
+    /// Returns the corresponding backend error kind.
     fn kind(&self) -> ErrorKind {
         match &self.what {
             Cause::Status(status, code) => of_status(*status, code).0,
@@ -110,7 +115,7 @@ impl Failure {
     }
 }
 
-/// The content of the first such element of a small XML document.
+/// Returns the text of the first element called `name` in a small XML document.
 fn element(text: &str, name: &str) -> Option<String> {
     let rest = &text[text.find(&format!("<{name}>"))? + name.len() + 2..];
     let inner = &rest[..rest.find(&format!("</{name}>"))?];
@@ -118,13 +123,14 @@ fn element(text: &str, name: &str) -> Option<String> {
     Some(plain.replace("&apos;", "'").replace("&amp;", "&"))
 }
 
-/// What Google's JSON says ("HTTP status and error codes for JSON").
+/// Extracts the message from a GCS error body (see "HTTP status and error codes for JSON").
 fn google(text: &str) -> Option<String> {
     let value: serde_json::Value = serde_json::from_str(text).ok()?;
     value.get("error")?.get("message")?.as_str().map(str::to_owned)
 }
 
-/// Whether a 404 says that the object is not there. HEAD has no word in its answer.
+/// Returns whether a 404 with this error code means that the object is missing. A response to HEAD
+/// has no code.
 fn is_about_the_object(code: &str) -> bool {
     matches!(
         code,
@@ -132,7 +138,8 @@ fn is_about_the_object(code: &str) -> bool {
     )
 }
 
-/// What a store's refusal means, and what to do. Its own word goes before the status.
+/// Returns the error kind and hint for an error response. The store's error code generally takes
+/// precedence over the HTTP status.
 fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
     use ErrorKind::{
         Corrupt, Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable,
@@ -212,7 +219,7 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             Denied,
             "the store refuses this: look at the credentials, the bucket's policy and sse=",
         ),
-        // Not there is something else than what was asked for.
+        // The missing resource is something other than the requested object.
         (404, _) if !is_about_the_object(code) => {
             (Unavailable, "look at the endpoint, the bucket and the credentials")
         }
@@ -231,12 +238,12 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
     }
 }
 
-/// The failure behind a library's error.
+/// Returns the [`Failure`] in the source chain of an opendal error, if any.
 pub(crate) fn failure_of(error: &opendal::Error) -> Option<&Failure> {
     causes(error).find_map(|cause| cause.downcast_ref::<Failure>())
 }
 
-/// The store's status, when it gave one.
+/// Returns the HTTP status of the store's error response, if there was one.
 pub(crate) fn status_of(error: &opendal::Error) -> Option<u16> {
     match failure_of(error)?.what {
         Cause::Status(status, _) => Some(status),
@@ -244,8 +251,8 @@ pub(crate) fn status_of(error: &opendal::Error) -> Option<u16> {
     }
 }
 
-/// Whether something was there that was not to be written over. Of a 409 it is Azure's word
-/// that says so; S3's means that somebody else writes just now.
+/// Returns whether a create-only write failed because the object exists. A 409 counts only with
+/// Azure's `BlobAlreadyExists`; on S3 it signals a concurrent write.
 pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     failure_of(error).is_some_and(|failure| match &failure.what {
         Cause::Status(412, _) => true,
@@ -254,13 +261,13 @@ pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     })
 }
 
-/// Whether the connection ended before the answer: nobody knows what was done.
+/// Returns whether the connection closed before a response arrived, leaving the outcome unknown.
 pub(crate) fn is_broken(error: &opendal::Error) -> bool {
     failure_of(error)
         .is_some_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
 }
 
-/// The error of a backend: `cannot ACTION PLACE: what happened; what to do`.
+/// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> BackendError {
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
         let told = match &failure.what {
@@ -281,13 +288,13 @@ pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> Backe
     } else {
         let text = said(error.message());
         let (kind, hint) = of_library(&error);
-        // The words of who signs are the same for each store.
+        // Signing errors read the same for every store, so choose the hint by URL scheme.
         let unsigned = UNSIGNED.iter().find(|(scheme, _)| place.starts_with(scheme));
         let unsigned = unsigned.filter(|_| kind == ErrorKind::Denied);
         (kind, text, unsigned.map_or(hint, |(_, hint)| *hint), None)
     };
     let message = format!("cannot {action} {place}: {text}; {hint}");
-    // The cause keeps only what was made here: a library's text may show headers.
+    // Keep only our own `Failure` as the source: opendal's error text may include headers.
     let mut explained = BackendError::new(kind, message);
     if let Some(failure) = failure_of(&error) {
         explained = explained.caused_by(failure.clone());
@@ -296,7 +303,7 @@ pub(crate) fn explain(place: &str, action: &str, error: opendal::Error) -> Backe
     explained
 }
 
-/// What to do without credentials elsewhere than at S3.
+/// Hints for missing credentials by URL scheme, for stores other than S3.
 const UNSIGNED: [(&str, &str); 2] = [
     (
         "azblob:",
@@ -311,9 +318,11 @@ const UNSIGNED: [(&str, &str); 2] = [
     ),
 ];
 
-/// Of a write nothing can be missing but the upload itself. Google gives one of several requests
-/// up when it has ended, though its last answer got lost, and says 404 or 410 ("Resumable
-/// uploads": begin anew).
+/// Turns `NotFound` from a write into a retryable error.
+///
+/// The only resource that a write can miss is the upload itself. If the final response of a
+/// multi-request upload is lost, GCS has already closed the session and returns 404 or 410. The
+/// upload must then be restarted (see "Resumable uploads").
 pub(crate) fn of_write(failed: BackendError) -> BackendError {
     if failed.kind != ErrorKind::NotFound {
         return failed;
@@ -322,7 +331,7 @@ pub(crate) fn of_write(failed: BackendError) -> BackendError {
     BackendError { kind: ErrorKind::Unavailable, message, ..failed }
 }
 
-/// Errors that the library makes itself, or whose cause it kept to itself.
+/// Returns the kind and hint for an error that opendal raised itself, or whose source it dropped.
 fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
     use opendal::ErrorKind as Kind;
     match error.kind() {
@@ -348,7 +357,8 @@ fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
     }
 }
 
-/// What a server's refusal means where it is not what stores mean by it, and what to do.
+/// Returns the error kind and hint for statuses whose meaning in `WebDAV` differs from object
+/// stores.
 pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
     Some(match status {
         300..=399 => (
@@ -361,7 +371,7 @@ pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
              for an application)",
         ),
         403 => (ErrorKind::Denied, "look at the folder's owner and rights there"),
-        // rclone says so of whatever a write failed of.
+        // rclone returns 405 for any failed write.
         405 => (
             ErrorKind::Other,
             "is WebDAV switched on for this folder, is its disk full, does it take writes?",
@@ -455,7 +465,7 @@ mod tests {
             assert!(error.message.contains(&status.to_string()), "{error}");
             assert!(error.message.contains("it <said> so"), "{error}");
             assert!(error.message.starts_with("cannot read a block in s3://b at h: "), "{error}");
-            // Without a word of the store's own, and with something that is no XML.
+            // A body that is not XML and has no error code still yields a one-line message.
             assert_eq!(told(status, "<html>no").message.lines().count(), 1);
         }
     }

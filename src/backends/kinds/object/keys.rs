@@ -5,7 +5,7 @@ use crate::types::Cid;
 
 pub(super) const BLOCKS: &str = "blocks/";
 
-/// `blocks/<shard>/<cid>`.
+/// Returns the key `blocks/<shard>/<cid>` for a CID string.
 pub(super) fn key_of(text: &str) -> String {
     format!("{BLOCKS}{}/{text}", shard_of(text))
 }

@@ -1,4 +1,7 @@
-//! Listings that go on after a key, also where a store has no word for that.
+//! Resumes a listing after a given key, even on stores that have no `start_after` option.
+//!
+//! On such stores, the lister is kept open at the end of a page and reused for the next one. If it
+//! is no longer available, the listing restarts and skips the keys already returned.
 
 use std::time::{Duration, Instant};
 
@@ -9,14 +12,14 @@ use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 
-/// Objects on a page of the store's own.
+/// Maximum number of objects requested from the store per page.
 const STORE_PAGE: usize = 1000;
-/// Listings that wait for somebody to go on.
+/// Maximum number of paused listings. The oldest is dropped first.
 const PAUSED_MAX: usize = 4;
-/// One that waited for longer says too little of what is there now.
+/// A listing paused for longer than this is too stale to resume.
 const PAUSED_TTL: Duration = Duration::from_mins(10);
 
-/// Where listings stopped at a page's end, as the store's own mark of it.
+/// Open listers, each holding the store's continuation token, indexed by the last key returned.
 #[derive(Default)]
 pub(crate) struct PausedListings(Mutex<Vec<(String, Instant, Lister)>>);
 
@@ -37,10 +40,10 @@ impl PausedListings {
     }
 }
 
-/// A listing in the order of the keys.
+/// A listing in key order.
 pub(crate) struct Listing<'p> {
     lister: Lister,
-    /// What comes up to here was on pages before.
+    /// Keys up to and including this one were returned on earlier pages and are skipped.
     skip: Option<String>,
     paused: Option<&'p PausedListings>,
 }
@@ -55,7 +58,7 @@ impl Listing<'_> {
         }
     }
 
-    /// Stops; who asks for what comes after the key goes on from there.
+    /// Pauses the listing, so that a later request for the keys after `key` can resume it.
     pub fn pause(self, key: String) {
         if let Some(paused) = self.paused {
             paused.put(key, self.lister);
@@ -64,7 +67,8 @@ impl Listing<'_> {
 }
 
 impl Bucket {
-    /// What is in a folder after a key, on pages of about so many.
+    /// Lists the objects under `folder` whose keys sort after `key`, fetching about `page` per
+    /// request.
     pub(crate) async fn after(
         &self,
         folder: &str,

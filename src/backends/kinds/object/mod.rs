@@ -1,18 +1,19 @@
-//! Object stores as backends: one object a block.
+//! The backend shared by all object stores. Each block that is not in a pack is one object.
 //!
 //! ```text
 //! <prefix>/cairn-backend.json    {"format":1,"id":UUID,"created":SECONDS}
-//! <prefix>/blocks/<xx>/<cid>     a block; <xx> as in a directory
-//! <prefix>/names/<name>          the CID's text and a newline
-//! <prefix>/tmp/probe             what a probe writes
+//! <prefix>/blocks/<xx>/<cid>     a block; <xx> as in the directory backend
+//! <prefix>/names/<name>          the CID as text, followed by a newline
+//! <prefix>/tmp/probe             written by health probes
 //! ```
 //!
-//! The keys are a directory's paths, so any tool that copies a bucket into a folder
-//! makes a directory backend, and the other way round. An object is there whole or not
-//! at all, and durable when the store says so. Several processes may use one place.
+//! The keys match the paths of a directory backend, so any tool that copies between a bucket and a
+//! directory converts one kind into the other. Object writes are atomic, and durable once the store
+//! acknowledges them. Several processes may use one backend concurrently.
 //!
-//! A kind is a file that makes a [`Store`] of a URL; all else is shared. The library
-//! (opendal) signs, lists and parses; it tries nothing again, and [`transport`] sends.
+//! Each kind only builds a [`Store`] from its URL; everything else is shared. opendal signs
+//! requests, pages through listings and parses responses, but does not retry. [`transport`] sends
+//! the requests.
 
 mod as_is;
 mod backend;

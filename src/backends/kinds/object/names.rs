@@ -1,4 +1,4 @@
-//! Names in an object store, one small object each.
+//! Stores the names of an object store backend, one small object per name.
 
 use std::collections::HashMap;
 
@@ -14,15 +14,15 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, cid, printable};
 
 const NAMES: &str = "names/";
-/// A name's object holds one CID; more bytes are not ours.
+/// Size limit for a name object, in bytes. A valid one holds a single CID and is much smaller.
 const OBJECT_MAX: u64 = 4096;
-/// Names in one answer; volumes keep some tens each.
+/// Maximum number of names in one listing. Each volume keeps a few dozen.
 const NAMES_MAX: usize = 100_000;
-/// Names whose value is remembered.
+/// Maximum number of entries in the [`NameCache`].
 const NAME_CACHE_MAX: usize = 4096;
 
-/// What names held when they were last read, with the store's tag of that version: a
-/// listing shows whether one has changed, and what has not is not read again.
+/// Caches the value of each name with its version tag. Listings include the tags, so unchanged
+/// names need not be read again.
 #[derive(Default)]
 pub(crate) struct NameCache(Mutex<HashMap<String, (String, Cid)>>);
 
@@ -42,8 +42,10 @@ impl NameCache {
 }
 
 impl Bucket {
-    /// Points a name at a CID. A new one is made only where none is; another value only
-    /// over the one that was read: of two that write one name at a time, one fails.
+    /// Points `name` at `cid`.
+    ///
+    /// With conditional writes, a new name is created only if absent, and an existing one is
+    /// replaced only if unchanged since it was read. If two writers race, one of them fails.
     pub(crate) async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         check::name(name)?;
         let key = format!("{NAMES}{name}");
@@ -76,13 +78,13 @@ impl Bucket {
     ) -> Result<Replaced, BackendError> {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
         let before = match self.store.small.stat(key).await {
-            // Taken away meanwhile.
+            // The name was deleted concurrently.
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
                 return Ok(Replaced::NoTag);
             }
             other => other.map_err(fail)?,
         };
-        // Also when an earlier try was done and its answer got lost.
+        // This also covers an earlier attempt that succeeded but whose response was lost.
         if self.read_name(name, None).await? == Some(*cid) {
             return Ok(Replaced::Done);
         }
@@ -95,19 +97,19 @@ impl Bucket {
         }
     }
 
-    /// The value; of the version with this tag only, else `Other`.
+    /// Reads the value of a name. If `tag` is given and no longer matches, fails with `Other`.
     async fn read_name(&self, name: &str, tag: Option<&str>) -> Result<Option<Cid>, BackendError> {
         let options = self.store.tags.read(tag.map(str::to_owned));
         let data = match self.store.small.read_options(&format!("{NAMES}{name}"), options).await {
             Ok(data) => data.to_vec(),
-            // Taken away meanwhile.
+            // The name was deleted concurrently.
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.fail(&format!("read the name `{name}` of"), error)),
         };
         Ok(Some(check::name_value(&data)))
     }
 
-    /// Names that begin with `prefix`, sorted.
+    /// Returns the names that start with `prefix`, sorted.
     pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
@@ -122,7 +124,7 @@ impl Bucket {
             }
             if check::name(name).is_err() {
                 let name = printable(name);
-                tracing::debug!(name, "an object in `names` that is not a name is ignored");
+                tracing::debug!(name, "ignoring an object in `names` that is not a valid name");
                 continue;
             }
             if entry.metadata().content_length() > OBJECT_MAX {
@@ -141,7 +143,7 @@ impl Bucket {
             if let Some(cid) = self.known.get(&name, &tag).filter(|_| !tag.is_empty()) {
                 return Ok(Some((name, cid)));
             }
-            // Remembered only of the version that was listed.
+            // Cache a value only if it was read from the version that was listed.
             let found = if tag.is_empty() {
                 self.read_name(&name, None).await?
             } else {
@@ -167,7 +169,7 @@ impl Bucket {
         Ok(found)
     }
 
-    /// Removes a name.
+    /// Deletes a name. Succeeds if the name does not exist.
     pub(crate) async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         check::name(name)?;
         match self.store.small.delete(&format!("{NAMES}{name}")).await {
@@ -179,6 +181,6 @@ impl Bucket {
 
 enum Replaced {
     Done,
-    /// Nothing to compare with: no such name any more, or a store without tags.
+    /// No tag to make the write conditional on: the name was deleted, or the store has no tags.
     NoTag,
 }

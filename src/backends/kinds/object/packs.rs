@@ -1,4 +1,5 @@
-//! Packs in a bucket: `packs/<name>`, and the head that is changed by `If-Match`.
+//! The pack store of an object store backend. Packs are stored as `packs/<name>`, and the head is
+//! updated with a conditional write (`If-Match`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,16 +18,16 @@ use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
-/// The last head that was to take another one's place, where that is no single step.
+/// A copy of the latest head, written first on stores that cannot replace an object atomically.
 const NEXT: &str = "packs/head.next";
-/// One answer brings at most so much.
+/// Maximum number of bytes fetched by one request.
 const PART: u64 = 2 << 20;
 
 fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
 }
 
-/// The packs of a place.
+/// A [`PackStore`] on the `packs/` prefix of a backend.
 pub(crate) struct Packs(pub(super) Arc<Bucket>);
 
 impl Packs {
@@ -43,10 +44,10 @@ impl PackStore for Packs {
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError> {
         let len = bytes.len() as u64;
-        // Without a condition: what has this name is these bytes.
+        // No precondition is needed: a pack with this name always has the same content.
         match self.0.store.blocks.write(&format!("{PACKS}{name}"), bytes).await {
             Ok(_) => Ok(()),
-            // It may have come before the answer got lost.
+            // The upload may have succeeded before the response was lost.
             Err(error) if status_of(&error).is_none() && is_broken(&error) => {
                 match self.length(name).await? {
                     Some(there) if there == len => Ok(()),
@@ -69,7 +70,7 @@ impl PackStore for Packs {
                 None => return Ok(None),
             },
         };
-        // An answer has at most what fits into memory.
+        // Responses are buffered in memory and limited in size, so split the range.
         let starts = (range.start..range.end).step_by(PART as usize);
         let parts = starts.map(|start| self.part(name, start..range.end.min(start + PART)));
         let parts: Vec<_> = parts.collect();
@@ -124,7 +125,8 @@ impl PackStore for Packs {
         if self.0.store.tags == VersionTags::None {
             return Ok(HeadState::of(self.head_or_next().await?, known));
         }
-        // Of one version: another one may come between two questions.
+        // The tag and the data must belong to the same version. Retry if the head changes between
+        // the two requests.
         for _ in 0..8 {
             let found = match self.0.store.small.stat(HEAD).await {
                 Err(error) if is_missing(&error) => {
@@ -165,7 +167,8 @@ impl PackStore for Packs {
                 Ok(_) => return Ok(true),
                 Err(error) => match status_of(&error) {
                     Some(501) => bucket.without_conditions(),
-                    // It is this one when an earlier try was done and its answer got lost.
+                    // The head may already be ours, if an earlier attempt succeeded but its
+                    // response was lost.
                     Some(404 | 409 | 412) => return self.is_head(&head).await,
                     None if is_broken(&error) => {
                         if self.is_head(&head).await? {
@@ -177,7 +180,7 @@ impl PackStore for Packs {
                 },
             }
         }
-        // The fence of names has to do: see decision 0012.
+        // Without conditional writes, rely on fencing through names alone (decision 0012).
         let written = bucket.store.small.write(HEAD, head).await;
         written.map(|_| true).map_err(|error| self.fail("write", "head", error))
     }
@@ -192,10 +195,10 @@ impl PackStore for Packs {
 }
 
 impl Packs {
-    /// The head of a place where one that is written over is away for a moment, and after a
-    /// crash for longer: what was to take its place is beside it.
+    /// Reads the head, falling back to [`NEXT`]. On stores without atomic replacement, the head is
+    /// briefly missing during an overwrite, and stays missing after a crash.
     async fn head_or_next(&self) -> Result<Option<Bytes>, BackendError> {
-        // Once more: the next one may be on its way to its own place.
+        // Read the head a second time, in case a concurrent writer was replacing it.
         for key in [HEAD, NEXT, HEAD] {
             match self.0.store.small.read(key).await {
                 Ok(data) => return Ok(Some(data.to_bytes())),
@@ -206,7 +209,8 @@ impl Packs {
         self.0.check().await.map(|()| None)
     }
 
-    /// Of two at a time the last one wins: the fence of names has to do, as over SFTP.
+    /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
+    /// relies on fencing through names, as SFTP does.
     async fn replace_head(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
         let there = self.head_or_next().await?;
         if there.as_deref().map(Tag::of).as_ref() != before {
@@ -219,13 +223,13 @@ impl Packs {
         Ok(true)
     }
 
-    /// The bytes of a range, as far as there are some.
+    /// Downloads one range of a pack, truncated to the pack's length.
     async fn part(&self, name: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
         match self.0.store.blocks.read_options(&format!("{PACKS}{name}"), options).await {
             Ok(data) => Ok(Some(data.to_bytes())),
             Err(error) if is_missing(&error) => {
-                // A bucket that is gone says the same.
+                // A deleted bucket produces the same response.
                 self.0.check().await.map(|()| None)
             }
             Err(error) => Err(self.fail("read", name, error)),

@@ -1,4 +1,4 @@
-//! What the URLs of object stores have in common.
+//! URL settings shared by the object store kinds.
 
 use std::path::PathBuf;
 
@@ -12,14 +12,15 @@ use crate::backends::layout::pack;
 pub(crate) use crate::backends::settings::flag;
 use crate::runtime::SecretSource;
 
-/// Bytes of a key; ours need some 100 behind the prefix.
+/// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
 const PREFIX_MAX: usize = 512;
 
 pub(crate) fn is_plain(text: &str, more: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
 }
 
-/// What stands behind the bucket, without a slash at either end; may be empty.
+/// Returns the validated key prefix from the URL path, without leading or trailing slashes. It may
+/// be empty.
 pub(crate) fn prefix(url: &Url) -> Result<String, String> {
     let prefix = url.path().trim_matches('/');
     let parts_fit = prefix.split('/').all(|part| !matches!(part, "" | "." | ".."));
@@ -29,7 +30,8 @@ pub(crate) fn prefix(url: &Url) -> Result<String, String> {
     Err(format!("`{prefix}` is not a prefix: use letters, digits, -_.= and single slashes"))
 }
 
-/// A host of a store. `auth_help`: what `auth=` reads, for who writes a secret there.
+/// Parses an endpoint URL that has no path. `auth_help` describes what `auth=` expects, and is
+/// shown if the URL contains a secret.
 pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
     let url = server(value, auth_help)?;
     if url.path() == "/" {
@@ -38,7 +40,7 @@ pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url, String> {
     Err(wrong("has more than a host and a port"))
 }
 
-/// The same where a path may be behind it.
+/// Like [`endpoint`], but allows a path.
 fn server(value: &str, auth_help: &str) -> Result<Url, String> {
     let Ok(url) = Url::parse(value) else { return Err(wrong("is no URL")) };
     if !url.username().is_empty() || url.password().is_some() {
@@ -57,22 +59,22 @@ fn wrong(what: &str) -> String {
     format!("the endpoint {what}: write endpoint=https://HOST or http://HOST:PORT")
 }
 
-/// A host, with its port when it is not the usual one.
+/// Returns the URL's host, with the port if it is not the default.
 pub(crate) fn host(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
-/// What the URLs of stores other than S3 have in common.
+/// URL settings shared by the object store kinds other than S3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CommonSettings {
-    /// Without a slash at either end; may be empty.
+    /// Key prefix without leading or trailing slashes. May be empty.
     pub prefix: String,
     pub endpoint: Option<Url>,
     pub ca: Option<PathBuf>,
     pub auth: Option<SecretSource>,
     pub conditional: bool,
-    /// Small blocks share objects.
+    /// Whether small blocks are grouped into packs.
     pub packs: bool,
     pub pack_size: usize,
 }
@@ -90,7 +92,7 @@ impl CommonSettings {
         })
     }
 
-    /// Takes a parameter; `None` when it is none of these.
+    /// Applies a URL parameter. Returns `None` if `key` is not a common setting.
     pub fn set(&mut self, key: &str, value: &str, auth_help: &str) -> Option<Result<(), String>> {
         Some(match key {
             "endpoint" => server(value, auth_help).map(|url| self.endpoint = Some(url)),
@@ -103,7 +105,7 @@ impl CommonSettings {
         })
     }
 
-    /// What no parameter shows alone.
+    /// Validates the endpoint and its combination with the other settings.
     pub fn check(&self) -> Result<(), String> {
         if self.ca.is_some() && self.endpoint.as_ref().is_some_and(|url| url.scheme() == "http") {
             return Err("ca= needs an endpoint with https".to_owned());
@@ -115,31 +117,31 @@ impl CommonSettings {
         Err("endpoint= has more than a host, a port and a path".to_owned())
     }
 
-    /// Whether the store runs on this machine.
+    /// Returns whether the endpoint is a loopback address.
     pub fn is_loopback(&self) -> bool {
         client::is_loopback(self.endpoint.as_ref().and_then(Url::host))
     }
 
-    /// The endpoint's host, or the store's usual one.
+    /// Returns the endpoint's host, or the result of `usual` if no endpoint is set.
     pub fn host(&self, usual: impl FnOnce() -> String) -> String {
         self.endpoint.as_ref().map_or_else(usual, host)
     }
 
-    /// Whether it is one of these hosts, or the usual one: what a machine there is given is
-    /// for it alone.
+    /// Returns whether the endpoint is the default, or an HTTPS host with one of the suffixes in
+    /// `ends`. A cloud's instance credentials must be sent only to that cloud.
     pub fn is_at(&self, ends: &[&str]) -> bool {
         let Some(endpoint) = &self.endpoint else { return true };
         let host = endpoint.host_str().unwrap_or_default();
         endpoint.scheme() == "https" && ends.iter().any(|end| host.ends_with(end))
     }
 
-    /// The place for people.
+    /// Formats the backend's location for display.
     pub fn location(&self, scheme: &str, container: &str, host: &str) -> String {
         let slash = if self.prefix.is_empty() { "" } else { "/" };
         format!("{scheme}://{container}{slash}{} at {host}", self.prefix)
     }
 
-    /// An operator that sends by our own client.
+    /// Builds an operator that sends its requests through [`Transport`].
     pub fn operator(&self, builder: impl Builder, at: &str) -> Result<Operator, BackendError> {
         let invalid = |reason: String| BackendError::new(ErrorKind::Invalid, reason);
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback()).map_err(invalid)?;

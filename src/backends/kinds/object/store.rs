@@ -1,5 +1,4 @@
-//! What a kind supplies to the object backend: its operators and its support for conditional
-//! writes.
+//! [`Store`]: the operators and capabilities that each kind supplies to the object backend.
 
 use std::time::Duration;
 
@@ -8,50 +7,50 @@ use opendal::{Metadata, Operator};
 
 use crate::backends::kinds::webdav::service::Dav;
 
-/// Blocks that are sent, asked for or read at a time within one call.
+/// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(crate) const CONCURRENCY: usize = 16;
 
-/// A place that is not found in this time is not in reach.
+/// A backend that does not open within this time is considered unreachable.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
-/// What a kind says of a place.
+/// Describes a backend for messages and replica placement.
 pub(crate) struct Description {
     pub kind: &'static str,
-    /// For people, without secrets.
+    /// Location for display. Contains no secrets.
     pub location: String,
-    /// What holds the objects (`bucket`), for messages.
+    /// The store's term for the object container (such as `bucket`), used in messages.
     pub container: &'static str,
     pub domain: String,
 }
 
-/// Operators over one place, as a kind makes them.
+/// The opendal operators for one backend, as built by its kind.
 pub(crate) struct Store {
-    /// For blocks, with the storage class that the URL asks for.
+    /// Operator for blocks. Uses the storage class set in the URL.
     pub blocks: Operator,
-    /// For the marker, names and probes.
+    /// Operator for the marker, names and probes.
     pub small: Operator,
     pub about: Description,
-    /// Whether the store is asked to write only what is not there or not changed.
+    /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
     pub tags: VersionTags,
-    /// What it acknowledged survives a crash there.
+    /// Whether acknowledged writes survive a crash of the store.
     pub durable: bool,
-    /// The server itself, where it is one of `WebDAV`.
+    /// The `WebDAV` service, if the store is a `WebDAV` server.
     pub dav: Option<Dav>,
 }
 
-/// What tells two versions of an object apart, and what conditions are about.
+/// How a store identifies the version of an object in conditional requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VersionTags {
     Etags,
-    /// Numbers of its versions.
+    /// Version numbers, such as GCS generations.
     Versions,
-    /// Nothing that could be trusted: the bytes have to do.
+    /// The store has no reliable tags, so contents are compared instead.
     None,
 }
 
 impl VersionTags {
-    /// Of what was looked at or listed.
+    /// Returns the version tag from the metadata of a stat or listing.
     pub(crate) fn of(self, found: &Metadata) -> Option<String> {
         let tag = match self {
             Self::Etags => found.etag(),
@@ -61,7 +60,7 @@ impl VersionTags {
         tag.map(str::to_owned)
     }
 
-    /// To read this version only.
+    /// Returns options that read the object only if it has version `tag`.
     pub(crate) fn read(self, tag: Option<String>) -> ReadOptions {
         match self {
             Self::Etags => ReadOptions { if_match: tag, ..ReadOptions::default() },
@@ -70,7 +69,7 @@ impl VersionTags {
         }
     }
 
-    /// To write over this version only.
+    /// Returns options that overwrite the object only if it has version `tag`.
     pub(crate) fn write(self, tag: String) -> WriteOptions {
         match self {
             Self::Etags => WriteOptions { if_match: Some(tag), ..WriteOptions::default() },

@@ -1,3 +1,5 @@
+//! Tests of object store URL parsing and credential handling.
+
 use crate::backends::{BackendSpec, ErrorKind, open};
 
 fn spec(url: &str) -> BackendSpec {

@@ -1,9 +1,9 @@
-//! How requests reach a store: our own client under the library.
+//! The HTTP transport that opendal uses to reach a store.
 //!
-//! It sees what the library does not hand on: the status with the store's code, the
-//! time to wait, and why a connection did not come about. A request that got no answer
-//! on a connection that broke is sent once more. Answers are taken into memory, up to a
-//! bound.
+//! Using Cairn's own client preserves details that opendal drops: the HTTP status with the store's
+//! error code, the `Retry-After` delay, and the reason a connection failed. A request whose
+//! connection breaks before a response arrives is retried once. Responses are buffered in memory,
+//! up to a size limit.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,16 +18,16 @@ use super::error::{Cause, Failure};
 use crate::backends::http::client;
 use crate::backends::http::client::TransportFailure;
 
-/// Requests under way at a time, of one backend.
+/// Maximum number of in-flight requests per backend.
 const REQUESTS: usize = 32;
-/// The longest answer: the largest block has 2 MiB, a page of a listing less.
+/// Maximum response size. The largest block is 2 MiB, and a listing page is smaller.
 const ANSWER_MAX: usize = 4 << 20;
-/// The same of a folder that comes whole (WebDAV): 100,000 files.
+/// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
 const FOLDER_MAX: usize = 64 << 20;
-/// What is read of an answer that says no.
+/// Maximum size of an error response body that is read.
 const ERROR_BODY_MAX: usize = 64 << 10;
 
-/// A client with a bounded number of requests under way.
+/// An HTTP client that limits the number of in-flight requests.
 #[derive(Clone)]
 pub(crate) struct Transport {
     client: Client,
@@ -35,14 +35,16 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
+    /// Creates the client, with the CA certificates in `ca` if given.
+    ///
     /// # Errors
-    /// With what is wrong about the certificates.
+    /// Returns a message if the certificates cannot be loaded.
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self, String> {
         let client = client::client(ca, is_loopback)?;
         Ok(Self { client, turns: Arc::new(Semaphore::new(REQUESTS)) })
     }
 
-    /// The operator, with this client under it.
+    /// Returns `operator` configured to send its requests through this transport.
     pub fn serve(&self, operator: Operator) -> Operator {
         let transporter = HttpTransporter::new(self.clone());
         operator.with_context(OperationContext::new().with_http_transport(transporter))
@@ -68,8 +70,9 @@ impl Transport {
             .as_ref()
             .is_err_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
         {
-            // Who hangs up after an answer without a word (s3s-fs does, when it says no before
-            // it has read all) does not hear the next request. All ours may be done twice.
+            // A server may close the connection after a response without announcing it (s3s-fs does
+            // so when it rejects a request before reading the body), and the next request is then
+            // lost. All our requests are idempotent, so retry once.
             answer = send().await.map_err(Failure::of_sending);
         }
         let answer = answer?;
@@ -78,7 +81,7 @@ impl Transport {
             || status.is_server_error()
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
         if refused {
-            // What it says is for people; without it the status has to do.
+            // The status is enough if the error body cannot be read.
             let said = read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
             return Err(Failure::of_status(status.as_u16(), &said, &headers));
         }
@@ -90,7 +93,7 @@ impl Transport {
     }
 }
 
-/// The whole body, at most so many bytes of it.
+/// Reads the whole body. Fails if it exceeds `most` bytes.
 async fn read(mut answer: reqwest::Response, most: usize) -> Result<Bytes, Failure> {
     let too_long =
         || Failure::new(Cause::TooLong, &format!("the answer is longer than {most} bytes"));
@@ -124,11 +127,11 @@ impl HttpTransport for Transport {
         let uri = request.uri().clone();
         let answer = self.answer(request).await.map_err(Failure::into_library)?;
         let (mut parts, data) = answer.into_parts();
-        // The library looks there for where an answer came from.
+        // opendal reads the request URI from the response extensions.
         parts.extensions.insert(uri);
         let size = (!is_head).then_some(data.len() as u64);
         if let Some(size) = size {
-            // It wants one, also of what came in pieces.
+            // opendal requires `Content-Length`, even for a chunked response.
             parts.headers.entry(http::header::CONTENT_LENGTH).or_insert_with(|| size.into());
         }
         let body = HttpBody::new(stream::iter([Ok(Buffer::from(data))]), size);
@@ -143,7 +146,8 @@ mod tests {
 
     use super::*;
 
-    /// Answers the requests with these bytes, one a connection; `abort`: by a reset.
+    /// Starts a server that sends one of `answers` per connection, and returns its URL. With
+    /// `abort`, each connection ends with a reset.
     async fn each(answers: Vec<&'static [u8]>, abort: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -162,7 +166,7 @@ mod tests {
         format!("http://{address}/b/key")
     }
 
-    /// The same to both tries.
+    /// Serves the same response to the first attempt and to the retry.
     async fn once(answer: &'static [u8], abort: bool) -> String {
         each(vec![answer, answer], abort).await
     }
@@ -212,12 +216,12 @@ mod tests {
         assert_eq!(failure.what, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");
-        // A redirect is not followed: the signature would go elsewhere.
+        // Redirects are not followed, because that would send the signature to another host.
         let moved = b"HTTP/1.1 307 no\r\nlocation: http://127.0.0.1:1/\r\nx-amz-bucket-region: r\r\ncontent-length: 0\r\n\r\n";
         let failure = ask(&once(moved, false).await).await.unwrap_err();
         assert_eq!(failure.what, Cause::Status(307, String::new()));
         assert!(failure.text.contains("region r"), "{failure}");
-        // What it says breaks off: the status is enough.
+        // The status is still reported if the error body is truncated.
         let cut = b"HTTP/1.1 403 no\r\ncontent-length: 100\r\n\r\n<Error>";
         let failure = ask(&once(cut, false).await).await.unwrap_err();
         assert_eq!(failure.what, Cause::Status(403, String::new()));
@@ -232,7 +236,7 @@ mod tests {
             fails(&format!("http://{nobody}/b")).await,
             Cause::NoAnswer(TransportFailure::Refused)
         );
-        // A label of over 63 bytes cannot be put into a query, so the resolver sends none.
+        // A DNS label longer than 63 bytes cannot be encoded, so the resolver sends no query.
         let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
         assert_eq!(fails(&unresolvable).await, Cause::NoAnswer(TransportFailure::Name));
         let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;

@@ -1,10 +1,11 @@
-//! `s3://bucket/prefix?endpoint=&region=&...`: what its URL may say, and the operator
-//! that it makes.
+//! The S3 kind: parses `s3://bucket/prefix?endpoint=&region=&...` and builds its operators.
 //!
-//! No secret is a setting. Who asks is, in this order: the keys that `auth=` gives, the
-//! profile of `profile=` in the shared AWS files, else the usual chain: environment,
-//! shared files, and for AWS itself single sign-on, web identity, container, instance
-//! role.
+//! The URL never contains secrets. Credentials are taken from the first of these that applies:
+//!
+//! 1. The keys supplied by `auth=`.
+//! 2. The profile named by `profile=` in the shared AWS files.
+//! 3. The default chain: the environment and the shared files, and for AWS endpoints also single
+//!    sign-on, web identity, container credentials and the instance role.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,12 +28,12 @@ use crate::backends::layout::pack;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
-/// What `auth=` gives.
+/// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the lines AWS_ACCESS_KEY_ID=... and \
     AWS_SECRET_ACCESS_KEY=... (or set them in the environment, or write profile=NAME)";
 
-/// Storage classes from which a block can be read at once. Those of archives are left
-/// out: what is there has to be ordered hours before, which no reader of a file does.
+/// Storage classes that allow immediate reads. Archive classes are excluded, because their objects
+/// must be restored hours before a file can be read.
 const CLASSES: [&str; 8] = [
     "STANDARD",
     "STANDARD_IA",
@@ -44,7 +45,7 @@ const CLASSES: [&str; 8] = [
     "SNOW",
 ];
 
-/// Where the bucket stands in a request's URL.
+/// Bucket addressing style.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Style {
     /// `https://endpoint/bucket/key`.
@@ -53,7 +54,7 @@ enum Style {
     Virtual,
 }
 
-/// By what the store checks that it got the bytes which were sent.
+/// The checksum that the store uses to verify an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Checksum {
     Crc32c,
@@ -61,11 +62,11 @@ enum Checksum {
     None,
 }
 
-/// What a URL says of an S3 place.
+/// Settings parsed from the URL of an S3 backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct S3Settings {
     bucket: String,
-    /// Without a slash at either end; may be empty.
+    /// Key prefix without leading or trailing slashes. May be empty.
     prefix: String,
     endpoint: Option<Url>,
     region: Option<String>,
@@ -83,7 +84,7 @@ pub(crate) struct S3Settings {
 }
 
 impl S3Settings {
-    /// `packs=`: small blocks share objects.
+    /// Returns whether small blocks are grouped into packs (`packs=`).
     pub(crate) fn packs(&self) -> bool {
         self.packs
     }
@@ -92,7 +93,7 @@ impl S3Settings {
         self.pack_size
     }
 
-    /// What stands before the `?`.
+    /// Parses the bucket and prefix. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
@@ -132,7 +133,7 @@ impl S3Settings {
         })
     }
 
-    /// Takes a parameter; `None` when S3 has no such setting.
+    /// Applies a URL parameter. Returns `None` if `key` is not an S3 setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
             "endpoint" => endpoint(value, AUTH_HELP).map(|url| self.endpoint = Some(url)),
@@ -192,7 +193,7 @@ impl S3Settings {
         Some(result)
     }
 
-    /// What no parameter shows alone.
+    /// Validates combinations of settings.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.sse_key.is_some() && self.sse.as_deref() != Some("aws:kms") {
             return Err("sse_key= needs sse=aws:kms".to_owned());
@@ -207,7 +208,7 @@ impl S3Settings {
     }
 
     fn style(&self) -> Style {
-        // AWS is leaving the path style; others rarely have a name for each bucket.
+        // AWS is phasing out path style, while other stores rarely have a DNS name per bucket.
         let usual = if self.endpoint.is_some() { Style::Path } else { Style::Virtual };
         self.style.unwrap_or(usual)
     }
@@ -216,18 +217,19 @@ impl S3Settings {
         &self.bucket
     }
 
-    /// The store's host, with its port when it is not the usual one.
+    /// Returns the store's host, with the port if it is not the default.
     pub(crate) fn host(&self) -> String {
         let Some(endpoint) = &self.endpoint else { return "s3.amazonaws.com".to_owned() };
         host(endpoint)
     }
 
-    /// Which place it is, whoever asks and however.
+    /// Returns a string that identifies the backend, independent of credentials and access
+    /// settings.
     pub(crate) fn identity(&self) -> String {
         format!("s3://{}/{}/{}", self.host(), self.bucket, self.prefix)
     }
 
-    /// Whether the store runs on this machine.
+    /// Returns whether the endpoint is a loopback address.
     pub(crate) fn is_loopback(&self) -> bool {
         client::is_loopback(self.endpoint.as_ref().and_then(Url::host))
     }
@@ -260,13 +262,13 @@ impl S3Settings {
         })
     }
 
-    /// The place for people.
+    /// Formats the backend's location for display.
     fn location(&self) -> String {
         let slash = if self.prefix.is_empty() { "" } else { "/" };
         format!("s3://{}{slash}{} at {}", self.bucket, self.prefix, self.host())
     }
 
-    /// Makes the operators; nothing is sent yet.
+    /// Builds the operators without sending any request.
     pub(crate) fn store(&self, keys: Option<&Keys>) -> Result<Store, BackendError> {
         let region = self.region()?;
         let endpoint = match &self.endpoint {
@@ -286,7 +288,7 @@ impl S3Settings {
                 BackendError::new(ErrorKind::Invalid, message).caused_by(error)
             })
         };
-        // Pointers and the marker change and are read often: no class for what is seldom.
+        // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, blocks) = (made(None)?, made(self.storage_class.as_deref())?);
         Ok(Store {
             blocks,
@@ -335,7 +337,7 @@ impl S3Settings {
                     builder = builder.session_token(token.expose());
                 }
             }
-            // The usual chain would ask the environment first.
+            // Use an explicit chain, because the default one would prefer the environment.
             (None, Some(profile)) => {
                 let chain = ProvideCredentialChain::new()
                     .push(ProfileCredentialProvider::new().with_profile(profile))
@@ -343,7 +345,7 @@ impl S3Settings {
                     .push(ProcessCredentialProvider::new().with_profile(profile));
                 builder = builder.credential_provider_chain(chain);
             }
-            // What a machine of AWS is given is for AWS alone.
+            // Never send AWS instance or container credentials to another provider.
             (None, None) if !self.is_aws() => {
                 let chain = ProvideCredentialChain::new()
                     .push(EnvCredentialProvider::new())
@@ -351,13 +353,13 @@ impl S3Settings {
                     .push(ProcessCredentialProvider::new());
                 builder = builder.credential_provider_chain(chain);
             }
-            // The usual chain.
+            // Use opendal's default chain.
             (None, None) => {}
         }
         builder
     }
 
-    /// The keys that `auth=` gives. Blocks while it reads.
+    /// Reads the keys from the `auth=` source, if one is set. Performs blocking I/O.
     pub(crate) fn keys(&self) -> Result<Option<Keys>, BackendError> {
         let Some(source) = &self.auth else { return Ok(None) };
         let denied = |why: String| {
@@ -372,7 +374,7 @@ impl S3Settings {
     }
 }
 
-/// Who asks.
+/// S3 credentials: an access key pair and an optional session token.
 #[derive(Clone)]
 pub(crate) struct Keys {
     id: Secret,
