@@ -101,7 +101,7 @@ fn count_in_background(blocks: &Arc<Blocks>) {
         let counted = blocks.count(|| Arc::strong_count(&blocks) > 1);
         if let Err(errno) = &counted {
             let path = blocks.place.path.display();
-            tracing::warn!(%path, %errno, "cannot count the backend's blocks; its usage is unknown");
+            tracing::warn!(%path, %errno, "cannot count blocks; backend usage is unknown");
         }
         blocks.counter.end(counted.unwrap_or(false));
     };

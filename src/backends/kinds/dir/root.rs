@@ -322,7 +322,7 @@ impl Drop for TemporaryName<'_> {
             return;
         }
         if let Err(errno) = rustix::fs::unlinkat(&self.place.tmp, &self.name, AtFlags::empty()) {
-            tracing::debug!(%errno, "cannot remove a temporary file; leaving it until the next open");
+            tracing::debug!(%errno, "cannot remove a temporary file until the next open");
         }
     }
 }

@@ -155,7 +155,7 @@ impl Bucket {
     pub(super) fn without_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
             let place = &self.store.about.location;
-            tracing::warn!(place, "the store does not support conditional writes; writing unconditionally (set conditional=0)");
+            tracing::warn!(place, "conditional writes are not supported; set conditional=0");
         }
     }
 

@@ -20,10 +20,10 @@ use crate::backends::http::client;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid};
 
-/// A place that is not found in this time is not in reach.
+/// A backend that does not open within this time is considered unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 
-/// A folder behind SFTP that stores blocks.
+/// A backend that stores blocks in a directory on an SFTP server.
 pub(crate) struct SftpBackend {
     pub(super) place: Arc<RemoteDir>,
     options: PlaceOptions,
@@ -31,13 +31,13 @@ pub(crate) struct SftpBackend {
 }
 
 impl SftpBackend {
-    /// Opens the place; `create` makes it where the folder is missing or empty. Blocks its
-    /// thread for at most ten seconds.
+    /// Opens the backend. With `create`, initializes it if the directory is missing or empty.
+    /// Blocks the calling thread for at most ten seconds.
     ///
     /// # Errors
-    /// `Unavailable` when nobody answers, or when there is no place and none may be made;
-    /// `Denied` by the server; `Unsupported` for a server that cannot flush, or a newer
-    /// format; `Invalid` for a folder with other things in it.
+    /// Returns `Unavailable` if the server is unreachable, or if the backend does not exist and may
+    /// not be created; `Denied` if the server refuses access; `Unsupported` for a server without
+    /// fsync or for a newer format; and `Invalid` if the directory contains unrelated files.
     pub fn open(
         settings: SftpSettings,
         options: PlaceOptions,
@@ -48,7 +48,7 @@ impl SftpBackend {
         let counter = Counter::new(options.capacity);
         let (first, name, folder) = (settings.clone(), at.clone(), root.clone());
         let writable = !options.read_only;
-        // A connection ends with the runtime that it was made in: this is one of its own.
+        // Connections are tied to the runtime that created them, so do not use the pool here.
         let ask = move || async move {
             let link = Connection::connect(&first).await;
             let link = Arc::new(link.map_err(|failure| explain(&name, "reach", failure))?);
@@ -59,12 +59,12 @@ impl SftpBackend {
         Ok(Self { place: Arc::new(place), options, domain })
     }
 
-    /// Of the place's marker.
+    /// Returns the ID in the backend's marker.
     pub fn place_id(&self) -> Uuid {
         self.place.id
     }
 
-    /// Where small blocks share files.
+    /// Returns the pack store, which holds small blocks in shared files.
     pub fn packs(&self) -> Arc<super::packs::Packs> {
         Arc::new(super::packs::Packs(Arc::clone(&self.place)))
     }
@@ -200,7 +200,7 @@ impl Backend for SftpBackend {
             return Ok(());
         }
         let tmp = &self.place.path("tmp");
-        // It goes with the answer.
+        // Dropping the returned `Temporary` deletes the probe file.
         let write =
             |link: Arc<Connection>| async move { link.write(tmp, b"probe\n").await.map(drop) };
         match self.place.links.on(write).await {

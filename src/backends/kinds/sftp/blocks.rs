@@ -17,16 +17,16 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::layout::blocks::shard_of;
 use crate::types::{Block, Cid, cid, printable};
 
-/// Blocks on a page at most, whatever was asked for.
+/// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
 
-/// `blocks/<shard>`, and what the file is called.
+/// Returns a block's directory (`blocks/<shard>`) and file name.
 fn split_path(cid: &Cid) -> (String, String) {
     let text = cid.to_string();
     (format!("blocks/{}", shard_of(&text)), text)
 }
 
-/// `blocks/<shard>/<cid>`.
+/// Returns a block's path, `blocks/<shard>/<cid>`.
 pub(super) fn key_of(cid: &Cid) -> String {
     let (folder, text) = split_path(cid);
     format!("{folder}/{text}")
@@ -38,8 +38,9 @@ async fn length(link: &Arc<Connection>, path: &str) -> Result<Option<u64>, Failu
 }
 
 impl RemoteDir {
-    /// Stores blocks. Raw ones between two nodes go side by side, a node when all before
-    /// it are there: what a crash leaves is a prefix in the trait's sense.
+    /// Uploads `blocks`. Consecutive raw blocks are uploaded concurrently, and a node only after
+    /// all blocks before it are durable. A crash therefore leaves a prefix, as the `Backend` trait
+    /// requires.
     pub(super) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
         check_capacity(self, blocks).await?;
@@ -94,13 +95,13 @@ impl RemoteDir {
         }
     }
 
-    /// The length of a block; `None` when it is not there.
+    /// Returns the length of a block, or `None` if it is not stored.
     pub(super) async fn length_at(&self, cid: &Cid) -> Result<Option<u64>, Failure> {
         let path = &self.path(&key_of(cid));
         self.links.on(|link| async move { length(&link, path).await }).await
     }
 
-    /// The bytes of a block, or of a part.
+    /// Downloads a block, or the given byte range of it.
     pub(super) async fn get(
         &self,
         cid: &Cid,
@@ -114,7 +115,7 @@ impl RemoteDir {
         let found = self.links.on(read).await;
         let found = found.map_err(|f| self.fail(&format!("read block {cid} in"), f))?;
         let Some((bytes, len)) = found else {
-            // Absent only when the place itself is there.
+            // Report the block as missing only if the backend itself is still available.
             self.check().await?;
             let message = format!("{} has no block {cid}", self.at);
             return Err(BackendError::new(ErrorKind::NotFound, message));
@@ -128,7 +129,8 @@ impl RemoteDir {
         let path = &self.path(&format!("{folder}/{text}"));
         let lstat = |link: Arc<Connection>| async move {
             let Some(len) = length(&link, path).await? else { return Ok(Presence::Absent) };
-            // One that is only read is not flushed: nobody else writes there, or does it.
+            // A server without fsync can only be opened read-only. Any other writer is responsible
+            // for its own syncs.
             if link.can.fsync {
                 self.sync(&link, folder).await?;
             }
@@ -136,20 +138,20 @@ impl RemoteDir {
             Ok(if is_lost { Presence::Unknown } else { Presence::Present(len) })
         };
         match self.links.on(lstat).await {
-            // Trouble with this one file says nothing of the others.
+            // An error on one file says nothing about the others, so do not fail the batch.
             Err(failure) if failure.is_unexplained() => {
-                tracing::debug!(%failure, %cid, "presence is unknown");
+                tracing::debug!(%failure, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
             other => other.map_err(|f| self.fail(&format!("ask for block {cid} in"), f)),
         }
     }
 
-    /// Whether each is there, durably.
+    /// Returns whether each block is durably stored.
     pub(super) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
         let asked: Vec<_> = cids.iter().map(|cid| self.presence_of(cid)).collect();
         let found: Vec<Presence> = iter(asked).buffered(CONCURRENCY).try_collect().await?;
-        // After the look-ups: what they say holds if the place is there now.
+        // Check after the lookups: their results are valid only if the backend is still available.
         self.check().await?;
         Ok(found)
     }
@@ -167,14 +169,14 @@ impl RemoteDir {
         Ok(())
     }
 
-    /// Removes blocks, durably.
+    /// Deletes blocks and syncs their directories.
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<(), BackendError> {
         self.check().await?;
         let distinct: BTreeSet<&Cid> = cids.iter().collect();
         let folders: BTreeSet<String> = distinct.iter().map(|cid| split_path(cid).0).collect();
         let removed: Vec<_> = distinct.into_iter().map(|cid| self.delete_one(cid)).collect();
         iter(removed).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-        // Also of what was not there: its removal may not be durable yet.
+        // Sync even if a file was already gone: its removal may not be durable yet.
         let flush = |folder: String| async move {
             let path = &self.path(&folder);
             match self.links.on(|link| async move { link.sync_dir(path).await }).await {
@@ -186,8 +188,8 @@ impl RemoteDir {
         iter(synced).buffer_unordered(CONCURRENCY).try_collect::<()>().await
     }
 
-    /// A page of the listing, in order of shard and then of CID text; the cursor is the
-    /// last CID's text.
+    /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
+    /// CID of the previous page.
     pub(super) async fn list(
         &self,
         from: Option<&str>,
@@ -222,7 +224,7 @@ impl RemoteDir {
                 let known = known.filter(|id| shard_of(&name) == shard && id.to_string() == name);
                 let (Some(id), Some(len)) = (known, len) else {
                     let name = printable(&name);
-                    tracing::debug!(name, shard, "a file that is not a block is ignored");
+                    tracing::debug!(name, shard, "ignoring a file that is not a block");
                     continue;
                 };
                 page.blocks.push((id, len));
@@ -239,7 +241,7 @@ impl RemoteDir {
         Ok(page)
     }
 
-    /// What is in a folder below the place, sorted, with the lengths of files.
+    /// Lists a directory of the backend, sorted by name, with the length of each regular file.
     async fn folder(&self, folder: &str) -> Result<Vec<(String, Option<u64>)>, Failure> {
         let path = &self.path(folder);
         let found = self.links.on(|link| async move { link.entries(path).await }).await?;
@@ -250,5 +252,5 @@ impl RemoteDir {
     }
 }
 
-/// Blocks that are sent, asked for or read at a time within one call.
+/// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(super) const CONCURRENCY: usize = 16;

@@ -1,7 +1,8 @@
-//! A connection: `ssh` as a process, and SFTP over its input and output.
+//! SFTP connections and their pool. Each connection runs `ssh` as a child process and speaks SFTP
+//! over its stdin and stdout.
 //!
-//! The system's own client brings keys, agents, aliases, jump hosts and certificates as
-//! their owner set them, and no secret passes through here.
+//! Using the system's client means that the user's keys, agents, aliases, jump hosts and
+//! certificates work as configured, and no secret passes through Cairn.
 
 use std::io::{ErrorKind as IoKind, Read};
 use std::ops::Range;
@@ -26,27 +27,27 @@ use uuid::Uuid;
 use super::error::Failure;
 use super::settings::SftpSettings;
 
-/// Connections of one backend: the server does the work of one at a time, and waits for its
-/// disk in it.
+/// Connections per backend. The server handles the requests of one connection serially, including
+/// the time that it waits for its disk.
 const POOL_SIZE: usize = 4;
-/// Seconds that an answer may take; callers have shorter deadlines of their own.
+/// Response timeout in seconds. Callers apply shorter deadlines of their own.
 const RESPONSE_TIMEOUT_S: u64 = 60;
-/// Bytes of a request or an answer where the server names no limit of its own (the draft's
-/// section 3: 34,000 with all that is around them).
+/// Bytes per read or write request if the server reports no limit. Section 3 of the SFTP draft
+/// allows packets of 34,000 bytes, including headers.
 const CHUNK: u64 = 32 << 10;
-/// The most that is asked for at once; with its frame it fits into a packet of the library.
+/// Maximum bytes per request. Including headers, this fits the packet limit of `russh_sftp`.
 const CHUNK_MAX: u64 = 255 << 10;
-/// Of one file at a time.
+/// Maximum number of concurrent requests per file.
 const CONCURRENCY: usize = 8;
-/// Entries of one folder: 100 times what 10,000,000 blocks put into one.
+/// Maximum number of entries in a directory: 100 times the shard size at 10,000,000 blocks.
 const ENTRIES_MAX: usize = 1_000_000;
-/// What is read of what `ssh` says.
+/// Maximum number of bytes read from the stderr of `ssh`.
 const STDERR_MAX: usize = 4096;
-/// Files and folders are their owner's.
+/// Files and directories are accessible to their owner only.
 const FILE_MODE: u32 = 0o600;
 const FOLDER_MODE: u32 = 0o700;
 
-/// What a server can do beyond version 3 (OpenSSH's PROTOCOL, section 4).
+/// The extensions to SFTP version 3 that a server supports (`OpenSSH`'s PROTOCOL, section 4).
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Extensions {
@@ -56,7 +57,7 @@ pub(super) struct Extensions {
     pub statvfs: bool,
 }
 
-/// A connection that is up, or was.
+/// An SFTP session over one `ssh` process. Once broken, it is replaced by the pool.
 pub(super) struct Connection {
     session: RawSftpSession,
     child: Mutex<Child>,
@@ -70,7 +71,7 @@ impl Drop for Connection {
     fn drop(&mut self) {
         let child = self.child.get_mut();
         if let Err(error) = child.kill().and_then(|()| child.wait()) {
-            tracing::debug!(%error, "ssh did not end");
+            tracing::debug!(%error, "cannot stop the ssh process");
         }
     }
 }
@@ -79,7 +80,7 @@ fn attributes(mode: u32) -> FileAttributes {
     FileAttributes { permissions: Some(mode), ..FileAttributes::empty() }
 }
 
-/// A status that is no failure here.
+/// Maps the expected status `code` to `Ok(None)`.
 fn unless<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
     match result {
         Err(Error::Status(status)) if status.status_code == code => Ok(None),
@@ -88,7 +89,7 @@ fn unless<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
 }
 
 impl Connection {
-    /// Connects, and asks what the server can do.
+    /// Starts `ssh`, opens the session and queries the server's extensions and limits.
     pub async fn connect(settings: &SftpSettings) -> Result<Self, Failure> {
         let pair = || {
             let (ours, theirs) = UnixStream::pair()?;
@@ -98,7 +99,8 @@ impl Connection {
         let none = |error: std::io::Error| Failure::Broken(format!("no ssh: {error}"));
         let (ours, theirs) = pair().map_err(none)?;
         let mut command = settings.command();
-        // Ctrl-C at a mount in the foreground is for the mount, which still writes.
+        // Use a separate process group so that Ctrl-C on a foreground mount does not kill `ssh`
+        // while the mount is still writing.
         command.process_group(0);
         command.stdin(Stdio::from(theirs.try_clone().map_err(none)?));
         command.stdout(Stdio::from(theirs)).stderr(Stdio::piped());
@@ -106,7 +108,7 @@ impl Connection {
             IoKind::NotFound => Failure::NoSsh,
             _ => none(error),
         })?;
-        // What holds our side of it open would keep it from ending.
+        // `command` holds the child's end of the socket. Close it, or we would never see EOF.
         drop(command);
         let words = child.stderr.take();
         if let Some(words) = &words
@@ -145,7 +147,7 @@ impl Connection {
         !self.is_broken.load(Ordering::Relaxed)
     }
 
-    /// What `ssh` said before it ended.
+    /// Returns what `ssh` wrote to stderr before it exited.
     fn exit_message(&self) -> String {
         let mut said = vec![0; STDERR_MAX];
         let mut words = self.words.lock();
@@ -162,7 +164,7 @@ impl Connection {
         match error {
             Error::Status(status) => Failure::Status(status.status_code, status.error_message),
             Error::Timeout => {
-                // Nobody knows what still comes.
+                // A late response may still arrive, so do not reuse the connection.
                 self.is_broken.store(true, Ordering::Relaxed);
                 Failure::Late
             }
@@ -175,16 +177,17 @@ impl Connection {
         result.map_err(|error| self.failed(error))
     }
 
-    /// What is at a path, a link itself; `None` when nothing is.
+    /// Returns the attributes of `path` without following symbolic links, or `None` if it does not
+    /// exist.
     pub async fn lstat(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
         let found = unless(self.session.lstat(path).await, StatusCode::NoSuchFile);
         Ok(self.done(found)?.map(|found| found.attrs))
     }
 
-    /// Makes a folder; one that is there is success.
+    /// Creates a directory. Succeeds if it already exists.
     pub async fn make_dir(&self, path: &str) -> Result<(), Failure> {
         match self.session.mkdir(path, attributes(FOLDER_MODE)).await {
-            // Version 3 has no word for "it exists".
+            // SFTP version 3 has no status code for "already exists".
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
                 let found = self.lstat(path).await?;
                 if found.is_some_and(|found| found.file_type().is_dir()) {
@@ -196,20 +199,20 @@ impl Connection {
         }
     }
 
-    /// Removes a file; false when there was none.
+    /// Removes a file. Returns `false` if it did not exist.
     pub async fn remove(&self, path: &str) -> Result<bool, Failure> {
         let removed = unless(self.session.remove(path).await, StatusCode::NoSuchFile);
         Ok(self.done(removed)?.is_some())
     }
 
-    /// Moves a file, over what is there.
+    /// Renames a file, replacing any existing target.
     pub async fn rename(&self, from: &str, to: &str) -> Result<(), Failure> {
         let mut both = Vec::with_capacity(8 + from.len() + to.len());
         for path in [from, to] {
             both.extend_from_slice(&(path.len() as u32).to_be_bytes());
             both.extend_from_slice(path.as_bytes());
         }
-        // Version 3's own fails when something has the name.
+        // The standard version 3 rename fails if the target exists.
         match self.done(self.session.extended("posix-rename@openssh.com", both).await)? {
             Packet::Status(status) if status.status_code == StatusCode::Ok => Ok(()),
             Packet::Status(status) => {
@@ -219,7 +222,7 @@ impl Connection {
         }
     }
 
-    /// Gives a file another name; false when something has it.
+    /// Creates a hard link. Returns `false` if `to` already exists.
     pub async fn link(&self, from: &str, to: &str) -> Result<bool, Failure> {
         match self.session.hardlink(from, to).await {
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
@@ -232,16 +235,16 @@ impl Connection {
         }
     }
 
-    /// Brings a folder's entries to the medium: a folder that is opened to be read is a
-    /// file to OpenSSH's server, which flushes it.
+    /// Syncs a directory. `OpenSSH`'s server lets a directory be opened for reading like a file,
+    /// and supports fsync on that handle.
     pub async fn sync_dir(self: &Arc<Self>, path: &str) -> Result<(), Failure> {
         let folder = self.open(path, OpenFlags::READ).await?;
         self.done(self.session.fsync(folder.id()).await)?;
         folder.close().await
     }
 
-    /// What is in a folder, but for `.` and `..`, in order of the names; `None` when there
-    /// is no folder.
+    /// Returns the entries of a directory sorted by name, without `.` and `..`, or `None` if it
+    /// does not exist.
     pub async fn entries(
         self: &Arc<Self>,
         path: &str,
@@ -270,8 +273,11 @@ impl Connection {
         Ok(Handle { link: Arc::clone(self), id, temporary: None })
     }
 
-    /// The bytes of a file, or of a part: fewer where it ends before. `None` when there is
-    /// no file; a file of more than `most` is `TooLong`.
+    /// Reads a file, or the part of `range` that is within it, and returns the data and the file's
+    /// length.
+    ///
+    /// Returns `None` if the file does not exist, and fails with `TooLong` if it is larger than
+    /// `most` bytes.
     pub async fn read(
         self: &Arc<Self>,
         path: &str,
@@ -319,7 +325,8 @@ impl Connection {
         Ok(bytes.freeze())
     }
 
-    /// Writes a new file in a folder, flushed. It goes when it is not moved.
+    /// Writes `data` to a new temporary file in `folder` and syncs it. The file is deleted on drop
+    /// unless it is moved.
     pub async fn write(self: &Arc<Self>, folder: &str, data: &[u8]) -> Result<Temporary, Failure> {
         let path = format!("{folder}/{}", Uuid::new_v4().simple());
         let flags = OpenFlags::WRITE | OpenFlags::CREATE | OpenFlags::EXCLUDE;
@@ -340,13 +347,13 @@ impl Connection {
         Ok(temporary)
     }
 
-    /// Size and room of the disk that has a path.
+    /// Returns the capacity and free space of the filesystem that contains `path`.
     pub async fn disk(&self, path: &str) -> Result<Disk, Failure> {
         let told = self.done(self.session.statvfs(path).await)?;
         let bytes = |blocks: u64| blocks.saturating_mul(told.fragment_size);
         let used = told.blocks.saturating_sub(told.blocks_free);
         Ok(Disk {
-            // As `df` counts, without what is kept back for root.
+            // Exclude the blocks reserved for root, as `df` does.
             capacity: bytes(used.saturating_add(told.blocks_avail)),
             available: bytes(told.blocks_avail),
             // `SSH_FXE_STATVFS_ST_RDONLY`.
@@ -355,7 +362,7 @@ impl Connection {
     }
 }
 
-/// What the disk there says.
+/// Statistics of the remote filesystem. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Disk {
     pub capacity: u64,
@@ -363,12 +370,12 @@ pub(super) struct Disk {
     pub is_read_only: bool,
 }
 
-/// Something open there. When whoever has it is cancelled it is closed all the same: a
-/// server has few.
+/// An open remote handle. It is closed on drop, so that cancelled operations do not exhaust the
+/// server's limited handles.
 struct Handle {
     link: Arc<Connection>,
     id: Option<String>,
-    /// A file that nobody needs then.
+    /// Path of an incomplete file to delete on drop.
     temporary: Option<String>,
 }
 
@@ -395,7 +402,7 @@ impl Drop for Handle {
             if let Some(id) = id
                 && let Err(error) = link.session.close(id).await
             {
-                tracing::debug!(%error, "a handle stays open until its connection ends");
+                tracing::debug!(%error, "cannot close a handle; it stays open until disconnect");
             }
             if let Some(path) = path {
                 drop(Temporary { link, path: Some(path) });
@@ -404,7 +411,7 @@ impl Drop for Handle {
     }
 }
 
-/// A file in `tmp`; goes when it was not moved to its place.
+/// A remote file in `tmp`. It is deleted on drop unless it was moved to its final name.
 pub(super) struct Temporary {
     link: Arc<Connection>,
     path: Option<String>,
@@ -415,7 +422,8 @@ impl Temporary {
         self.path.as_deref().unwrap_or_default()
     }
 
-    /// Moves it, over what is there. Not durable before the folder is synced.
+    /// Renames the file to `path`, replacing any existing file. The rename is not durable until the
+    /// directory is synced.
     pub async fn move_to(mut self, path: &str) -> Result<(), (Self, Failure)> {
         match self.link.rename(self.path(), path).await {
             Ok(()) => {
@@ -434,21 +442,21 @@ impl Drop for Temporary {
         let link = Arc::clone(&self.link);
         runtime.spawn(async move {
             if let Err(error) = link.remove(&path).await {
-                tracing::debug!(%error, "a temporary file stays until a day has passed");
+                tracing::debug!(%error, "cannot remove a temporary file; it expires after a day");
             }
         });
     }
 }
 
-/// Room for a connection.
+/// One slot of the connection pool.
 #[derive(Default)]
 struct PoolEntry {
     link: Option<Arc<Connection>>,
-    /// When the last try to make one failed, and why.
+    /// Time and cause of the last failed connection attempt.
     failed: Option<(Instant, Failure)>,
 }
 
-/// The connections of a place, made when they are needed.
+/// The connections of one backend, opened on demand and used round-robin.
 pub(super) struct ConnectionPool {
     settings: SftpSettings,
     lines: [Slot<PoolEntry>; POOL_SIZE],
@@ -460,8 +468,10 @@ impl ConnectionPool {
         Self { settings, lines: Default::default(), next: AtomicUsize::new(0) }
     }
 
-    /// Does it over a connection; once more over another one when that had ended while
-    /// nobody used it, as all have when the server was away. What is asked may be done twice.
+    /// Runs `work` on a pooled connection. `work` must be idempotent.
+    ///
+    /// If a reused connection turns out to be broken, retries on the next one. After a server
+    /// outage, every idle connection is in that state.
     pub async fn on<T, Doing>(&self, work: impl Fn(Arc<Connection>) -> Doing) -> Result<T, Failure>
     where
         Doing: Future<Output = Result<T, Failure>>,
@@ -482,11 +492,11 @@ impl ConnectionPool {
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));
         }
-        // Who waited for a try that failed does not make another one.
+        // Callers that waited for a failed attempt share its error instead of reconnecting.
         if let Some((_, failure)) = line.failed.as_ref().filter(|(when, _)| *when >= asked) {
             return Err(failure.clone());
         }
-        // Not before: two at a time would be one more than there are lines.
+        // Drop the old connection first, so that the pool never exceeds its size.
         line.link = None;
         match Connection::connect(&self.settings).await {
             Ok(link) => {

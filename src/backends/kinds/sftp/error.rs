@@ -1,37 +1,37 @@
-//! What went wrong on the way to a server or there, and what its owner can do.
+//! Maps SSH and SFTP failures to backend errors, each with a hint for the operator.
 
 use russh_sftp::protocol::StatusCode;
 
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client::said;
 
-/// Why something was not done.
+/// The reason an SFTP operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Failure {
-    /// The server said no (draft-ietf-secsh-filexfer-02, section 7).
+    /// The server returned an error status (draft-ietf-secsh-filexfer-02, section 7).
     #[error("{0}: {1}")]
     Status(StatusCode, String),
-    /// No answer within the time.
+    /// The request timed out.
     #[error("no answer in time")]
     Late,
-    /// There is no connection, or no more: what `ssh` said, or the library.
+    /// The connection failed or was lost. Holds the message from `ssh` or from the SFTP library.
     #[error("{0}")]
     Broken(String),
-    /// The file ended before what was asked for.
+    /// The file ended before the end of the requested range.
     #[error("the file ends before what was asked for")]
     Short,
-    /// Larger than any that is ours, or no file.
+    /// The file exceeds the size limit or is not a regular file.
     #[error("it is larger than any block, or not a file")]
     TooLong,
-    /// A folder with more than anybody puts into one.
+    /// A directory has more entries than the listing limit.
     #[error("a folder there has more than a million entries")]
     TooMany,
-    /// There is no `ssh` on this machine.
+    /// The `ssh` program is not installed.
     #[error("there is no `ssh` on this machine")]
     NoSsh,
 }
 
-/// What `ssh` says before it ends, what it means, and what to do.
+/// Known `ssh` error messages, each with its error kind and hint.
 const SSH_ERRORS: [(&str, ErrorKind, &str); 12] = [
     (
         "REMOTE HOST IDENTIFICATION HAS CHANGED",
@@ -115,22 +115,22 @@ impl Failure {
         }
     }
 
-    /// Whether nothing is at the path.
+    /// Returns whether the path does not exist.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Status(StatusCode::NoSuchFile, _))
     }
 
-    /// Whether the server gave no reason.
+    /// Returns whether the server sent the generic `Failure` status, which gives no cause.
     pub fn is_unexplained(&self) -> bool {
         matches!(self, Self::Status(StatusCode::Failure, _))
     }
 }
 
-/// The error of a backend: `cannot ACTION PLACE: what happened; what to do`.
+/// Converts a failure to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
 pub(super) fn explain(at: &str, action: &str, failure: Failure) -> BackendError {
     let (kind, hint) = failure.kind_and_hint();
     let text = match &failure {
-        // The same twice: OpenSSH's message is the name of the status.
+        // OpenSSH's message is just the name of the status, so do not print it twice.
         Failure::Status(code, message) if code.to_string() == *message => said(message),
         other => said(&other.to_string()),
     };

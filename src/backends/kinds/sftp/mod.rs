@@ -1,10 +1,12 @@
-//! A folder behind SFTP as a backend: one file a block, as in a directory.
+//! The SFTP backend, which stores one file per block in a remote directory.
 //!
-//! The layout is a directory's (`cairn-backend.json`, `blocks/<xx>/<cid>`, `names/<name>`,
-//! `packs/`, `tmp/`), so the same place can be named from the machine that has it. A block is
-//! written to `tmp`, flushed (fsync@openssh.com), renamed (posix-rename@openssh.com) and
-//! its folder flushed. Protocol: draft-ietf-secsh-filexfer-02 (version 3), with the
-//! extensions of OpenSSH's PROTOCOL, section 4.
+//! The layout matches the directory backend (`cairn-backend.json`, `blocks/<xx>/<cid>`,
+//! `names/<name>`, `packs/`, `tmp/`), so the server can open the same backend by its local path. A
+//! block is written to `tmp`, synced (fsync@openssh.com) and renamed (posix-rename@openssh.com),
+//! and then its directory is synced.
+//!
+//! The protocol is draft-ietf-secsh-filexfer-02 (version 3), with the extensions in section 4 of
+//! `OpenSSH`'s PROTOCOL.
 
 mod backend;
 mod blocks;

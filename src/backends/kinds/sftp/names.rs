@@ -1,4 +1,4 @@
-//! Names over SFTP, one small file each.
+//! Stores the names of an SFTP backend, one small file per name.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{Cid, printable};
 
-/// A name's file holds one CID; more bytes are not ours.
+/// Size limit for a name file, in bytes. A valid file holds a single CID and is much smaller.
 const FILE_MAX: u64 = 4096;
-/// Folders below each other; a name of 200 bytes has at most 100 parts.
+/// Maximum directory depth. A name of 200 bytes has at most 100 components.
 const DEPTH_MAX: usize = 100;
-/// Names in one answer; volumes keep some tens each.
+/// Maximum number of names in one listing. Each volume keeps a few dozen.
 const NAMES_MAX: usize = 100_000;
 
-/// The folder of a name below the place, and what its file is called.
+/// Returns a name's directory, relative to the backend root, and its file name.
 fn split_path(name: &str) -> (String, &str) {
     match name.rsplit_once('/') {
         Some((folder, leaf)) => (format!("names/{folder}"), leaf),
@@ -29,8 +29,8 @@ fn split_path(name: &str) -> (String, &str) {
 }
 
 impl RemoteDir {
-    /// Points a name at a CID, as in a directory. One name may not be the folder of
-    /// another (`a` and `a/b`).
+    /// Points `name` at `cid`, in the format of the directory backend. A name cannot be the parent
+    /// directory of another name (`a` and `a/b`).
     pub(super) async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         check::name(name)?;
         self.check().await?;
@@ -50,7 +50,7 @@ impl RemoteDir {
         }
     }
 
-    /// Names that begin with `prefix`, sorted.
+    /// Returns the names that start with `prefix`, sorted.
     pub(super) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
         let mut listed = Vec::new();
         let walked = self.walk("", prefix, 0, &mut listed).await;
@@ -77,16 +77,16 @@ impl RemoteDir {
             let path = &self.path(&format!("names/{folder}"));
             let path = path.trim_end_matches('/');
             let found = self.links.on(|link| async move { link.entries(path).await }).await?;
-            // Taken away meanwhile.
+            // A directory that was removed during the walk counts as empty.
             for (entry, found) in found.unwrap_or_default() {
                 let name = if folder.is_empty() { entry } else { format!("{folder}/{entry}") };
-                // Neither in what is asked for nor on the way to it.
+                // Skip entries that neither match the prefix nor are ancestors of a match.
                 if !name.starts_with(prefix) && !prefix.starts_with(&format!("{name}/")) {
                     continue;
                 }
                 if check::name(&name).is_err() {
                     let name = printable(&name);
-                    tracing::debug!(name, "a file in `names` that is not a name is ignored");
+                    tracing::debug!(name, "ignoring a file in `names` that is not a valid name");
                     continue;
                 }
                 if found.file_type().is_dir() && depth < DEPTH_MAX {
@@ -114,7 +114,7 @@ impl RemoteDir {
         Ok(Some((name, check::name_value(text.as_deref().unwrap_or_default()))))
     }
 
-    /// Removes a name; its folders stay.
+    /// Deletes a name, leaving its parent directories in place.
     pub(super) async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         check::name(name)?;
         self.check().await?;

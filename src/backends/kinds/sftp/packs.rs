@@ -1,6 +1,7 @@
-//! Packs of a directory behind SFTP: those that are there are read and collected. The head is
-//! changed by a look and a rename: SFTP knows no lock, so the fence of names has to do, as in a
-//! store without conditions.
+//! The pack store of an SFTP backend, used to read and garbage-collect existing packs.
+//!
+//! SFTP has no locks, so the head is updated by a non-atomic compare and rename. Like an object
+//! store without conditional writes, this relies on fencing through names.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 const FOLDER: &str = "packs";
 const HEAD: &str = "head";
-/// No pack is longer: places in one are 32 bits.
+/// Maximum pack size. Offsets within a pack are 32 bits wide.
 const LENGTH_MAX: u64 = 4 << 30;
 
-/// The packs of a place.
+/// A [`PackStore`] on the `packs` directory of a backend.
 pub(crate) struct Packs(pub(super) Arc<RemoteDir>);
 
 impl Packs {
@@ -65,7 +66,7 @@ impl PackStore for Packs {
             |link: Arc<Connection>| async move { link.read(path, asked.clone(), LENGTH_MAX).await };
         match self.0.links.on(read).await {
             Ok(Some((bytes, _))) => Ok(Some(bytes)),
-            // Absent only when the place itself is there.
+            // Report the pack as missing only if the backend itself is still available.
             Ok(None) => self.0.check().await.map(|()| None),
             Err(failure) => Err(self.fail("read", name, failure)),
         }

@@ -14,38 +14,41 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::marker::{MARKER, MARKER_MAX, Marker};
 use crate::types::{Timestamp, printable};
 
-/// What stands in a place; all that an unfinished creation may have left.
+/// Entries allowed in a directory without a marker. They cover everything that an interrupted
+/// initialization can leave behind.
 const OWN_ENTRIES: [&str; 5] = ["blocks", "names", "tmp", "packs", "lost+found"];
-/// Seconds: what is older in `tmp` was left by a crash.
+/// Age in seconds at which a file in `tmp` is assumed to be left over from a crash.
 const STALE_AGE_S: i64 = 24 * 3600;
-/// A disk with less room than this and what is to be written says `Failure` for that.
+/// A generic write `Failure` is attributed to a full disk if the free space is below the write's
+/// size plus this many bytes.
 const FREE_SPACE_MARGIN: u64 = 1 << 20;
 
-/// The folder that was opened.
+/// The open remote directory of a backend.
 pub(super) struct RemoteDir {
     pub links: ConnectionPool,
-    /// For people.
+    /// Location for display.
     pub at: String,
-    /// Where it is, as the server is told.
+    /// Path of the directory, as sent to the server.
     pub root: String,
     pub id: Uuid,
     pub counter: Counter,
     shards: Mutex<HashMap<String, Shard>>,
 }
 
-/// Whether a folder's entries are on the medium, as in a directory: what is only visible
-/// may be gone after a power cut.
+/// Tracks whether a directory's entries are durable, as in the directory backend. A visible file
+/// can still be lost in a power failure.
 #[derive(Default)]
 struct Shard {
     renames: u64,
     renaming: u64,
     synced: Option<u64>,
-    /// A flush failed: what was there then may never come to the medium, and a second
-    /// flush does not tell.
+    /// Set after a failed sync. Entries from that time may never reach the disk, and a second sync
+    /// would not report the error.
     is_suspect: bool,
 }
 
-/// The id of the place; made where there is nothing, if `create`.
+/// Returns the ID in the backend's marker. With `create` and `writable`, initializes the backend if
+/// there is no marker.
 pub(super) async fn open_or_create(
     link: &Arc<Connection>,
     (at, root): (&str, &str),
@@ -73,7 +76,7 @@ pub(super) async fn open_or_create(
         }
     };
     if writable {
-        // A tool that copied the place may have left out empty folders.
+        // A tool that copied the backend may have skipped empty directories.
         for folder in &OWN_ENTRIES[..3] {
             let path = format!("{root}/{folder}");
             link.make_dir(&path).await.map_err(fail("make the folders of"))?;
@@ -84,7 +87,7 @@ pub(super) async fn open_or_create(
     Ok(found)
 }
 
-/// The id in the marker; `None` when there is none.
+/// Returns the ID in the marker, or `None` if there is no marker.
 async fn marker(
     link: &Arc<Connection>,
     at: &str,
@@ -97,7 +100,7 @@ async fn marker(
     }
 }
 
-/// Makes the folder and what leads to it, durably.
+/// Durably creates the directory and any missing parents.
 async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
     let mut missing = Vec::new();
     let mut at = path;
@@ -117,8 +120,8 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes a place in an empty folder, or in one whose creation was cut short; the marker is
-/// the last step.
+/// Initializes a backend in an empty directory, or completes an interrupted initialization. The
+/// marker is written last.
 async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid, BackendError> {
     let fail = |failure| explain(at, "make a backend in", failure);
     make_path(link, root).await.map_err(fail)?;
@@ -134,8 +137,8 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     link.make_dir(&tmp).await.map_err(fail)?;
     let file = link.write(&tmp, &Marker::new().encode()?).await.map_err(fail)?;
     let target = format!("{root}/{MARKER}");
-    // Two that create at once must agree on one id: the second link fails, and its maker
-    // reads the first one's marker. Without links the last one wins.
+    // Concurrent creators must agree on one ID: the second link fails, and its creator reads the
+    // first marker. Without hard links, the last writer wins.
     if link.can.hard_link {
         link.link(file.path(), &target).await.map_err(fail)?;
     } else {
@@ -148,14 +151,15 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     })
 }
 
-/// Removes files that a crash left in `tmp`. Nobody sees who uses one: it has a day.
+/// Removes files that a crash left in `tmp`. There is no way to check whether a file is in use, so
+/// only files older than a day are removed.
 async fn remove_stale(link: &Arc<Connection>, root: &str) -> Result<(), Failure> {
     let tmp = format!("{root}/tmp");
     let now = Timestamp::from_system(SystemTime::now()).seconds;
     for (name, found) in link.entries(&tmp).await?.unwrap_or_default() {
         let is_old = found.mtime.is_some_and(|time| i64::from(time) + STALE_AGE_S < now);
         if is_old && found.file_type().is_file() {
-            tracing::info!(name = printable(&name), "removed a file that a crash left");
+            tracing::info!(name = printable(&name), "removing a temporary file left by a crash");
             link.remove(&format!("{tmp}/{name}")).await?;
         }
     }
@@ -180,8 +184,8 @@ impl RemoteDir {
         explain(&self.at, action, failure)
     }
 
-    /// Fails unless the place that was opened is still there: an empty mountpoint says
-    /// nothing about what is absent.
+    /// Fails unless the marker still has the ID that was read at open. This prevents reporting
+    /// blocks as missing from an empty mountpoint.
     pub async fn check(&self) -> Result<(), BackendError> {
         let path = self.path(MARKER);
         let read = |link: Arc<Connection>| {
@@ -199,7 +203,8 @@ impl RemoteDir {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    /// What a write failed of, where the server only says that it did.
+    /// Converts a failed write of `len` bytes to a backend error. If the server gave no cause,
+    /// checks for a read-only or full filesystem.
     pub async fn explain_write(&self, action: &str, failure: Failure, len: u64) -> BackendError {
         let error = |kind, what: &str| {
             BackendError::new(kind, format!("cannot {action} {}: {what}", self.at))
@@ -217,7 +222,7 @@ impl RemoteDir {
                     return error(ErrorKind::Full, what);
                 }
                 Ok(_) => {}
-                Err(failure) => tracing::debug!(%failure, "the room there cannot be asked for"),
+                Err(failure) => tracing::debug!(%failure, "cannot query the remote free space"),
             }
         }
         if failure.is_missing()
@@ -228,8 +233,8 @@ impl RemoteDir {
         self.fail(action, failure)
     }
 
-    /// Gives a file its name in a folder below the place, which is made when it is not
-    /// there; durable when the folder was synced.
+    /// Renames `file` to `leaf` in `folder`, creating the directory if needed. The rename is not
+    /// durable until the directory is synced.
     pub async fn publish(
         &self,
         link: &Arc<Connection>,
@@ -255,7 +260,7 @@ impl RemoteDir {
         moved
     }
 
-    /// Brings a folder's entries to the medium, unless they are there.
+    /// Syncs a directory, unless it has had no renames since its last sync.
     pub async fn sync(&self, link: &Arc<Connection>, folder: &str) -> Result<(), Failure> {
         let renames = {
             let mut shards = self.shards.lock();
@@ -271,13 +276,13 @@ impl RemoteDir {
         match &synced {
             Ok(()) => shard.synced = shard.synced.max(Some(renames)),
             Err(Failure::Status(..)) => shard.is_suspect = true,
-            // Nobody knows whether it was done; it is done again.
+            // The outcome is unknown, so the next call syncs again.
             Err(_) => {}
         }
         synced
     }
 
-    /// Whether what is in a folder may be lost though it is seen.
+    /// Returns whether a sync of `folder` has failed, so that its visible files may not be durable.
     pub fn is_suspect(&self, folder: &str) -> bool {
         self.shards.lock().get(folder).is_some_and(|shard| shard.is_suspect)
     }

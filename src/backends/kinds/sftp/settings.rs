@@ -1,7 +1,7 @@
-//! `sftp://USER@HOST:PORT/folder`: what a URL says of a folder that SSH reaches.
+//! Parses `sftp://USER@HOST:PORT/folder` and builds the `ssh` command for it.
 //!
-//! No secret is a setting. Who asks, and how, is what `ssh` itself finds: keys, agent,
-//! `~/.ssh/config` with its aliases and jump hosts, known hosts.
+//! The URL never contains secrets. Authentication is left to `ssh`, which uses its own keys, agent,
+//! known hosts and `~/.ssh/config`, including aliases and jump hosts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -13,24 +13,24 @@ use crate::backends::http::client;
 
 const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder in the home of who \
     logs in there";
-/// Why a password, or `auth=`, has no place.
+/// Explains in error messages why a password or `auth=` is not accepted.
 pub(crate) const AUTH_HELP: &str = "nothing: SSH finds keys and agents by itself, or \
     write identity=/path/of/key";
-/// SSH's own.
+/// The default SSH port.
 const PORT: u16 = 22;
-/// Seconds: who does not take a connection in this time is away.
+/// Connection timeout in seconds.
 const CONNECT_TIMEOUT_S: u32 = 5;
-/// Who is silent for three times as many seconds is gone.
+/// Keepalive interval in seconds. `ssh` disconnects after three intervals without a response.
 const KEEPALIVE_S: u32 = 10;
 
-/// What a URL says of a place behind SFTP.
+/// Settings parsed from the URL of an SFTP backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SftpSettings {
     user: Option<String>,
-    /// A name, an address, or an alias of SSH's settings.
+    /// A host name, an IP address, or an alias from the SSH configuration.
     host: String,
     port: Option<u16>,
-    /// Absolute, or relative to the home of who logs in.
+    /// An absolute path, or a path relative to the remote user's home directory.
     folder: String,
     identity: Option<PathBuf>,
     config: Option<PathBuf>,
@@ -44,16 +44,16 @@ fn is_plain(text: &str, more: &str) -> bool {
 
 fn file(key: &str, value: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(value);
-    // ssh(1) reads `%` and `~` in some of its options.
+    // ssh(1) expands `%` and `~` in some options.
     let fits = path.is_absolute() && !value.contains(['%', '"', '$']);
     if fits { Ok(path) } else { Err(format!("{key}={value}: write /the/whole/path")) }
 }
 
 impl SftpSettings {
-    /// Reads user, host, port and folder.
+    /// Parses the user, host, port and directory.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and the correct syntax.
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if url.password().is_some() {
             return Err(format!(
@@ -92,7 +92,7 @@ impl SftpSettings {
         })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of SFTP's.
+    /// Applies a URL parameter. Returns `None` if `key` is not an SFTP setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let place = match key {
             "identity" => &mut self.identity,
@@ -107,28 +107,29 @@ impl SftpSettings {
         &self.folder
     }
 
-    /// The machine.
+    /// Returns the host name, address or alias.
     pub(crate) fn host(&self) -> &str {
         &self.host
     }
 
-    /// Whether it is this machine.
+    /// Returns whether the host is a loopback address.
     pub(crate) fn is_loopback(&self) -> bool {
         let address = self.host.parse().map(Host::Ipv6);
         client::is_loopback(Some(address.unwrap_or(Host::Domain(&self.host))))
     }
 
-    /// An id for it: the last part of its path.
+    /// Returns the last path component, used as the default backend ID.
     pub(crate) fn slug(&self) -> &str {
         self.folder.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Two places on one machine fail together.
+    /// Returns the failure domain. All backends on one host share it.
     pub(crate) fn failure_domain(&self) -> String {
         format!("host:{}", if self.is_loopback() { "localhost" } else { &self.host })
     }
 
-    /// Whether both are one folder. The home is another one for another user.
+    /// Returns whether both settings refer to the same directory. Home-relative paths match only
+    /// for the same user.
     pub(crate) fn is_same_place(&self, other: &Self) -> bool {
         let port = |one: &Self| one.port.unwrap_or(PORT);
         let home = |one: &Self| (!one.folder.starts_with('/')).then(|| one.user.clone());
@@ -138,7 +139,7 @@ impl SftpSettings {
             && home(self) == home(other)
     }
 
-    /// As people write it, without parameters.
+    /// Formats the URL for display, without parameters.
     pub(super) fn shown(&self) -> String {
         let host =
             if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
@@ -148,8 +149,8 @@ impl SftpSettings {
         format!("sftp://{user}{host}{port}{home}{}", self.folder)
     }
 
-    /// What speaks SFTP with it. It asks nobody anything: who is not known, and a host that
-    /// is not, is refused (ssh(1), `BatchMode`).
+    /// Builds the `ssh` command that starts the SFTP subsystem. It never prompts: missing
+    /// credentials or an unknown host key make it fail (`BatchMode` in ssh(1)).
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new("ssh");
         let option = |command: &mut Command, text: String| {
@@ -167,7 +168,7 @@ impl SftpSettings {
             "ForwardX11=no",
             "PermitLocalCommand=no",
             "RequestTTY=no",
-            // A connection of its own: one that is shared ends when somebody else ends it.
+            // Do not multiplex: another process could close a shared connection.
             "ControlMaster=no",
             "ControlPath=none",
         ] {

@@ -1,3 +1,5 @@
+//! Tests of SFTP URL parsing and connection errors.
+
 use crate::backends::{BackendSpec, ErrorKind, open};
 
 fn spec(url: &str) -> BackendSpec {
@@ -20,7 +22,7 @@ fn an_sftp_url_says_user_host_port_folder_and_settings() {
     }
     let homes = (spec("sftp://one@nas/~/x"), spec("sftp://two@nas/~/x"));
     assert!(!homes.0.is_same_place(&homes.1));
-    // Where a key is, is this machine's, and nothing that a manifest says.
+    // Key and configuration paths are local to a machine and must not be taken from a manifest.
     let told = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");
     assert_eq!(told.without_auth().url, "sftp://h/x?tier=t");
     let ours = spec("sftp://h/x?identity=/ours");
@@ -54,7 +56,7 @@ fn a_wrong_sftp_url_says_what_to_write() {
 
 #[test]
 fn who_is_not_there_says_so() {
-    // A port of this machine that nobody listens at.
+    // Find a local port that has no listener.
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = free.local_addr().unwrap().port();
     drop(free);

@@ -1,10 +1,12 @@
-//! `webdav://HOST/folder`, `webdavs://HOST/folder`: a folder on a `WebDAV` server, as an object
-//! store.
+//! The `WebDAV` kind, which uses a server directory as an object store: `webdav://HOST/folder` or
+//! `webdavs://HOST/folder`.
 //!
-//! Objects have no versions there that could be trusted (RFC 4918 leaves it open, and a tag of
-//! a time and a length is the same for two names of one second), so what is written over
-//! something is compared by its bytes. Servers replace an object by a removal and a move:
-//! `packs` says how the one that is replaced, the head of packs, survives a crash in between.
+//! `WebDAV` has no reliable object versions. RFC 4918 does not require them, and an etag derived
+//! from modification time and length is identical for two values of a name written in the same
+//! second. Overwrites therefore compare contents instead.
+//!
+//! Servers replace an object by deleting it and then moving the new one into place. See
+//! `object::packs` for how the pack head survives a crash between these steps.
 
 mod propfind;
 pub(super) mod service;
@@ -22,19 +24,20 @@ use crate::backends::http::client;
 use crate::backends::layout::pack;
 
 const USAGE: &str = "write webdavs://HOST/folder, or webdav://HOST:PORT/folder without TLS";
-/// Bytes; servers' own paths and ours come with it.
+/// Maximum length of the directory path in bytes. Leaves room for the server's own prefix and for
+/// Cairn's keys.
 const FOLDER_MAX: usize = 512;
 
-/// What a URL says of a folder on a server.
+/// Settings parsed from the URL of a `WebDAV` backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WebdavSettings {
-    /// Its prefix is the folder, decoded; its endpoint the server.
+    /// `prefix` is the percent-decoded directory, and `endpoint` is the server.
     pub common: CommonSettings,
     durable: bool,
 }
 
 impl WebdavSettings {
-    /// What stands before the `?`.
+    /// Parses the server and directory. Query parameters are applied with [`Self::set`].
     pub(crate) fn of(url: &Url) -> Result<Self, String> {
         if !url.username().is_empty() || url.password().is_some() {
             return Err(client::secret_in_url_error(AUTH_HELP));
@@ -62,17 +65,17 @@ impl WebdavSettings {
         Ok(Self { common, durable: false })
     }
 
-    /// Takes a parameter; `None` when there is no such setting.
+    /// Applies a URL parameter. Returns `None` if `key` is not a `WebDAV` setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         match key {
             "durable" => Some(flag(key, value).map(|yes| self.durable = yes)),
-            // It is in the address, and each server has it.
+            // The endpoint is part of the URL, and every server supports conditional creation.
             "endpoint" | "conditional" => None,
             _ => self.common.set(key, value, AUTH_HELP),
         }
     }
 
-    /// What no parameter shows alone.
+    /// Validates combinations of settings.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_tls = self.common.endpoint.as_ref().is_some_and(|url| url.scheme() == "https");
         if self.common.ca.is_some() && !is_tls {
@@ -81,17 +84,18 @@ impl WebdavSettings {
         Ok(())
     }
 
-    /// An id for it: the last part of its path.
+    /// Returns the last path component, used as the default backend ID.
     pub(crate) fn slug(&self) -> &str {
         self.common.prefix.rsplit('/').next().unwrap_or_default()
     }
 
-    /// The server, with its port when it is not the usual one.
+    /// Returns the server's host, with the port if it is not the default.
     pub(crate) fn host(&self) -> String {
         self.common.host(String::new)
     }
 
-    /// Which place it is, whoever asks and however.
+    /// Returns a string that identifies the backend, independent of credentials and access
+    /// settings.
     pub(crate) fn identity(&self) -> String {
         let port = self.common.endpoint.as_ref().and_then(Url::port_or_known_default);
         let host = self.common.endpoint.as_ref().and_then(Url::host_str).unwrap_or_default();
@@ -104,10 +108,11 @@ impl WebdavSettings {
         format!("{scheme}://{}/{}", self.host(), self.common.prefix)
     }
 
-    /// Refuses a new place whose copies would not count; says so of one that is there.
+    /// Checks for `durable=1`, without which the backend's replicas do not count. An existing
+    /// backend without it only logs a warning.
     ///
     /// # Errors
-    /// `Invalid` with what to write.
+    /// Returns `Invalid`, with instructions, if `create` is set and `durable=1` is not.
     pub(crate) fn check_durability(&self, create: bool) -> Result<(), BackendError> {
         if self.durable {
             return Ok(());
@@ -121,11 +126,12 @@ impl WebdavSettings {
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
-        tracing::warn!("{message}: they do not count now");
+        tracing::warn!("{message}; until then, they do not count");
         Ok(())
     }
 
-    /// What `auth=` gives, as a header. Blocks while it reads.
+    /// Reads the secret from the `auth=` source and returns it as an `Authorization` header value.
+    /// Performs blocking I/O.
     pub(crate) fn secret(&self) -> Result<Option<HeaderValue>, BackendError> {
         let Some(source) = &self.common.auth else { return Ok(None) };
         let secret = source.read().and_then(|secret| client::authorization(&secret));
@@ -136,12 +142,12 @@ impl WebdavSettings {
         let is_open = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");
         if is_open && !self.common.is_loopback() {
             let at = self.location();
-            tracing::warn!(backend = %at, "the secret of auth= goes there unencrypted: use webdavs://");
+            tracing::warn!(backend = %at, "credentials are sent unencrypted; use webdavs://");
         }
         Ok(Some(secret))
     }
 
-    /// Makes the operators; nothing is sent yet.
+    /// Builds the operators without sending any request.
     pub(crate) fn store(
         &self,
         secret: Option<&HeaderValue>,
@@ -159,7 +165,7 @@ impl WebdavSettings {
                 kind: "webdav",
                 location: self.location(),
                 container: "folder",
-                // As of the same machine by SFTP.
+                // Matches the failure domain of an SFTP backend on the same host.
                 domain: format!("host:{name}"),
             },
             conditional: true,

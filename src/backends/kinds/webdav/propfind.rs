@@ -1,4 +1,4 @@
-//! What a server answers to PROPFIND (RFC 4918, section 9.1).
+//! Parses `PROPFIND` responses (RFC 4918, section 9.1).
 
 use std::time::SystemTime;
 
@@ -6,20 +6,20 @@ use opendal::raw::percent_decode_path;
 use quick_xml::Reader;
 use quick_xml::events::Event;
 
-/// A file or a folder.
+/// A file or directory in a `PROPFIND` response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Resource {
-    /// Its path, decoded, without a slash at its end.
+    /// Percent-decoded path without a trailing slash.
     pub path: String,
     pub is_folder: bool,
     pub len: Option<u64>,
     pub changed: Option<SystemTime>,
-    /// Bytes, as RFC 4331 has them.
+    /// Quota usage in bytes (RFC 4331).
     pub used: Option<u64>,
     pub available: Option<u64>,
 }
 
-/// The path of a reference, which may be a whole URL.
+/// Returns the decoded path of an `href`, which may be an absolute URL.
 fn path_of(href: &str) -> String {
     let href = href.trim();
     let path = match href.split_once("://") {
@@ -29,7 +29,7 @@ fn path_of(href: &str) -> String {
     percent_decode_path(path.trim_end_matches('/'))
 }
 
-/// All resources of an answer; `None` when it is none, or not whole.
+/// Parses a multistatus response. Returns `None` if it is malformed or truncated.
 pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
     let mut reader = Reader::from_str(xml);
     let (mut found, mut text) = (Vec::<Resource>::new(), String::new());
@@ -58,7 +58,7 @@ pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
                     return Some(found);
                 }
                 let Some(last) = found.last_mut() else { continue };
-                // What a server does not know, or has no limit for, is no number.
+                // An unknown or unlimited value does not parse as an unsigned number.
                 let number = || text.trim().parse().ok();
                 match name.as_ref() {
                     "href" => last.path = path_of(&text),
@@ -72,15 +72,17 @@ pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
                     _ => {}
                 }
             }
-            // It broke off.
+            // The document is truncated.
             Event::Eof => return None,
             _ => {}
         }
     }
 }
 
-/// What is in a folder, by name; `None` when the answer is about another one. A proxy may show
-/// the folder below another path: what all paths have in common counts, and its last part.
+/// Returns the children of `folder` by name, or `None` if the response describes another directory.
+///
+/// A proxy may rewrite the path prefix. The shortest path is therefore taken as the directory
+/// itself, and only its last component is compared with `folder`.
 pub(super) fn inside(folder: &str, resources: Vec<Resource>) -> Option<Vec<(String, Resource)>> {
     let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let own = resources.iter().min_by_key(|one| one.path.len())?.path.clone();
@@ -126,7 +128,7 @@ mod tests {
         let inside_it = inside("/a b/", found.clone()).unwrap();
         assert_eq!((inside_it[0].0.as_str(), inside_it[0].1.len), ("x&y", Some(17)));
         assert_eq!(inside("/b/", found), None, "of another folder");
-        // Behind a proxy with another path, and as whole URLs.
+        // A proxy may change the prefix and return absolute URLs.
         let moved = APACHE.replace("/a%20b/", "https://h:1/dav/a%20b/");
         assert_eq!(inside("/a b", resources(&moved).unwrap()).unwrap().len(), 1);
         for end in (0..APACHE.len() - "</D:multistatus>\n".len()).step_by(7) {
@@ -156,7 +158,7 @@ mod tests {
             (found.used, found.available)
         };
         assert_eq!(answer("7"), (Some(5), Some(7)));
-        // Nextcloud: not known, or without a limit.
+        // Nextcloud uses negative values for an unknown or unlimited quota.
         assert_eq!(answer("-3"), (Some(5), None));
     }
 }

@@ -1,10 +1,12 @@
-//! `WebDAV` (RFC 4918) as a service of the library.
+//! An opendal service for `WebDAV` (RFC 4918).
 //!
-//! The library has one of its own (`services-webdav`, 0.59). It writes in place, where a cut
-//! leaves a part of an object, knows no condition, and panics at a listing whose paths a proxy
-//! has changed. Here an object is sent under another name in its folder, where a MOVE is a
-//! rename to all servers: it is there whole or not at all, and with `Overwrite: F` only where
-//! none was.
+//! Each object is uploaded under a temporary name in its target directory and then moved into
+//! place. Within one directory, every server implements `MOVE` as a rename, so a partial object is
+//! never visible. `Overwrite: F` makes the write conditional on the object not existing.
+//!
+//! opendal's own service (`services-webdav`, 0.59) is unsuitable: it writes in place, so an
+//! interrupted upload leaves a partial object; it has no conditional writes; and it panics on
+//! listings whose paths a proxy has rewritten.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -30,35 +32,36 @@ use uuid::Uuid;
 use super::propfind::{Resource, inside, resources};
 use crate::backends::kinds::object::error::status_of;
 
-/// What is written in place.
+/// Objects in this directory are written in place, without a temporary name.
 const TMP: &str = "tmp/";
-/// Begins what is on its way, or was left by who did not come to an end: no block, name or pack
-/// is called so.
+/// Name prefix of uploads that are in progress or were abandoned. No block, name or pack starts
+/// with it.
 const NEW: &str = "NEW-";
-/// What is older belongs to nobody: nobody sees who uses one.
+/// Age at which a temporary upload is considered abandoned. There is no way to check whether one is
+/// in use.
 const STALE_AGE: Duration = Duration::from_hours(24);
-/// Folders that are listed at a time, before they are asked for.
+/// Number of directory listings prefetched concurrently.
 const LIST_PREFETCH: usize = 4;
-/// So often a name that somebody else holds just now is tried again, each time later.
+/// Number of retries, with increasing backoff, when the target is locked (HTTP 423).
 const LOCKED_RETRIES: u32 = 8;
 const LOCKED_BACKOFF: Duration = Duration::from_millis(20);
 const LIST_QUERY: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
 const QUOTA_QUERY: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
 
-/// A folder on a server.
+/// An opendal service rooted at a directory on a `WebDAV` server.
 #[derive(Clone, Default)]
 pub(crate) struct Dav(Arc<Server>);
 
 #[derive(Default)]
 struct Server {
-    /// `http://HOST:PORT`.
+    /// Base URL, such as `http://HOST:PORT`.
     host: String,
-    /// Decoded, between slashes.
+    /// Percent-decoded root directory, with leading and trailing slashes.
     folder: String,
     secret: Option<HeaderValue>,
     is_read_only: bool,
-    /// Folders that were made, or found to be there. Held by who makes one: of two at a time
-    /// Apache refuses one.
+    /// Directories known to exist. The lock is held while creating one, because Apache rejects one
+    /// of two concurrent `MKCOL` requests.
     made: Turn<HashSet<String>>,
 }
 
@@ -85,14 +88,14 @@ fn unsupported() -> Error {
 }
 
 impl Dav {
-    /// `folder`: decoded, without a slash at either end.
+    /// Creates the service. `folder` must be percent-decoded, without leading or trailing slashes.
     pub fn new(host: &str, folder: &str, secret: Option<HeaderValue>, is_read_only: bool) -> Self {
         let folder = if folder.is_empty() { "/".to_owned() } else { format!("/{folder}/") };
         let host = host.trim_end_matches('/').to_owned();
         Self(Arc::new(Server { host, folder, secret, is_read_only, made: Turn::default() }))
     }
 
-    /// Where something of the place is on the server.
+    /// Returns the server path for a path relative to the backend root.
     fn at(&self, path: &str) -> String {
         format!("{}{}", self.0.folder, path.trim_start_matches('/'))
     }
@@ -137,7 +140,7 @@ impl Dav {
         found.filter(|found| !found.is_empty()).ok_or_else(|| unexpected("no answer to PROPFIND"))
     }
 
-    /// Makes a folder of the place, with those that lead to it.
+    /// Creates a directory in the backend, along with any missing parents.
     async fn make(&self, ctx: &OperationContext, folder: &str) -> Result<()> {
         let mut made = self.0.made.lock().await;
         if made.contains(folder) {
@@ -162,7 +165,7 @@ impl Dav {
 
     async fn make_one(&self, ctx: &OperationContext, at: &str) -> Result<()> {
         match self.send(ctx, self.request("MKCOL", at), Buffer::new()).await {
-            // It is there.
+            // 405 means that the directory already exists.
             Err(error) if status_of(&error) == Some(405) => Ok(()),
             other => other.map(drop),
         }
@@ -179,12 +182,13 @@ impl Dav {
         loop {
             let done = self.put_once(ctx, path, data.clone(), is_new).await;
             match done.as_ref().err().and_then(status_of) {
-                // Somebody else gives or takes that name just now.
+                // Another client is creating or removing this name.
                 Some(423) if busy < LOCKED_RETRIES => {
                     busy += 1;
                     tokio::time::sleep(LOCKED_BACKOFF * busy).await;
                 }
-                // A folder was taken away; or an earlier MOVE was done, and its answer got lost.
+                // Either a directory was removed, or an earlier `MOVE` succeeded but its response
+                // was lost. Retry once.
                 Some(403 | 404 | 409 | 500) if !is_again => {
                     is_again = true;
                     self.0.made.lock().await.clear();
@@ -209,11 +213,12 @@ impl Dav {
         let aside = self.at(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
         self.send(ctx, self.request("PUT", &aside), data).await?;
         let moved = self.name(ctx, &aside, path, is_new).await;
-        // Without an answer nobody knows which of the two it has; what stays goes in a day.
+        // Clean up only after an error response. Without a response the outcome of the `MOVE` is
+        // unknown, and any leftover is removed after a day.
         if moved.as_ref().err().and_then(status_of).is_some()
             && let Err(error) = self.send(ctx, self.request("DELETE", &aside), Buffer::new()).await
         {
-            tracing::debug!(%error, "what has no name yet stays for a day");
+            tracing::debug!(%error, "cannot delete a temporary upload; it expires after a day");
         }
         moved
     }
@@ -228,13 +233,13 @@ impl Dav {
         let request = self.request("MOVE", aside).header("Destination", self.url(&self.at(path)));
         let request = request.header("Overwrite", if is_new { "F" } else { "T" });
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
-            // Of several things, each with a status of its own: none was meant.
+            // Multi-Status reports per-resource failures and is not expected for a single file.
             207 => Err(unexpected("it was not moved")),
             _ => Ok(()),
         }
     }
 
-    /// What is in a folder of the place, in order of the keys; folders end with a slash.
+    /// Lists one directory of the backend in key order. Subdirectories end with a slash.
     async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
         let at = self.at(path);
         let found = match self.find(ctx, &at, ("1", LIST_QUERY)).await {
@@ -263,7 +268,7 @@ impl Dav {
         Ok(entries)
     }
 
-    /// Removes what did not come to an end a day ago.
+    /// Deletes temporary uploads that are older than [`STALE_AGE`].
     async fn remove_stale(&self, ctx: &OperationContext, at: &str, new: Vec<(String, Resource)>) {
         let now = SystemTime::now();
         for (name, one) in new {
@@ -273,12 +278,12 @@ impl Dav {
             }
             let request = self.request("DELETE", &format!("{at}{name}"));
             if let Err(error) = self.send(ctx, request, Buffer::new()).await {
-                tracing::debug!(%error, name, "it goes with another listing");
+                tracing::debug!(%error, name, "cannot delete a stale upload; will retry later");
             }
         }
     }
 
-    /// The files among these and in folders among them, after a key.
+    /// Streams the files in `entries` and their subdirectories whose keys sort after `after`.
     fn walk(
         self,
         ctx: OperationContext,
@@ -308,15 +313,14 @@ impl Dav {
         files.try_flatten().boxed()
     }
 
-    /// Bytes that are used there, and those that are left, as far as the server tells
-    /// (RFC 4331).
+    /// Returns the used and available bytes, if the server reports them (RFC 4331).
     pub async fn room(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
         let found = self.find(ctx, &self.0.folder, ("0", QUOTA_QUERY)).await?;
         Ok(found.first().map_or((None, None), |one| (one.used, one.available)))
     }
 }
 
-/// A read, a write or deletions under way.
+/// The state of one read, write or delete operation.
 pub(crate) struct Call {
     dav: Dav,
     ctx: OperationContext,
@@ -353,7 +357,7 @@ impl oio::OneShotDelete for Call {
     }
 }
 
-/// A listing under way. The lock is for `Sync` alone: nobody shares it.
+/// A listing in progress. The mutex only makes the type `Sync` and is never contended.
 pub(crate) struct Walk(Mutex<BoxStream<'static, Result<oio::Entry>>>);
 
 impl oio::List for Walk {
