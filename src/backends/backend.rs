@@ -11,62 +11,62 @@ use super::error::BackendError;
 use super::leaves::Leaves;
 use crate::types::{Block, Cid};
 
-/// How blocks lie there.
+/// How a backend arranges blocks in its storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
-    /// One object a block.
+    /// One object per block.
     Blocks,
-    /// One object a block, and one record for all that came together: many at a time cost
-    /// less than each alone.
+    /// One object per block, plus one record per batch, so a batch is cheaper than separate puts.
     Batches,
-    /// Archives of many blocks with an index.
+    /// Indexed archives that each hold many blocks.
     Packs,
 }
 
-/// What a backend can do and promises.
+/// The operations and guarantees that a backend supports.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate ability")]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// How blocks lie there.
+    /// How blocks are arranged in storage.
     pub layout: Layout,
-    /// `get` honours a range without moving the whole block.
+    /// `get` serves a range without transferring the whole block.
     pub range_reads: bool,
-    /// `list` works.
+    /// `list` is supported.
     pub list: bool,
-    /// `delete` works.
+    /// `delete` is supported.
     pub delete: bool,
-    /// It checks hashes itself when it stores (a claim is then a proof by service).
+    /// The backend checks hashes on write, so a block that it reports as present counts as verified
+    /// by the service.
     pub verifies: bool,
-    /// A `put` that returned survives a crash of that place.
+    /// A successful `put` survives a crash of the backend.
     pub durable: bool,
-    /// Nothing can be written now (read-only mount, permission, setting).
+    /// Writes are currently rejected, because of a read-only mount, permissions or a setting.
     pub read_only: bool,
-    /// Copies in one failure domain count once: device, host, bucket or account.
+    /// The device, host, bucket or account. Replicas in the same failure domain count as one.
     pub failure_domain: String,
-    /// Puts at the same time that it takes well.
+    /// Number of concurrent puts that the backend handles efficiently.
     pub parallel_puts: usize,
 }
 
-/// Whether a block is there. Unknown changes nothing (promise 6).
+/// Result of an existence check. `Unknown` must not change any recorded state (promise 6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// There, with this many bytes.
+    /// The block exists and has this length in bytes.
     Present(u64),
-    /// Certainly not there.
+    /// The block definitely does not exist.
     Absent,
-    /// Could not be found out.
+    /// The backend could not determine whether the block exists.
     Unknown,
 }
 
-/// Space.
+/// Space usage of a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// Bytes that we use there, when known.
+    /// Bytes used by Cairn, if known.
     pub used_bytes: Option<u64>,
-    /// Bytes in all, when known.
+    /// Total capacity in bytes, if known.
     pub capacity_bytes: Option<u64>,
-    /// Bytes still free for us, when known.
+    /// Free bytes available to Cairn, if known.
     pub available_bytes: Option<u64>,
 }
 
@@ -75,36 +75,41 @@ pub struct Usage {
 pub struct ListPage {
     /// Blocks with their lengths.
     pub blocks: Vec<(Cid, u64)>,
-    /// Where the next page starts; `None` at the end.
+    /// Cursor for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A place that stores blocks. Calls may run at the same time; each is safe to
-/// repeat; dropping a future cancels it and leaves nothing half-visible.
+/// A content-addressed block store.
+///
+/// Calls may run concurrently, and every call is idempotent. Dropping a future cancels the call and
+/// never leaves a partial write visible.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// `local`, `dir`, `memory`, `s3`, ...
+    /// Returns the backend kind, such as `local`, `dir`, `memory` or `s3`.
     fn kind(&self) -> &'static str;
 
-    /// Where it is, without secrets.
+    /// Returns the address for display, without secrets.
     fn location(&self) -> String;
 
-    /// Of the place: the same for two ways to one. `None` where it has none.
+    /// Returns the identity of the underlying storage, if it has one. Two URLs that reach the same
+    /// storage give the same ID.
     fn id(&self) -> Option<Uuid> {
         None
     }
 
-    /// What it can do, as found when it was opened.
+    /// Returns the capabilities detected when the backend was opened.
     fn capabilities(&self) -> Capabilities;
 
-    /// Stores a block; returns when it is durable there. A block that is there
-    /// already (with the right length) is success: a wrong copy is deleted
-    /// before it is put again. The block's bytes match its CID (the caller's duty).
+    /// Stores a block and returns once it is durable.
+    ///
+    /// Succeeds if the block already exists with the right length, so a corrupt replica must be
+    /// deleted before it is uploaded again. The caller must ensure that the data matches the CID.
     async fn put(&self, block: &Block) -> Result<(), BackendError>;
 
-    /// Stores several; pack layouts write them together. A crash leaves no node without
-    /// those before it that it links to; others may come in any order. Success means that
-    /// all are durable.
+    /// Stores several blocks and returns once all are durable. Pack layouts write them together.
+    ///
+    /// After a crash, a DAG node is present only if the earlier blocks that it links to are
+    /// present. Unrelated blocks may be written in any order.
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         for block in blocks {
             self.put(block).await?;
@@ -112,27 +117,30 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
-    /// From which length on leaves are best given to `put_leaves`; `None`: never.
+    /// Returns the length from which leaves should be uploaded with `put_leaves`, or `None` if they
+    /// never should.
     fn leaves_from(&self) -> Option<u64> {
         None
     }
 
-    /// Stores leaves that were not there a moment ago, and reads them while it does. As
-    /// `put_many`, but bytes that lie in the place of one may stay, whatever they are.
+    /// Stores leaves that were just found to be absent, reading them during the upload.
+    ///
+    /// Behaves like `put_many`, except that an existing object under a leaf's key may be kept,
+    /// whatever it contains.
     async fn put_leaves(&self, leaves: &Leaves) -> Result<(), BackendError> {
         leaves.put_by_parts(self).await
     }
 
-    /// The bytes, not verified. `range` is within the block.
+    /// Returns a block's data without verifying it. `range` must be within the block.
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError>;
 
-    /// Whether each is there, in the order asked.
+    /// Returns the presence of each block, in the order of `cids`.
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError>;
 
-    /// Removes a block; one that is not there is success.
+    /// Deletes a block. Succeeds if the block does not exist.
     async fn delete(&self, cid: &Cid) -> Result<(), BackendError>;
 
-    /// Removes several, in any order. After an error nothing is known of them.
+    /// Deletes several blocks in any order. After an error, the state of each is unknown.
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         for cid in cids {
             self.delete(cid).await?;
@@ -140,27 +148,28 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Lists blocks in pages. An error means that nothing is known of the rest.
+    /// Returns one page of the block listing. After an error, nothing is known about the remaining
+    /// blocks.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError>;
 
-    /// Points `name` (of `a-z0-9-_./`, at most 200 bytes) at a CID, durably.
+    /// Durably points `name` at a CID. A name has at most 200 bytes from `a-z0-9-_./`.
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError>;
 
-    /// Names that begin with `prefix`, sorted, with their CIDs. A damaged name, or a foreign file
-    /// among the names, is listed with [`of_nothing`](crate::types::cid::of_nothing).
+    /// Returns the names that start with `prefix`, sorted, with their CIDs. A damaged name, or a
+    /// foreign file among the names, is listed with [`of_nothing`](crate::types::cid::of_nothing).
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError>;
 
-    /// Removes a name; one that is not there is success.
+    /// Deletes a name. Succeeds if the name does not exist.
     async fn delete_name(&self, name: &str) -> Result<(), BackendError>;
 
-    /// Space there.
+    /// Returns the space usage.
     async fn usage(&self) -> Result<Usage, BackendError>;
 
-    /// Whether it answers and takes writes, as cheaply as can be.
+    /// Checks as cheaply as possible that the backend is reachable and writable.
     async fn probe(&self) -> Result<(), BackendError>;
 
-    /// Gives back room of what was deleted, where that is work of its own: a piece of it.
-    /// Whether there is more to do.
+    /// Runs one compaction step, for layouts where deleting a block does not free its space.
+    /// Returns `true` if more work remains.
     async fn compact(&self) -> Result<bool, BackendError> {
         Ok(false)
     }

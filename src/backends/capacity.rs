@@ -1,7 +1,8 @@
-//! Bytes of all blocks and packs, where `capacity=` asks for them and the place does not
-//! tell them. Counted once after opening by a listing (a thousand blocks a page), behind
-//! everything else, then kept. What another process puts there meanwhile is counted at
-//! the next opening.
+//! Enforces `capacity=` on backends that do not report their own usage.
+//!
+//! The size of all blocks and packs is computed once after opening, by a background listing of
+//! 1,000 blocks per page, and is then updated on every put and delete. Writes by other processes
+//! are not counted until the backend is reopened.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,36 +16,36 @@ use super::backend::ListPage;
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
-/// Blocks a page of the count.
+/// Blocks per listing page.
 const PAGE: usize = 1000;
-/// Blocks that are asked for at a time.
+/// Maximum number of concurrent existence checks.
 const CONCURRENCY: usize = 16;
 
-/// A place whose bytes are counted.
+/// A backend whose usage is tracked by a [`Counter`].
 pub(super) trait Counted: Send + Sync + 'static {
-    /// Its count.
+    /// Returns the backend's usage counter.
     fn counter(&self) -> &Counter;
-    /// For people, without secrets.
+    /// Returns the address for display, without secrets.
     fn at(&self) -> &str;
-    /// Where a block lies; in the order of the listing.
+    /// Returns the storage key of a block. Keys sort in listing order.
     fn key(cid: &Cid) -> String;
-    /// A page of its listing.
+    /// Returns one page of the block listing.
     fn page(
         &self,
         from: Option<&str>,
         limit: usize,
     ) -> impl Future<Output = Result<ListPage, BackendError>> + Send;
-    /// The length of a block there; `None` when it is not.
+    /// Returns the stored length of a block, or `None` if it is absent.
     fn length_of(
         &self,
         cid: &Cid,
     ) -> impl Future<Output = Result<Option<u64>, BackendError>> + Send;
 }
 
-/// The bytes at a place, as far as they are known.
+/// Running total of the bytes stored on a backend.
 pub(super) struct Counter {
     capacity: Option<u64>,
-    /// Of packs, which their index counts.
+    /// Bytes in packs, as reported by the pack index.
     packed: AtomicU64,
     state: Mutex<State>,
     ended: watch::Sender<bool>,
@@ -53,13 +54,13 @@ pub(super) struct Counter {
 #[derive(Default)]
 struct State {
     used: u64,
-    /// A count is under way, or was.
+    /// Whether the listing is running or has finished.
     started: bool,
     phase: Phase,
 }
 
-/// How far the listing is. What comes or goes in the part that was listed changes the
-/// sum; the rest is seen when the listing comes there.
+/// Progress of the initial listing. A put or delete adjusts the total only if its key has already
+/// been listed; the listing picks up the other changes itself.
 #[derive(Default)]
 enum Phase {
     #[default]
@@ -74,19 +75,19 @@ impl Counter {
         Self { capacity, packed: AtomicU64::new(0), state: Mutex::default(), ended }
     }
 
-    /// Whether anybody wants to know.
+    /// Returns whether a capacity is set. Without one, nothing is counted.
     pub fn counts(&self) -> bool {
         self.capacity.is_some()
     }
 
-    /// The bytes, once they were counted.
+    /// Returns the bytes used, or `None` until the listing has finished.
     pub fn known(&self) -> Option<u64> {
         let state = self.state.lock();
         let used = state.used.saturating_add(self.packed.load(Ordering::Relaxed));
         matches!(state.phase, Phase::All).then_some(used)
     }
 
-    /// So many bytes lie in packs.
+    /// Sets the number of bytes stored in packs.
     pub fn hold(&self, bytes: u64) {
         self.packed.store(bytes, Ordering::Relaxed);
     }
@@ -106,12 +107,12 @@ impl Counter {
         }
     }
 
-    /// An object of so many bytes is there now.
+    /// Records that an object was written.
     pub fn added(&self, key: &str, bytes: u64) {
         self.change(key, |used| used.saturating_add(bytes));
     }
 
-    /// An object of so many bytes is there no more.
+    /// Records that an object was deleted.
     pub fn removed(&self, key: &str, bytes: u64) {
         self.change(key, |used| used.saturating_sub(bytes));
     }
@@ -122,13 +123,13 @@ impl Counter {
         state.phase = last.map_or(Phase::All, Phase::UpTo);
     }
 
-    /// A count that failed begins anew when somebody asks again.
+    /// Resets the counter so that the next caller restarts the listing.
     fn failed(&self) {
         *self.state.lock() = State::default();
     }
 }
 
-/// Starts the count, unless it was started.
+/// Starts the background listing if it is needed and has not started yet.
 pub(super) fn start<P: Counted>(place: &Arc<P>) {
     let counter = place.counter();
     if !counter.counts() || std::mem::replace(&mut counter.state.lock().started, true) {
@@ -141,7 +142,7 @@ pub(super) fn start<P: Counted>(place: &Arc<P>) {
             && let Some(place) = weak.upgrade()
         {
             let at = place.at();
-            tracing::warn!(place = at, %error, "the blocks of a backend could not be counted");
+            tracing::warn!(place = at, %error, "cannot compute the backend's usage");
             place.counter().failed();
         }
         if let Some(place) = weak.upgrade() {
@@ -153,7 +154,8 @@ pub(super) fn start<P: Counted>(place: &Arc<P>) {
 async fn count<P: Counted>(weak: &Weak<P>) -> Result<(), BackendError> {
     let mut from: Option<String> = None;
     loop {
-        // Only borrowed for a page: a backend that nobody has is not listed on.
+        // Hold a strong reference for one page only, so that the listing stops when the backend is
+        // dropped.
         let Some(place) = weak.upgrade() else { return Ok(()) };
         let page = place.page(from.as_deref(), PAGE).await?;
         let bytes = page.blocks.iter().map(|(_, len)| len).sum();
@@ -167,10 +169,10 @@ async fn count<P: Counted>(weak: &Weak<P>) -> Result<(), BackendError> {
     }
 }
 
-/// Refuses blocks that go beyond the capacity; what is there already takes no room.
+/// Checks that `blocks` fit within the capacity. Blocks that are already stored need no space.
 ///
 /// # Errors
-/// Those of [`refuse_beyond_capacity`], and of asking what is there.
+/// As [`refuse_beyond_capacity`], or if an existence check fails.
 pub(super) async fn check_capacity<P: Counted>(
     place: &Arc<P>,
     blocks: &[Block],
@@ -193,10 +195,10 @@ pub(super) async fn check_capacity<P: Counted>(
     if new.is_empty() { Ok(()) } else { refuse_beyond_capacity(place, sum(&new)).await }
 }
 
-/// Refuses so many bytes more where they are beyond the capacity. Waits for the count.
+/// Checks that `bytes` more fit within the capacity, waiting for the initial listing if necessary.
 ///
 /// # Errors
-/// `Full`; `Unavailable` when the blocks could not be counted.
+/// `Full` if they do not fit; `Unavailable` if the listing failed.
 pub(super) async fn refuse_beyond_capacity<P: Counted>(
     place: &Arc<P>,
     bytes: u64,
@@ -206,7 +208,7 @@ pub(super) async fn refuse_beyond_capacity<P: Counted>(
     start(place);
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {
-        // It ends with the count, or with the caller's deadline.
+        // The wait ends when the listing does, or at the caller's deadline.
         ended.changed().await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
@@ -235,7 +237,7 @@ mod tests {
         let counter = Counter::new(Some(100));
         counter.added("b", 1);
         assert_eq!(counter.known(), None);
-        // The listing saw `a` and `b`, and will see `z`.
+        // The listing has seen `a` and `b`, but not yet `z`.
         counter.add_page(2, Some("m".into()));
         counter.added("c", 10);
         counter.added("z", 10);

@@ -1,14 +1,14 @@
-//! What every backend refuses before it touches its place.
+//! Argument validation that every backend performs before any I/O.
 
 use std::ops::Range;
 
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid, cid};
 
-/// The longest name, in bytes.
+/// Maximum length of a name, in bytes.
 pub(crate) const NAME_MAX: usize = 200;
 
-/// Refuses a block that no reader would accept.
+/// Rejects a block that exceeds [`Block::MAX_LEN`], which no reader would accept.
 pub(crate) fn block(block: &Block) -> Result<(), BackendError> {
     if block.data.len() <= Block::MAX_LEN {
         return Ok(());
@@ -24,7 +24,8 @@ pub(crate) fn block(block: &Block) -> Result<(), BackendError> {
     ))
 }
 
-/// The asked range, or the whole block; refuses what is not within it.
+/// Returns the requested range, or the whole block if there is none. Rejects a range that is out of
+/// bounds.
 pub(crate) fn range(
     cid: &Cid,
     asked: Option<Range<u64>>,
@@ -50,8 +51,8 @@ pub(crate) fn name_value(content: &[u8]) -> Cid {
     text.and_then(|text| text.trim_end().parse().ok()).unwrap_or_else(cid::of_nothing)
 }
 
-/// Refuses a name that some place could not keep: 1 to 200 bytes of
-/// `a-z0-9-_./`, no component empty, `.` or `..`.
+/// Rejects a name that is not portable across backends. A valid name has 1 to 200 bytes from
+/// `a-z0-9-_./`, and no component is empty, `.` or `..`.
 pub(crate) fn name(name: &str) -> Result<(), BackendError> {
     let allowed = |b: u8| {
         b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.' | b'/')

@@ -1,6 +1,7 @@
-//! The suite that every backend passes. It returns what does not hold instead
-//! of panicking, so that a backend outside this crate, or a command that tests
-//! a place, can run it too.
+//! The conformance suite that every backend must pass.
+//!
+//! Violations are returned instead of causing a panic, so that backends outside this crate, and
+//! commands that test a backend, can run the suite too.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -15,13 +16,13 @@ use super::error::{BackendError, ErrorKind};
 use super::leaves::{Leaves, Source};
 use crate::types::{Block, Cid, cid};
 
-/// A rule that does not hold.
+/// A conformance rule that a backend violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{rule}: {found}")]
 pub struct Violation {
     /// The rule, as a sentence.
     pub rule: &'static str,
-    /// What was found instead.
+    /// The observed behaviour.
     pub found: String,
 }
 
@@ -50,14 +51,13 @@ fn refused<T>(rule: &'static str, result: Result<T, BackendError>, kind: ErrorKi
     }
 }
 
-/// A block of `len` bytes that differ with `seed`.
+/// Returns a block of `len` pseudo-random bytes derived from `seed`.
 fn block(seed: u64, len: usize) -> Block {
     let mut random = fastrand::Rng::with_seed(seed);
     Block::raw((0..len).map(|_| random.u8(..)).collect::<Vec<u8>>().into())
 }
 
-/// Blocks of all shapes: empty, small, the largest, and dag-pb under both
-/// versions of the CID.
+/// Returns edge-case blocks: empty, small, maximum size, and dag-pb with both CID versions.
 fn shapes() -> Vec<Block> {
     let mut blocks: Vec<Block> =
         [0, 1, 100, 4096, Block::MAX_LEN].into_iter().map(|len| block(len as u64, len)).collect();
@@ -67,10 +67,10 @@ fn shapes() -> Vec<Block> {
     blocks
 }
 
-/// Runs the whole suite; `empty` gives an empty, writable backend each time.
+/// Runs the whole suite. Each call to `empty` must return an empty, writable backend.
 ///
 /// # Errors
-/// The first rule that does not hold.
+/// Returns the first violation.
 pub async fn run<F, Made>(empty: F) -> Check
 where
     F: Fn() -> Made,
@@ -79,11 +79,11 @@ where
     run_with_names_up_to(NAME_MAX, empty).await
 }
 
-/// Runs the whole suite where what is behind a backend keeps no name as long as the
-/// longest: some servers make file names of keys.
+/// Runs the whole suite with names of at most `longest` bytes. Some servers map keys to file names
+/// and cannot store a name of the maximum length.
 ///
 /// # Errors
-/// The first rule that does not hold.
+/// Returns the first violation.
 pub async fn run_with_names_up_to<F, Made>(longest: usize, empty: F) -> Check
 where
     F: Fn() -> Made,
@@ -161,7 +161,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
         let data = done("a block put with others is there", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
-    // The third one is refused: what is there then is a prefix.
+    // The third block is rejected, so the stored blocks must be a prefix of the batch.
     let some = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
     let rule = "blocks put together with a bad one are Invalid";
     refused(rule, backend.put_many(&some).await, ErrorKind::Invalid)?;
@@ -172,7 +172,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
     hold("blocks put together leave a prefix when one is refused", there <= 2 && rest_absent, found)
 }
 
-/// Blocks that are read when somebody asks for them; the others cannot be read.
+/// A source that serves these blocks and fails for any other.
 struct BlockSource(Vec<Block>);
 
 impl Source for BlockSource {
@@ -250,7 +250,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     hold("a read gives the bytes that were put", data == gone.data, gone.cid)?;
     let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
     done("blocks can be put", backend.put_many(&many).await)?;
-    // The second is named twice, the last one is not there.
+    // One CID is repeated, and the last one is not stored.
     let wanted = [many[1].cid, many[3].cid, many[1].cid, block(99, 20).cid];
     done("several blocks can be deleted", backend.delete_many(&wanted).await)?;
     let cids: Vec<Cid> = many.iter().map(|block| block.cid).collect();

@@ -1,35 +1,35 @@
 //! [`BackendError`] and the kinds of failure that callers distinguish.
 
-/// What kind of failure; retry and health go by this word.
+/// Classification of a failure. Retries and health tracking depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ErrorKind {
     /// No such block or name. Permanent.
     NotFound,
-    /// Not allowed: credentials or permissions. Permanent.
+    /// The credentials or permissions were rejected. Permanent.
     Denied,
-    /// The place is read-only. Permanent.
+    /// The backend is read-only. Permanent.
     ReadOnly,
-    /// The place is full. Temporary (space may come back), but not retried at once.
+    /// The backend is full. Temporary, since space may be freed, but not retried immediately.
     Full,
-    /// The place itself is not there: unmounted, unplugged, refused. Temporary.
+    /// The backend is unreachable: unmounted, unplugged or refusing connections. Temporary.
     Unavailable,
-    /// No answer within the deadline. Temporary; the operation may have happened.
+    /// No response within the deadline. Temporary; the operation may have taken effect.
     Timeout,
-    /// It asks us to slow down. Temporary.
+    /// The backend is rate-limiting requests. Temporary.
     Throttled,
-    /// The bytes that came are not what was asked for (short, wrong). Temporary
-    /// for a transfer, and a reason to verify the copy.
+    /// The data received is truncated or wrong. Temporary for the transfer, and a reason to verify
+    /// the replica.
     Corrupt,
-    /// The request itself is wrong: a bug or a setting. Permanent.
+    /// The request is invalid, because of a bug or a bad setting. Permanent.
     Invalid,
-    /// The place cannot do this. Permanent.
+    /// The backend does not support the operation. Permanent.
     Unsupported,
-    /// Anything else of the place's own. Temporary.
+    /// Any other backend failure. Temporary.
     Other,
 }
 
 impl ErrorKind {
-    /// All of them.
+    /// Every error kind.
     pub const ALL: [Self; 11] = [
         Self::NotFound,
         Self::Denied,
@@ -44,7 +44,7 @@ impl ErrorKind {
         Self::Other,
     ];
 
-    /// The word for it in metrics and JSON.
+    /// Returns the label used in metrics and JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -63,35 +63,35 @@ impl ErrorKind {
     }
 }
 
-/// A failure of a backend.
+/// An error from a backend operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct BackendError {
-    /// What kind.
+    /// Classification of the failure.
     pub kind: ErrorKind,
-    /// For people: what happened, where, and what to do. No secrets.
+    /// Human-readable text that says what failed, where, and what to do. Never contains secrets.
     pub message: String,
-    /// The cause.
+    /// The underlying error, if any.
     #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
-    /// When the place says how long to wait, in milliseconds.
+    /// Retry delay requested by the backend, in milliseconds.
     pub retry_after_ms: Option<u64>,
 }
 
 impl BackendError {
-    /// A failure without a cause of its own.
+    /// Creates an error without a source.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into(), source: None, retry_after_ms: None }
     }
 
-    /// Adds the cause.
+    /// Attaches the underlying error.
     #[must_use]
     pub fn caused_by(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         self.source = Some(Box::new(source));
         self
     }
 
-    /// Whether the same call may succeed later without anybody's help.
+    /// Returns whether the same call may succeed later without intervention.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         match self.kind {

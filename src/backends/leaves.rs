@@ -1,4 +1,4 @@
-//! Blocks that are read when their turn comes.
+//! Leaf blocks that are read lazily during an upload, to bound memory use.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use super::backend::Backend;
 use super::error::{BackendError, ErrorKind};
 use crate::types::{Block, Cid};
 
-/// Leaves that are in memory at a time where a place takes them only so.
+/// Number of leaves buffered per batch for backends that cannot stream an upload.
 const CONCURRENCY: usize = 8;
 
-/// Gives the bytes of blocks.
+/// Supplies block data for [`Leaves`].
 pub trait Source: Send + Sync + 'static {
-    /// The bytes of a block, which match its CID. Blocks the thread.
+    /// Returns the data of a block, which must match its CID. Blocks the calling thread.
     ///
     /// # Errors
-    /// Whatever the reason is; the put ends with it.
+    /// Any error aborts the upload and is returned to its caller.
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError>;
 }
 
-/// Blocks that link to nothing, and that are read while they are sent: one call takes many
-/// of them with the memory of a few.
+/// A list of blocks without links, whose data is read during the upload. One call can upload many
+/// blocks while holding only a few in memory.
 #[derive(Clone)]
 pub struct Leaves {
     rows: Arc<[(Cid, u64)]>,
@@ -30,31 +30,31 @@ pub struct Leaves {
 }
 
 impl Leaves {
-    /// These, each with its length.
+    /// Creates a list from `(CID, length)` pairs and the source of their data.
     pub fn new(rows: Vec<(Cid, u64)>, source: Arc<dyn Source>) -> Self {
         Self { rows: rows.into(), source }
     }
 
-    /// Each with its length, in order.
+    /// Returns the `(CID, length)` pairs in order.
     #[must_use]
     pub fn rows(&self) -> &[(Cid, u64)] {
         &self.rows
     }
 
-    /// Of all of them.
+    /// Returns the total length in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.rows.iter().map(|(_, len)| len).sum()
     }
 
-    /// Those for which `wanted` says so, in their order.
+    /// Returns the leaves whose entry in `wanted` is `true`, in the same order.
     #[must_use]
     pub fn only(&self, wanted: impl IntoIterator<Item = bool>) -> Self {
         let rows = self.rows.iter().zip(wanted).filter(|(_, wanted)| *wanted);
         Self { rows: rows.map(|(row, _)| *row).collect(), source: Arc::clone(&self.source) }
     }
 
-    /// Reads one. Blocks the thread.
+    /// Reads one leaf and checks its length. Blocks the calling thread.
     pub(super) fn read(&self, (id, len): (Cid, u64)) -> Result<Bytes, BackendError> {
         let data = self.source.read(&id)?;
         if data.len() as u64 == len {
@@ -64,13 +64,13 @@ impl Leaves {
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
-    /// Begins to read one; called within a runtime.
+    /// Starts reading one leaf on the blocking pool. Must be called within a Tokio runtime.
     pub(super) fn begin(&self, row: (Cid, u64)) -> JoinHandle<Result<Bytes, BackendError>> {
         let leaves = self.clone();
         tokio::task::spawn_blocking(move || leaves.read(row))
     }
 
-    /// Puts them a few at a time.
+    /// Uploads the leaves in small batches with `put_many`.
     pub(super) async fn put_by_parts<B: Backend + ?Sized>(
         &self,
         backend: &B,
@@ -86,7 +86,7 @@ impl Leaves {
     }
 }
 
-/// What became of a reading.
+/// Flattens the result of a read task, mapping a panic or cancellation to an error.
 pub(super) fn join_read(
     read: Result<Result<Bytes, BackendError>, tokio::task::JoinError>,
 ) -> Result<Bytes, BackendError> {

@@ -1,5 +1,7 @@
-//! `cairn-backend.json`: tells a place of ours from the empty mountpoint that an unplugged
-//! disk leaves, from an empty prefix, and from another place under its name.
+//! The marker file `cairn-backend.json`, which identifies an initialised backend.
+//!
+//! It distinguishes the backend from the empty mountpoint of an unplugged disk, from an empty
+//! prefix, and from a different backend at the same address.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -7,33 +9,35 @@ use uuid::Uuid;
 use super::error::{BackendError, ErrorKind};
 use crate::types::Timestamp;
 
-/// Its file, or object.
+/// File or object name of the marker.
 pub(super) const MARKER: &str = "cairn-backend.json";
-/// Version of the layout under the marker.
+/// Version of the backend's storage layout.
 const FORMAT: u32 = 1;
-/// A marker is some 120 bytes; more is not one.
+/// Size limit in bytes. A real marker has about 120 bytes.
 pub(super) const MARKER_MAX: usize = 64 * 1024;
 
-/// What it says, as JSON on one line. Unknown members are ignored, a higher format is
-/// refused.
+/// Contents of the marker, stored as one line of JSON. Unknown fields are ignored; a newer format
+/// version is rejected.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Marker {
     format: u32,
     pub id: Uuid,
-    /// Seconds since 1970.
+    /// Creation time in seconds since the Unix epoch.
     #[serde(default)]
     created: i64,
 }
 
 impl Marker {
-    /// Of a place that is made now.
+    /// Creates the marker for a new backend, with a random ID.
     pub fn new() -> Self {
         let created = Timestamp::from_system(std::time::SystemTime::now()).seconds;
         Self { format: FORMAT, id: Uuid::new_v4(), created }
     }
 
+    /// Serialises the marker.
+    ///
     /// # Errors
-    /// None that is known: it has no member that JSON lacks.
+    /// Does not fail in practice, since every field is representable in JSON.
     pub fn encode(&self) -> Result<Vec<u8>, BackendError> {
         let mut text = serde_json::to_vec(self)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
@@ -41,10 +45,11 @@ impl Marker {
         Ok(text)
     }
 
-    /// `bytes`: up to one more than [`MARKER_MAX`] of those that lie in `place`.
+    /// Parses the marker of the backend at `place`. Callers need to read at most [`MARKER_MAX`] + 1
+    /// bytes.
     ///
     /// # Errors
-    /// `Invalid` when it is damaged, `Unsupported` when a newer cairn wrote it.
+    /// `Invalid` if the marker is damaged; `Unsupported` if a newer version of Cairn wrote it.
     pub fn decode(bytes: &[u8], place: &str) -> Result<Self, BackendError> {
         let damaged = |what: String| {
             let message = format!(
@@ -56,7 +61,7 @@ impl Marker {
         if bytes.len() > MARKER_MAX {
             return Err(damaged(format!("more than {MARKER_MAX} bytes")));
         }
-        // The format is read alone first: a newer marker may have another shape.
+        // Check the version first, because a newer marker may have different fields.
         let value: serde_json::Value =
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);

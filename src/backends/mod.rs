@@ -1,10 +1,12 @@
-//! Places that store blocks, one file a kind, behind one trait.
+//! Storage backends: the [`Backend`] trait and its implementations.
 //!
-//! A backend stores blocks by CID and a few small *names* (pointers to manifest
-//! CIDs). What it says is a claim until the bytes were re-hashed. It never
-//! decides what is stored, moved or deleted: `replication` does. Every wrapper
-//! in `wrap/` forwards every method. `conformance` is the suite that each
-//! implementation passes.
+//! A backend stores blocks by CID, plus a few small *names* that point to manifest CIDs. Its
+//! responses are not trusted until the data has been re-hashed. Backends hold no policy:
+//! `replication` decides what is stored, moved or deleted.
+//!
+//! The implementations are in `kinds/` and share code in `layout/`, `http/` and `ipfs/`. The
+//! middleware in `wrap/` forwards every method. Each implementation must pass the `conformance`
+//! suite.
 
 mod backend;
 mod capacity;

@@ -33,27 +33,27 @@ use super::spec::BackendSpec;
 use crate::runtime::{SecretSource, is_secret_name};
 use crate::types::{BackendId, ByteSize, printable};
 
-/// A URL that names no backend.
+/// An error from parsing a backend URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("backend `{url}`: {reason}")]
 pub struct InvalidBackendUrl {
-    /// As given (without secrets).
+    /// The URL as given, with secrets redacted.
     pub url: String,
-    /// What is wrong, and what to write instead.
+    /// The problem and how to correct it.
     pub reason: String,
 }
 
 impl InvalidBackendUrl {
     pub(super) fn new(url: &str, reason: impl Into<String>) -> Self {
         let mut reason: String = reason.into();
-        // An error is one line, whatever was given.
+        // Keep the error on one line, whatever the input contains.
         reason = reason.replace(|c: char| c.is_control(), "?");
         Self { url: printable(&without_secrets(url)), reason }
     }
 }
 
-/// Hides `user:password@` of a URL, and the values of parameters that have an `@` or are
-/// named like secrets, unless they say where one is.
+/// Redacts `user:password@` and query values that may be secrets: those containing `@`, and those
+/// with a secret-like key unless the value only names a secret source.
 fn without_secrets(text: &str) -> Cow<'_, str> {
     let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
     let (rest, query) = rest.split_once('?').map_or((rest, None), |(a, b)| (a, Some(b)));
@@ -72,17 +72,17 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
     format!("{scheme}://{rest}?{}", shown.collect::<Vec<_>>().join("&")).into()
 }
 
-/// What kind of place, and where.
+/// A backend kind with its address and kind-specific settings.
 pub(super) enum Kind {
     Dir(DirSettings),
-    /// A directory of archives of this form, of about so many bytes.
+    /// A directory of archives: format, path and target archive size in bytes.
     Archives(PackFormat, PathBuf, usize),
     S3(Box<S3Settings>),
     Azure(Box<AzureSettings>),
     Google(Box<GoogleSettings>),
     Webdav(Box<WebdavSettings>),
     Kubo(Box<Address>),
-    /// Another Cairn.
+    /// Another Cairn server.
     Peer(Box<peer::Address>),
     Cluster(Box<ClusterSettings>),
     Pinning(Box<PinningSettings>),
@@ -91,7 +91,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Takes a parameter that only this kind has; `None`: it has not.
+    /// Applies a kind-specific URL parameter. Returns `None` if this kind has no such parameter.
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         match self {
             Self::Kubo(_) | Self::Cluster(_) | Self::Pinning(_) | Self::Pinata(_)
@@ -117,7 +117,7 @@ impl Kind {
         }
     }
 
-    /// Whether what others put there can be read as it is.
+    /// Returns whether this kind supports `as_is=1`, which reads files written by other tools.
     fn holds_files(&self) -> bool {
         matches!(
             self,
@@ -125,7 +125,7 @@ impl Kind {
         )
     }
 
-    /// Whether small blocks share objects there, or what keeps them.
+    /// Returns whether small blocks are batched into a shared object or pin.
     fn has_batches(&self) -> bool {
         match self {
             Self::Peer(_) | Self::Cluster(_) | Self::Pinning(_) | Self::Sftp(_) => false,
@@ -138,7 +138,7 @@ impl Kind {
         }
     }
 
-    /// What is wrong about all parameters together.
+    /// Validates the combination of parameters.
     fn check(&self) -> Result<(), String> {
         match self {
             Self::Dir(_) | Self::Archives(..) | Self::Kubo(_) | Self::Peer(_) | Self::Sftp(_) => {
@@ -154,7 +154,7 @@ impl Kind {
         }
     }
 
-    /// Its own parameters, for people.
+    /// Returns the kind-specific parameter names, for error messages.
     fn known(&self) -> &'static str {
         match self {
             Self::Dir(_) => "packs, pack_size, as_is, ",
@@ -180,7 +180,7 @@ impl Kind {
         }
     }
 
-    /// What `auth=` gives.
+    /// Describes the credentials that `auth=` must supply.
     fn auth_help(&self) -> &'static str {
         match self {
             Self::Dir(_) | Self::Archives(..) => {
@@ -198,7 +198,8 @@ impl Kind {
         }
     }
 
-    /// Whether both are one place, whoever asks and however.
+    /// Returns whether both address the same storage, regardless of credentials and access
+    /// settings.
     pub(super) fn is_same_place(&self, other: &Self) -> bool {
         match (self, other) {
             (
@@ -219,21 +220,24 @@ impl Kind {
         }
     }
 
-    /// Whether small blocks are held back there for a while, to share what keeps them. Not
-    /// in a directory, where a call costs no money: until it goes, a content has one copy
-    /// less, and the metadata that goes there meanwhile names it already.
+    /// Returns whether uploads of small files are delayed by default so that they can be batched.
+    ///
+    /// Directories are excluded because their requests cost no money, and the delay has a price: a
+    /// file has one replica fewer until it is uploaded, and metadata written in the meantime
+    /// already refers to it.
     pub(super) fn gathers(&self) -> bool {
         self.has_batches() && !matches!(self, Self::Dir(_))
     }
 
-    /// Whether it has a setting of this name; its own may be taken as if it was empty.
+    /// Returns whether `key` is a valid setting. May set a kind-specific setting to the empty value
+    /// as a side effect.
     pub(super) fn has_setting(&mut self, key: &str) -> bool {
         matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
             || PlaceSettings::default().set(key, "").is_some()
             || self.set(key, "").is_some()
     }
 
-    /// Says what the settings are, of one that is none.
+    /// Returns the error message for an unknown setting, which lists the valid ones.
     pub(super) fn unknown(&self, key: &str) -> String {
         format!(
             "`{}` is not a setting: use id, domain, capacity, read_only, {}tier, host, site, \
@@ -244,7 +248,8 @@ impl Kind {
         )
     }
 
-    /// An id from the last part of a path, a bucket or a folder: `/mnt/Disk B` gives `disk-b`.
+    /// Derives a backend ID from the last path component, bucket or folder: `/mnt/Disk B` gives
+    /// `disk-b`.
     pub(super) fn slug(&self) -> String {
         let name = match self {
             Self::Dir(DirSettings { path, .. }) | Self::Archives(_, path, _) => {
@@ -267,7 +272,7 @@ impl Kind {
         if clean.is_empty() || clean == "local" { "dir".to_owned() } else { clean }
     }
 
-    /// The directory, when it is one on this machine.
+    /// Returns the path if the backend is a local directory.
     pub(super) fn path(self) -> Option<PathBuf> {
         match self {
             Self::Dir(DirSettings { path, .. }) | Self::Archives(_, path, _) => Some(path),
@@ -275,7 +280,7 @@ impl Kind {
         }
     }
 
-    /// The machine that has it, when it is not this one.
+    /// Returns the host name, or `None` if the backend is on this machine.
     pub(super) fn remote_host(&self) -> Option<String> {
         let (is_here, host) = match self {
             Self::Dir(_) | Self::Archives(..) => return None,
@@ -294,7 +299,7 @@ impl Kind {
     }
 }
 
-/// What a URL says.
+/// A parsed and validated backend URL.
 pub(super) struct Parsed {
     pub url: Url,
     pub kind: Kind,
@@ -309,7 +314,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         return Err(invalid(control.into()));
     }
     let url = if text.starts_with('/') {
-        // A plain path: `?`, `#` and `%` in it are part of the name.
+        // In a plain path, `?`, `#` and `%` are ordinary characters.
         Url::from_file_path(text).map_err(|()| invalid("it is not an absolute path".into()))?
     } else {
         Url::parse(text)
@@ -320,7 +325,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     }
     let mut kind = match url.scheme() {
         scheme @ ("file" | "car" | "parquet") => {
-            // Only of this scheme a URL gives a path.
+            // Only a `file:` URL can be converted to a path.
             let local = Url::parse(&format!("file{}", &url.as_str()[scheme.len()..]));
             let path = local.ok().filter(|_| url.host_str().is_none_or(str::is_empty));
             let path = path.and_then(|url| url.to_file_path().ok());
@@ -433,7 +438,8 @@ fn settings(
     Ok((id, options))
 }
 
-/// The kind of place that a URL names, as [`Backend::kind`] says when it is open.
+/// Returns the backend kind of a URL, matching [`Backend::kind`] of the opened backend. An invalid
+/// URL gives `dir`.
 #[must_use]
 pub fn kind_of(url: &str) -> &'static str {
     match parse(url).map(|parsed| parsed.kind) {
@@ -452,10 +458,10 @@ pub fn kind_of(url: &str) -> &'static str {
     }
 }
 
-/// A way to publish trees at a Kubo. `name` says what the next one takes the place of.
+/// Creates a publisher for a Kubo node. Each tree published under `name` replaces the previous one.
 ///
 /// # Errors
-/// `Invalid` for a place that is no Kubo, else as [`open`].
+/// `Invalid` if the backend is not Kubo; otherwise as [`open`].
 pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendError> {
     let invalid = |text: String| BackendError::new(ErrorKind::Invalid, text);
     match parse(&spec.url).map_err(|error| invalid(error.to_string()))?.kind {
@@ -464,10 +470,11 @@ pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendErr
     }
 }
 
-/// The Kubo at a place, to get what others have; `None` for a place that is none.
+/// Creates a client that fetches content from the IPFS network through a Kubo node. Returns `None`
+/// if the backend is not Kubo.
 ///
 /// # Errors
-/// Of its secret and its certificates.
+/// Fails if the credentials or certificates cannot be loaded.
 pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> {
     match parse(&spec.url).map(|parsed| parsed.kind) {
         Ok(Kind::Kubo(address)) => Retriever::new(&address).map(Some),
@@ -475,19 +482,21 @@ pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> 
     }
 }
 
-/// Opens a backend. `create` makes an empty place (a directory, or a prefix of a bucket,
-/// which must exist) when there is none; without it a missing place is `Unavailable` (an
-/// unplugged disk must not be replaced by an empty folder on the disk below). A Kubo that
-/// does not flush is not taken up by `create`.
+/// Opens a backend.
+///
+/// With `create`, a missing backend is initialised as a directory or as a prefix in an existing
+/// bucket, and a Kubo node that does not flush its writes is rejected. Without `create`, a missing
+/// backend is `Unavailable`, so that an unplugged disk is never replaced by an empty directory on
+/// the underlying filesystem.
 ///
 /// # Errors
-/// `Invalid` for a bad spec, else what the place says.
+/// `Invalid` for a bad spec; otherwise the backend's error.
 pub fn open(spec: &BackendSpec, create: bool) -> Result<Arc<dyn Backend>, BackendError> {
     open_in(spec, create, None)
 }
 
-/// The same; `dir`: a folder for what is worth keeping of what is known of places with
-/// packs. Without one it is asked for anew.
+/// Like [`open`], but caches backend state such as pack indexes under `dir`. Without `dir`, that
+/// state is fetched again on every open.
 ///
 /// # Errors
 /// As [`open`].
@@ -506,7 +515,7 @@ pub fn open_in(
         Kind::Dir(settings) => {
             let place = Arc::new(DirBackend::open(&settings.path, parsed.options, create)?);
             let makes_some = settings.packs && !place.capabilities().read_only;
-            // Packs that are there are read in any case.
+            // Existing packs must stay readable even when packing is disabled.
             if !makes_some && !place.has_packs() {
                 return Ok(place);
             }
@@ -571,7 +580,7 @@ pub fn open_in(
         }
         Kind::Sftp(settings) => {
             let place = Arc::new(SftpBackend::open(*settings, parsed.options, create)?);
-            // Those that the machine there makes are read; each new block is a file.
+            // Read packs created on the remote machine, but write each new block as its own file.
             let (id, pack_store) = (place.place_id(), place.packs());
             let limits = pack::Limits::none(pack::BYTES);
             Ok(Arc::new(PackBackend::new("sftp", (place, pack_store), id, limits, dir.as_deref())?))
@@ -579,7 +588,8 @@ pub fn open_in(
     }
 }
 
-/// A place in an object store, where small blocks share objects of about so many bytes.
+/// Wraps an object store in the pack layout, which combines small blocks into objects of about
+/// `size` bytes.
 fn in_objects(
     kind: &'static str,
     place: Arc<ObjectBackend>,
@@ -587,13 +597,13 @@ fn in_objects(
     dir: Option<&Path>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
     let small = pack::Limits::small_blocks(size);
-    // Packs that are there are read in any case.
+    // Existing packs must stay readable even when packing is disabled.
     let limits = if packs { small } else { pack::Limits::none(small.pack) };
     let (id, pack_store) = (place.id(), place.packs());
     Ok(Arc::new(PackBackend::new(kind, (place, pack_store), id, limits, dir)?))
 }
 
-/// Files that others put there.
+/// Opens a read-only backend over files written by other tools.
 fn as_is(parsed: Parsed, dir: Option<&Path>) -> Result<AsIsBackend, BackendError> {
     let files: Arc<dyn Files> = match parsed.kind {
         Kind::Dir(settings) => Arc::new(Folder::open(settings.path)?),

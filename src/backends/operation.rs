@@ -1,7 +1,7 @@
-//! The calls of a backend as values, for wrappers and metrics.
+//! [`Operation`], which identifies a backend call in wrappers and metrics.
 
-/// The methods of [`super::Backend`] that reach the place; a label of metrics
-/// and the handle by which tests inject faults.
+/// A method of [`super::Backend`] that performs I/O. Used as a metrics label and as the target of
+/// fault injection in tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Operation {
     /// `put`
@@ -33,7 +33,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// All of them.
+    /// Every operation.
     pub const ALL: [Self; 13] = [
         Self::Put,
         Self::PutMany,
@@ -50,7 +50,7 @@ impl Operation {
         Self::Compact,
     ];
 
-    /// The method's name.
+    /// Returns the method name.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -70,7 +70,7 @@ impl Operation {
         }
     }
 
-    /// Whether it changes the place.
+    /// Returns whether the operation modifies the backend.
     #[must_use]
     pub fn writes(self) -> bool {
         matches!(

@@ -1,5 +1,5 @@
-//! Refuses places that lie inside each other: a backend under the mount would
-//! wait for itself (restic#5234, rclone#4103).
+//! Detects nested directories. A backend inside the mountpoint would deadlock on its own filesystem
+//! (restic#5234, rclone#4103).
 
 use std::io::{Error, ErrorKind as IoKind};
 use std::os::unix::fs::MetadataExt;
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use super::error::{BackendError, ErrorKind};
 
-/// Whether one of two directories is, or lies inside, the other. Either may
-/// not exist yet. Symlinks are resolved, and bind mounts in two ways: ancestors
-/// are compared by device and inode, and places by their path inside their own
-/// filesystem (`/proc/self/mountinfo`), which also sees a bind mount of a
-/// folder inside the other place.
+/// Returns whether two directories are the same or one contains the other. Neither has to exist.
+///
+/// Symlinks are resolved. Bind mounts are detected in two ways: by comparing ancestors by device
+/// and inode, and by comparing paths within their own filesystem (`/proc/self/mountinfo`). The
+/// second also detects a bind mount of a subdirectory of the other directory.
 ///
 /// # Errors
-/// When an existing part of a path cannot be read.
+/// Fails if an existing path component cannot be read.
 pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     let (a, b) = (Resolved::of(a)?, Resolved::of(b)?);
     if a.path.starts_with(&b.path) || b.path.starts_with(&a.path) {
@@ -25,7 +25,7 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     }
     let mounts = match std::fs::read_to_string("/proc/self/mountinfo") {
         Ok(text) => mounts(&text),
-        // Without /proc the comparison by inode has to do.
+        // Without /proc, rely on the inode comparison alone.
         Err(error) if error.kind() == IoKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
@@ -37,7 +37,7 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     Ok(one == two && (inner.starts_with(&outer) || outer.starts_with(&inner)))
 }
 
-/// A path without symlinks: what exists of it is resolved, the rest appended.
+/// A path whose existing prefix is canonicalised, with the missing components appended.
 struct Resolved {
     path: PathBuf,
     existing: PathBuf,
@@ -58,7 +58,7 @@ impl Resolved {
                     return Ok(Self { path, existing: found });
                 }
                 Err(error) if error.kind() == IoKind::NotFound => {
-                    // `..` after what does not exist would lead elsewhere.
+                    // `..` after a missing component cannot be resolved reliably.
                     let Some(name) = existing.file_name().map(ToOwned::to_owned) else {
                         return Err(Error::new(
                             error.kind(),
@@ -77,7 +77,7 @@ impl Resolved {
         }
     }
 
-    /// Whether an ancestor of `inner` is this directory.
+    /// Returns whether this directory is an ancestor of `inner`, by device and inode.
     fn contains(&self, inner: &Self) -> std::io::Result<bool> {
         if self.path != self.existing {
             return Ok(false);
@@ -97,7 +97,7 @@ impl Resolved {
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     device: String,
-    /// The folder of the filesystem that is mounted.
+    /// The directory within the filesystem that is mounted at `point`.
     root: PathBuf,
     point: PathBuf,
 }
@@ -112,7 +112,8 @@ fn mounts(text: &str) -> Vec<Mount> {
     text.lines().filter_map(parse).collect()
 }
 
-/// Undoes `\040` for space, tab, newline and backslash.
+/// Decodes the octal escapes, such as `\040`, that mountinfo uses for space, tab, newline and
+/// backslash.
 fn unescape(field: &str) -> PathBuf {
     use std::os::unix::ffi::OsStringExt;
     let bytes = field.as_bytes();
@@ -133,9 +134,9 @@ fn unescape(field: &str) -> PathBuf {
     std::ffi::OsString::from_vec(out).into()
 }
 
-/// The device and the path inside its filesystem.
+/// Returns the device that holds `path`, and the path relative to that filesystem's root.
 fn inside<'m>(path: &Path, mounts: &'m [Mount]) -> Option<(&'m str, PathBuf)> {
-    // Of several mounts on one point the last line is the visible one.
+    // If several mounts share a mountpoint, the last one listed is visible.
     let mount = mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.point))
@@ -144,10 +145,10 @@ fn inside<'m>(path: &Path, mounts: &'m [Mount]) -> Option<(&'m str, PathBuf)> {
     Some((&mount.device, mount.root.join(rest)))
 }
 
-/// Refuses a backend directory that overlaps the volume or the mountpoint.
+/// Rejects a backend directory that overlaps the volume directory or the mountpoint.
 ///
 /// # Errors
-/// `Invalid`, saying which two; `Unavailable` when the disk of one does not say where it is.
+/// `Invalid`, naming both directories, if they overlap; `Unavailable` if a path cannot be resolved.
 pub fn refuse_overlap(
     backend: &Path,
     volume: &Path,

@@ -1,4 +1,4 @@
-//! What a volume knows of a backend beyond how to open it: parameters of its URL.
+//! URL parameters common to all backend kinds: placement labels, prices and limits.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -9,85 +9,88 @@ use url::Url;
 use super::error::{BackendError, ErrorKind};
 use crate::types::ByteSize;
 
-/// Bytes at a backend that make an alarm unless `alarm=` says otherwise.
+/// Default for `alarm=`, in bytes.
 const ALARM: u64 = 100_000_000_000;
-/// The place in the order of `strategy=priority` of one without `priority=`.
+/// Default for `priority=`, which orders backends under `strategy=priority`.
 const PRIORITY: u32 = 100;
-/// `gather=` is at most this: what is held back has one copy less.
+/// Upper limit for `gather=`. A file has one replica fewer while its upload is delayed.
 const GATHER_MAX: Duration = Duration::from_mins(1);
 
-/// An amount of money in millionths of whatever the user counts in.
+/// An amount of money in millionths of the user's currency unit.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Micros(pub u64);
 
-/// What a backend costs.
+/// A backend's prices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Price {
-    /// A month of 10^9 bytes kept.
+    /// Price of storing 10^9 bytes for one month.
     pub gb_month: Micros,
-    /// 10^9 bytes read.
+    /// Price of downloading 10^9 bytes.
     pub gb_out: Micros,
-    /// A request.
+    /// Price of one request.
     pub request: Micros,
 }
 
-/// Settings of a backend's place.
+/// Settings that control how a volume uses a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceSettings {
-    /// `tier=`: the tier of policies that it belongs to.
+    /// `tier=`: the tier by which policies select this backend.
     pub tier: Option<String>,
-    /// `host=`: the machine (default: this one for directories, else the store's).
+    /// `host=`: the machine. Defaults to this machine for directories, and to the server's host
+    /// otherwise.
     pub host: Option<String>,
-    /// `site=`: building or region.
+    /// `site=`: the building or region.
     pub site: Option<String>,
-    /// `provider=`: company.
+    /// `provider=`: the company that operates the storage.
     pub provider: Option<String>,
-    /// `priority=`: the lowest comes first.
+    /// `priority=`: lower values are preferred.
     pub priority: u32,
     /// `price_gb_month=`, `price_gb_out=`, `price_request=`.
     pub price: Price,
-    /// `alarm=`: bytes there that make an alarm; nothing stops.
+    /// `alarm=`: usage in bytes that raises an alert. Uploads continue.
     pub alarm_bytes: u64,
-    /// `stop=`: with so many bytes there it takes no new copies.
+    /// `stop=`: usage in bytes at which the backend stops accepting new replicas.
     pub stop_bytes: Option<u64>,
-    /// `bandwidth=`: bytes a second that are sent there at most; reads go at once.
+    /// `bandwidth=`: upload limit in bytes per second. Reads are not throttled.
     pub bandwidth: Option<u64>,
-    /// `requests=`: calls a second there at most.
+    /// `requests=`: maximum calls per second.
     pub requests: Option<u32>,
-    /// `parallel=`: batches that are sent there at the same time.
+    /// `parallel=`: number of batches uploaded concurrently.
     pub parallel: Option<usize>,
-    /// `gather=`: for how long small contents that nobody waits for are held back where they
-    /// share an object. `None`: as its kind has it.
+    /// `gather=`: how long background uploads of small files are delayed so that they can share an
+    /// object. `None` selects the default for the backend kind.
     pub gather: Option<Duration>,
-    /// `collect=0`: nothing is collected there; others put blocks there, too.
+    /// `collect=0` disables garbage collection, for backends shared with other writers.
     pub collect: bool,
-    /// `scrub=audit`: how its copies are looked at.
+    /// `scrub=`: how replicas are periodically verified.
     pub scrub: Scrub,
 }
 
-/// What every kind of backend is told when it is opened.
+/// Options passed to every backend kind when it is opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PlaceOptions {
-    /// Counts as this failure domain instead of the place's own (device, bucket).
+    /// Overrides the detected failure domain (device or bucket).
     pub domain: Option<String>,
-    /// At most this many bytes of blocks.
+    /// Maximum bytes of block data to store.
     pub capacity: Option<u64>,
-    /// Refuse writes.
+    /// Rejects all writes.
     pub read_only: bool,
-    /// `as_is=1`: others put blocks and archives there, which are read where they lie.
+    /// `as_is=1`: reads blocks and archives written by other tools, in place.
     pub as_is: bool,
 }
 
 impl PlaceOptions {
-    /// The failure domain: that of the URL, else the place's own.
+    /// Returns the failure domain set in the URL, or `own` if there is none.
     pub(super) fn domain_or(&self, own: &str) -> String {
         self.domain.as_ref().map_or_else(|| own.to_owned(), |name| format!("domain:{name}"))
     }
 
+    /// Checks that the URL allows writes.
+    ///
     /// # Errors
-    /// `ReadOnly` when its URL says so.
+    /// `ReadOnly` if the URL sets `read_only=1`.
     pub(super) fn refuse_writes(&self, place: &str) -> Result<(), BackendError> {
         if !self.read_only {
             return Ok(());
@@ -97,15 +100,15 @@ impl PlaceOptions {
     }
 }
 
-/// How copies are looked at in the course of time.
+/// How periodic scrubbing verifies replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scrub {
     /// Every byte is read back.
     #[default]
     Full,
-    /// The presence of every block, the nodes, and some leaves chosen at random: for
-    /// places where reading costs.
+    /// Checks that every block is present, and reads the DAG nodes and a random sample of leaves.
+    /// Intended for backends that charge for downloads.
     Audit,
 }
 
@@ -131,14 +134,14 @@ impl Default for PlaceSettings {
 }
 
 impl Price {
-    /// A month of so many bytes kept.
+    /// Returns the cost of storing `bytes` for one month.
     #[must_use]
     pub fn of_month(&self, bytes: u64) -> Micros {
         let micros = u128::from(self.gb_month.0) * u128::from(bytes) / 1_000_000_000;
         Micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
-    /// So many bytes read, and so many requests.
+    /// Returns the cost of downloading `bytes_out` and making `requests` requests.
     #[must_use]
     pub fn of_use(&self, bytes_out: u64, requests: u64) -> Micros {
         let out = u128::from(self.gb_out.0) * u128::from(bytes_out) / 1_000_000_000;
@@ -148,8 +151,8 @@ impl Price {
 }
 
 impl Micros {
-    /// Reads a decimal such as `0.023`; `None` when it is none, or has more than
-    /// six places behind the point.
+    /// Parses a decimal such as `0.023`. Returns `None` if it is malformed or has more than six
+    /// decimal places.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -171,13 +174,13 @@ impl std::fmt::Display for Micros {
     }
 }
 
-/// A name of letters, digits and `-_.:/`.
+/// Returns whether `value` has 1 to 64 characters from letters, digits and `-_.:/`.
 pub(super) fn is_name(value: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
     !value.is_empty() && value.len() <= 64 && value.chars().all(plain)
 }
 
-/// A setting that is 1 or 0.
+/// Parses a boolean setting, which must be `1` or `0`.
 pub(crate) fn flag(key: &str, value: &str) -> Result<bool, String> {
     match value {
         "0" | "1" => Ok(value == "1"),
@@ -193,7 +196,7 @@ fn number<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) ->
 }
 
 impl PlaceSettings {
-    /// Takes a parameter of a URL; `None` when it is not one of these.
+    /// Applies a URL parameter. Returns `None` if `key` is not one of these settings.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let name = |to: &mut Option<String>| {
             if !is_name(value) || value.contains(['/', ':']) && key == "tier" {
@@ -251,8 +254,8 @@ impl PlaceSettings {
         })
     }
 
-    /// Of a place at another machine: neither host nor site nor provider are this one's,
-    /// unless the user says what they are.
+    /// Defaults host, site and provider to the remote `host`, so that a remote backend does not
+    /// share them with this machine. Explicit settings are kept.
     #[must_use]
     pub(super) fn at(mut self, host: Option<String>) -> Self {
         let Some(host) = host else { return self };
@@ -262,14 +265,14 @@ impl PlaceSettings {
         self
     }
 
-    /// Of a URL that was checked when it came in: what does not parse is passed
-    /// over.
+    /// Reads the settings from a URL that was validated when it was added. Invalid values are
+    /// logged and ignored.
     pub(super) fn of(url: &Url) -> Self {
         let mut settings = Self::default();
         for (key, value) in url.query_pairs() {
             let (key, value): (Cow<'_, str>, Cow<'_, str>) = (key, value);
             if let Some(Err(reason)) = settings.set(&key, &value) {
-                tracing::warn!(%reason, "a setting of a backend is passed over");
+                tracing::warn!(%reason, "ignoring an invalid backend setting");
             }
         }
         settings

@@ -1,4 +1,5 @@
-//! How a volume names a backend: its URL, and what is changed about it.
+//! [`BackendSpec`]: a backend's ID and URL as stored in the volume configuration, and edits to that
+//! URL.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use super::open::{InvalidBackendUrl, Parsed, kind_of, parse};
 use super::settings::PlaceSettings;
 use crate::types::BackendId;
 
-/// Settings that say how a place is reached and with whose rights, not what it is.
+/// Settings that control connection and authentication.
 const ACCESS: [&str; 14] = [
     "anonymous",
     "auth",
@@ -29,10 +30,10 @@ const ACCESS: [&str; 14] = [
     "config",
     "known_hosts",
 ];
-/// Those of them that say whose keys are used, or name what is run.
+/// The subset of [`ACCESS`] that selects credentials or can run a program.
 const KEYS: [&str; 7] =
     ["auth", "profile", "kubo_auth", "gateway_auth", "identity", "config", "known_hosts"];
-/// `gather=` of a place where small blocks share objects, or what keeps them.
+/// Default `gather=` for backends that batch small blocks into a shared object or pin.
 const GATHER: Duration = Duration::from_secs(1);
 
 /// Whether a URL, which was validated when it was added, turns on the setting `key`.
@@ -42,29 +43,29 @@ pub(crate) fn has_flag(url: &str, key: &str) -> bool {
     })
 }
 
-/// A backend as the configuration names it.
+/// A backend's entry in the volume configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackendSpec {
-    /// Its id in the volume.
+    /// The backend's ID, unique within the volume.
     pub id: BackendId,
-    /// `file:///path`, `car:///path`, `parquet:///path`, `s3://bucket/prefix`,
-    /// `azblob://container/prefix`, `gcs://bucket/prefix`,
-    /// `ipfs://host:5001/folder`, `ipfs-cluster://host:9094/folder`,
-    /// `pinning+https://host/root`, `pinata://folder`, `sftp://user@host/folder` or
-    /// `webdavs://host/folder`.
-    /// Query parameters are settings: `domain=`, `capacity=`, `read_only=1`, those of
-    /// [`PlaceSettings`], and of its kind.
+    /// One of `file:///path`, `car:///path`, `parquet:///path`, `s3://bucket/prefix`,
+    /// `azblob://container/prefix`, `gcs://bucket/prefix`, `ipfs://host:5001/folder`,
+    /// `ipfs-cluster://host:9094/folder`, `pinning+https://host/root`, `pinata://folder`,
+    /// `sftp://user@host/folder` or `webdavs://host/folder`.
+    ///
+    /// Query parameters hold the settings: `domain=`, `capacity=`, `read_only=1`, the
+    /// [`PlaceSettings`], and those specific to the backend kind.
     pub url: String,
 }
 
 impl BackendSpec {
-    /// Reads what a user typed; derives an id from the URL unless `id=` names
-    /// one; `taken` ids are avoided by a number at the end. Relative paths are
-    /// made absolute.
+    /// Parses a URL or path entered by the user. Relative paths are made absolute.
+    ///
+    /// Without `id=`, the ID is derived from the URL, with a numeric suffix if it is in `taken`.
     ///
     /// # Errors
-    /// [`InvalidBackendUrl`] for an unknown scheme, a bad parameter or id.
+    /// [`InvalidBackendUrl`] for an unknown scheme, or an invalid parameter or ID.
     pub fn parse(text: &str, taken: &[BackendId]) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
         if text.is_empty() {
@@ -106,17 +107,17 @@ impl BackendSpec {
         Ok(Self { id, url: url.into() })
     }
 
-    /// The id that a user typed with a URL, if it has one.
+    /// Returns the explicit `id=` of a URL, if any.
     ///
     /// # Errors
     /// As [`BackendSpec::parse`].
     pub fn given_id(text: &str) -> Result<Option<BackendId>, InvalidBackendUrl> {
         Self::parse(text, &[])?;
-        // What is no URL is a path, which has no parameters.
+        // Input that is not a URL is a path, which has no parameters.
         Ok(parse(text).ok().and_then(|parsed| parsed.id))
     }
 
-    /// The same place, opened so that nothing is written there.
+    /// Returns a copy with `read_only=1` set.
     #[must_use]
     pub fn read_only(&self) -> Self {
         self.keeping(|key| key != "read_only", &[("read_only".into(), "1".into())])
@@ -127,7 +128,7 @@ impl BackendSpec {
         has_flag(&self.url, "as_is") || has_flag(&self.url, "read_only")
     }
 
-    /// What the volume knows of its place.
+    /// Returns the backend's settings, with defaults applied.
     #[must_use]
     pub fn settings(&self) -> PlaceSettings {
         let mut settings = Url::parse(&self.url)
@@ -139,19 +140,19 @@ impl BackendSpec {
         settings
     }
 
-    /// The machine that has it, when it is not this one.
+    /// Returns the host name, or `None` if the backend is on this machine.
     fn remote_host(&self) -> Option<String> {
         parse(&self.url).ok()?.kind.remote_host()
     }
 
-    /// The directory, when the backend is one on this machine.
+    /// Returns the path if the backend is a local directory.
     #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
         parse(&self.url).ok()?.kind.path()
     }
 
-    /// Whether both are one place, whatever their settings: a path; host, bucket and
-    /// prefix; host, port and folder.
+    /// Returns whether both specs address the same storage, ignoring settings. Depending on the
+    /// kind, this compares the path; the host, bucket and prefix; or the host, port and folder.
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {
         let (Ok(one), Ok(two)) = (parse(&self.url), parse(&other.url)) else { return false };
@@ -163,15 +164,15 @@ impl BackendSpec {
         self.is_same_place(other) && has_flag(&self.url, "as_is") == has_flag(&other.url, "as_is")
     }
 
-    /// The same place, without a word of where its keys are: what a manifest says of that
-    /// is not believed, as it would send them to whoever wrote it.
+    /// Returns a copy without credential settings. Those found in a manifest are untrusted:
+    /// following them could send local credentials to the manifest's author.
     #[must_use]
     pub fn without_auth(&self) -> Self {
         self.keeping(|key| !KEYS.contains(&key), &[])
     }
 
-    /// The same place with the settings of `other` that say how it is reached, and with
-    /// whose rights: those of this machine.
+    /// Returns a copy with the connection and authentication settings of `other`, the spec
+    /// configured on this machine.
     #[must_use]
     pub fn with_auth_of(&self, other: &Self) -> Self {
         let Ok(from) = Url::parse(&other.url) else { return self.clone() };
@@ -183,15 +184,16 @@ impl BackendSpec {
         self.keeping(|key| !ACCESS.contains(&key), &taken)
     }
 
-    /// This backend at another address: that of `other` with all that its URL says. What
-    /// that leaves open (its tier, prices, limits) stays as it was.
+    /// Returns this backend with the address and settings of `other`. Settings that `other` omits,
+    /// such as tier, prices and limits, keep their current values.
     #[must_use]
     pub fn moved_to(&self, other: &Self) -> Self {
         let (Ok(from), Ok(to)) = (Url::parse(&self.url), Url::parse(&other.url)) else {
             return Self { id: self.id.clone(), url: other.url.clone() };
         };
         let one_kind = kind_of(&self.url) == kind_of(&other.url);
-        // `endpoint` is a part of the address; the rest says what the place is to the volume.
+        // `endpoint` and the access settings belong to the old address. The others describe the
+        // backend's role in the volume.
         let stays = |key: &str, value: &str| {
             matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete")
                 || PlaceSettings::default().set(key, value).is_some()
@@ -208,11 +210,11 @@ impl BackendSpec {
         Self { id: self.id.clone(), url }
     }
 
-    /// The same place with other settings; an empty value takes one away.
+    /// Returns a copy with `settings` applied. An empty value removes a setting.
     ///
     /// # Errors
-    /// [`InvalidBackendUrl`] for what is no setting or no value of one, and for one that
-    /// names another place.
+    /// [`InvalidBackendUrl`] for an unknown setting, an invalid value, or a change that would
+    /// address different storage.
     pub fn with(&self, settings: &BTreeMap<String, String>) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(&self.url, reason);
         if settings.contains_key("id") {
@@ -236,7 +238,7 @@ impl BackendSpec {
         Ok(changed)
     }
 
-    /// With those of its parameters, and these.
+    /// Returns a copy with only the parameters that `keep` accepts, followed by `more`.
     fn keeping(&self, keep: impl Fn(&str) -> bool, more: &[(String, String)]) -> Self {
         let Ok(mut url) = Url::parse(&self.url) else { return self.clone() };
         let mut kept: Vec<(String, String)> = url

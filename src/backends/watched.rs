@@ -1,4 +1,4 @@
-//! Watches the reads at a place, for tests.
+//! Test middleware that counts and delays backend reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,23 +10,23 @@ use parking_lot::Mutex;
 use super::BackendError;
 use super::wrap::{Around, Attempt, Operation};
 
-/// Counts the reads, and makes each take some time or for ever.
+/// Read counters and the injected delay.
 #[derive(Default)]
 pub struct Watch {
-    /// That run.
+    /// Reads in flight.
     pub now: AtomicUsize,
-    /// That ran at a time.
+    /// Peak number of concurrent reads.
     pub most: AtomicUsize,
-    /// In all.
+    /// Total reads started.
     pub all: AtomicUsize,
-    /// What each takes.
+    /// Delay added to each read.
     pub delay: Mutex<Duration>,
 }
 
-/// The layer that does it.
+/// Middleware that applies a [`Watch`] to a backend.
 pub struct Watched(pub Arc<Watch>);
 
-/// Ends a read, also one that is dropped.
+/// Guard that decrements the in-flight count, even if the read is cancelled.
 struct End<'w>(&'w Watch);
 
 impl Drop for End<'_> {

@@ -1,5 +1,5 @@
-//! `ipfs://HOST:PORT/FOLDER` and `ipfs+https://...`: what a URL says of a Kubo, and of
-//! servers that are named in the same way.
+//! Parses server addresses of the form `ipfs://HOST:PORT/FOLDER` or `ipfs+https://...`, for Kubo
+//! and other HTTP services with similar URLs.
 
 use std::path::PathBuf;
 
@@ -9,60 +9,59 @@ use super::client;
 use super::error::ErrorHints;
 use crate::runtime::SecretSource;
 
-/// What `auth=` gives.
+/// Describes the credentials that `auth=` must supply.
 pub(crate) const AUTH_HELP: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
 
-/// Of URLs with TLS: that of a proxy in front of it.
+/// Default port with TLS, which a reverse proxy is expected to terminate.
 const TLS_PORT: u16 = 443;
-/// The longest folder, in bytes: with a name of 200 bytes it has to fit into a pin's
-/// name (255 bytes).
+/// Maximum folder length in bytes. A folder plus a 200-byte name must fit in a 255-byte pin name.
 const FOLDER_MAX: usize = 32;
 
-/// What the URLs of one kind of server have in common.
+/// URL conventions and defaults for one kind of server.
 #[derive(Debug)]
 pub(crate) struct Scheme {
-    /// Of URLs without TLS.
+    /// URL scheme without TLS.
     pub plain: &'static str,
-    /// Of those with it.
+    /// URL scheme with TLS.
     pub tls: &'static str,
-    /// Where it listens by default.
+    /// Default port without TLS.
     pub port: u16,
-    /// Where its API begins.
+    /// Default base path of the API.
     pub root: &'static str,
-    /// What to write where there is no host.
+    /// Error message for a URL without a host.
     pub usage: &'static str,
-    /// An id for a place without a folder.
+    /// Default backend ID if the URL has no folder.
     pub id: &'static str,
-    /// What its failures mean.
+    /// Error mapping and hints for this kind of server.
     pub words: &'static ErrorHints,
-    /// The header that has its secret as it is; `Authorization` without one.
+    /// Header that carries the secret verbatim. If `None`, `Authorization` is used.
     pub key_header: Option<&'static str>,
 }
 
-/// Where a Kubo is, or a server of another kind, and how it is spoken to.
+/// Address and connection settings of an HTTP server such as Kubo.
 #[derive(Debug, Clone)]
 pub struct Address {
     scheme: &'static Scheme,
     pub(crate) tls: bool,
     host: String,
     pub(crate) port: u16,
-    /// Where its API begins, when the URL says it.
+    /// Base path of the API, if the URL overrides the default.
     pub(crate) root: Option<String>,
-    /// What keeps volumes at one Kubo apart; empty for the only one.
+    /// Namespace that separates volumes sharing a server. May be empty if there is only one.
     pub(crate) folder: String,
-    /// `auth=`: where the Authorization header comes from.
+    /// `auth=`: source of the credentials.
     pub(crate) auth: Option<SecretSource>,
-    /// `ca=`: certificates (PEM) that are trusted instead of the system's.
+    /// `ca=`: PEM certificates to trust instead of the system roots.
     pub(crate) ca: Option<PathBuf>,
-    /// `durable=1`: its copies count though its datastore does not flush.
+    /// `durable=1`: count replicas even though the server's datastore does not flush.
     pub(crate) durable: bool,
 }
 
 impl Address {
-    /// Reads scheme (with TLS or without), host, port and path.
+    /// Parses the scheme, host, port and folder.
     ///
     /// # Errors
-    /// What is wrong, and what to write instead.
+    /// Returns a message that describes the problem and how to correct it.
     pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self, String> {
         let tls = url.scheme() == scheme.tls;
         if !url.username().is_empty() || url.password().is_some() {
@@ -81,7 +80,7 @@ impl Address {
         Ok(Self { scheme, tls, host, port, root, folder, auth, ca, durable: false })
     }
 
-    /// The same for servers whose API begins at the path of the URL.
+    /// Like [`Address::of`], but treats the URL path as the base path of the API.
     ///
     /// # Errors
     /// As [`Address::of`].
@@ -92,7 +91,7 @@ impl Address {
         Ok(Self { root: Some(root), ..Self::of(scheme, &place)? })
     }
 
-    /// Takes a parameter of the URL; `None` when it is not one of a Kubo's.
+    /// Applies a URL parameter. Returns `None` if `key` is not an address setting.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
@@ -109,7 +108,7 @@ impl Address {
         })
     }
 
-    /// Another server of the same machine, of another kind, without TLS.
+    /// Returns the address of another service on the same host, without TLS or credentials.
     pub(crate) fn beside(&self, scheme: &'static Scheme, port: u16) -> Self {
         Self {
             scheme,
@@ -124,19 +123,19 @@ impl Address {
         }
     }
 
-    /// An id for it: its folder, or the kind of server.
+    /// Returns the default backend ID: the folder, or else the kind of server.
     pub fn slug(&self) -> &str {
         if self.folder.is_empty() { self.scheme.id } else { &self.folder }
     }
 
-    /// Whether both are one folder of one Kubo.
+    /// Returns whether both address the same folder on the same server.
     pub fn is_same_place(&self, other: &Self) -> bool {
         let host = self.host_for_domain() == other.host_for_domain();
         let here = |one: &Self| (one.port, one.root.clone(), one.folder.clone());
         host && here(self) == here(other)
     }
 
-    /// As people write it, without parameters.
+    /// Returns the URL for display, without settings.
     pub(crate) fn shown(&self) -> String {
         let scheme = if self.tls { self.scheme.tls } else { self.scheme.plain };
         if let Some(root) = &self.root {
@@ -148,29 +147,29 @@ impl Address {
         format!("{scheme}://{}:{}{slash}{}", self.host, self.port, self.folder)
     }
 
-    /// The root of its API.
+    /// Returns the base URL of the API.
     pub(crate) fn base(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         let root = self.root.as_deref().unwrap_or(self.scheme.root);
         format!("{scheme}://{}:{}{root}", self.host, self.port)
     }
 
-    /// The header that has its secret as it is.
+    /// Returns the header that carries the secret verbatim, if the server uses one.
     pub(crate) fn key_header(&self) -> Option<&'static str> {
         self.scheme.key_header
     }
 
-    /// What its failures mean.
+    /// Returns the error mapping and hints for this kind of server.
     pub(crate) fn words(&self) -> &'static ErrorHints {
         self.scheme.words
     }
 
-    /// The machine.
+    /// Returns the host name or IP address.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// Whether it is this machine's.
+    /// Returns whether the server is on this machine.
     pub fn is_loopback(&self) -> bool {
         client::is_loopback(Host::parse(&self.host).ok().as_ref().map(|host| match host {
             Host::Domain(name) => Host::Domain(name.as_str()),
@@ -179,7 +178,7 @@ impl Address {
         }))
     }
 
-    /// Whether who listens on the way can read what is sent.
+    /// Returns whether traffic crosses the network without TLS.
     pub(crate) fn is_unencrypted(&self) -> bool {
         !self.tls && !self.is_loopback()
     }
@@ -188,16 +187,16 @@ impl Address {
         if self.is_loopback() { "localhost" } else { &self.host }
     }
 
-    /// Two folders, and two Kubos, on one machine fail together.
+    /// Returns the failure domain, which all folders and servers on one host share.
     pub(crate) fn failure_domain(&self) -> String {
         format!("host:{}", self.host_for_domain())
     }
 }
 
-/// What keeps volumes at one server apart.
+/// Validates a folder name, the namespace that separates volumes sharing a server.
 ///
 /// # Errors
-/// With what it may be.
+/// Returns a message that states the allowed length and characters.
 pub(crate) fn folder(text: &str) -> Result<String, String> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     if text.len() > FOLDER_MAX || !text.bytes().all(plain) {

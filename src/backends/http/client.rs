@@ -1,7 +1,7 @@
-//! What backends over HTTP share: the client, why no answer came, and where a secret is.
+//! HTTP client setup, transport error classification and credential handling.
 //!
-//! Nothing is tried again here and no redirect is followed: `wrap/` has the retries and
-//! the deadlines, and what a request is signed with, or carries, is for one host.
+//! The client does not retry; retries and deadlines are in `wrap/`. It does not follow redirects
+//! either, because a request's signature and credentials are meant for one host.
 
 use std::error::Error;
 use std::io;
@@ -17,20 +17,20 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::{Bridge, SecretSource, within};
 use crate::types::{Secret, printable};
 
-/// Who does not take a connection in this time is away.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle connections that are kept to a host.
+/// Maximum idle connections kept per host.
 const IDLE_CONNECTIONS_MAX: usize = 32;
-/// Of what others say, so many characters are shown.
+/// Maximum number of characters quoted from a server's message.
 const EXCERPT_MAX: usize = 300;
 
-/// A client, for places on this machine without a proxy. `ca`: a file of certificates (PEM)
-/// that are trusted instead of the system's.
+/// Builds an HTTP client. Loopback servers bypass any proxy. `ca` is a file of PEM certificates to
+/// trust instead of the system roots.
 ///
 /// # Errors
-/// With what is wrong about the certificates.
+/// Fails if the certificates cannot be read or parsed.
 pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, String> {
-    // Set once in a process; who comes second finds the same one.
+    // The provider is process-wide. An error only means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let mut builder = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
@@ -55,27 +55,28 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
         .map_err(|error| format!("no client for HTTP: {}", TransportFailure::of(error).1))
 }
 
-/// Why no whole answer came.
+/// The reason a request produced no complete response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransportFailure {
-    /// Nobody listens there, or no way leads there.
+    /// The connection was refused, or the host is unreachable.
     Refused,
-    /// The host has no address.
+    /// DNS resolution failed.
     Name,
-    /// No trust in who answers, or no common version of TLS.
+    /// The certificate is untrusted, or there is no common TLS version.
     Tls,
-    /// What answers speaks no TLS.
+    /// The server does not speak TLS.
     Plain,
-    /// The connection took too long.
+    /// The connection timed out.
     Late,
-    /// The connection broke.
+    /// The connection was interrupted.
     Broken,
-    /// It was never sent.
+    /// The request could not be built and was never sent.
     Unsent,
 }
 
 impl TransportFailure {
-    /// With the whole chain of causes, but for the URL: the place is named anyway.
+    /// Classifies `error` and returns it with the text of its source chain. The URL is omitted
+    /// because callers already name the backend.
     pub fn of(error: reqwest::Error) -> (Self, String) {
         let error = error.without_url();
         let (mut io, mut tls, mut texts) = (None, false, Vec::new());
@@ -86,7 +87,7 @@ impl TransportFailure {
         }
         texts.dedup();
         let text = texts.join(": ");
-        // rustls: the first bytes are of no record that it knows.
+        // rustls reports `InvalidContentType` when the first bytes are not a TLS record.
         let cut = if tls && text.contains("InvalidContentType") {
             Self::Plain
         } else if tls {
@@ -105,7 +106,7 @@ impl TransportFailure {
         (cut, said(&text))
     }
 
-    /// What it means for the place.
+    /// Returns the corresponding backend error kind.
     pub fn kind(self) -> ErrorKind {
         match self {
             Self::Refused | Self::Name | Self::Tls | Self::Plain => ErrorKind::Unavailable,
@@ -115,7 +116,7 @@ impl TransportFailure {
         }
     }
 
-    /// What its owner can do.
+    /// Returns a troubleshooting hint for the user.
     pub fn hint(self) -> &'static str {
         match self {
             Self::Refused => "nobody listens there: does it run, are host and port right?",
@@ -134,7 +135,7 @@ impl TransportFailure {
     }
 }
 
-/// The causes of an error, those that `io::Error` hides among them.
+/// Returns `error` and its source chain, including the inner errors that `io::Error::source` skips.
 pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error + 'static)> {
     let (mut all, mut next) = (Vec::new(), Some(error));
     while let Some(at) = next {
@@ -148,14 +149,14 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
     all
 }
 
-/// What others say, on one line of a bounded length.
+/// Escapes and truncates untrusted text for use in a one-line message.
 pub(crate) fn said(text: &str) -> String {
     let shown = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
-    // What is escaped got longer.
+    // Truncate again, because escaping can lengthen the text.
     shown.chars().take(EXCERPT_MAX).collect()
 }
 
-/// How long a place wants to be left alone, in milliseconds.
+/// Returns the `Retry-After` delay in milliseconds. Accepts seconds or an HTTP date.
 pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse::<u64>() {
@@ -166,7 +167,8 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
     Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110, 5.6.7) as `1994-11-06T08:49:37Z`.
+/// Converts an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110, 5.6.7) to
+/// `1994-11-06T08:49:37Z`.
 fn rfc3339(date: &str) -> Option<String> {
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let mut words = date.split_once(", ")?.1.strip_suffix(" GMT")?.split(' ');
@@ -176,7 +178,8 @@ fn rfc3339(date: &str) -> Option<String> {
     Some(format!("{year}-{month:02}-{day}T{time}Z"))
 }
 
-/// Whether it is this machine. `s3:` and `ipfs:` leave an address in its text as it is.
+/// Returns whether `host` is this machine. For schemes such as `s3:` and `ipfs:`, the URL parser
+/// reports an IPv4 address as a domain, so domains are parsed too.
 pub(crate) fn is_loopback(host: Option<Host<&str>>) -> bool {
     match host {
         Some(Host::Domain(name)) => {
@@ -189,13 +192,13 @@ pub(crate) fn is_loopback(host: Option<Host<&str>>) -> bool {
     }
 }
 
-/// What `ca=` says.
+/// Parses the value of `ca=`, which must be an absolute path.
 pub(crate) fn ca(value: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(value);
     if path.is_absolute() { Ok(path) } else { Err(format!("ca={value}: write /the/whole/path")) }
 }
 
-/// What `auth=` says. `auth_help`: what is read there.
+/// Parses the value of `auth=`. `auth_help` describes the expected credentials in error messages.
 pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String> {
     match SecretSource::parse(value) {
         Some(SecretSource::File(path)) if !path.is_absolute() => {
@@ -209,10 +212,10 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String>
     }
 }
 
-/// The header of `bearer:TOKEN`, `basic:USER:PASSWORD`, or a token alone.
+/// Builds the `Authorization` value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token.
 ///
 /// # Errors
-/// What is wrong about it, without it.
+/// Fails if the secret is malformed. The message never includes the secret.
 pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
     let text = secret.expose().trim();
     secret_header(&match text.split_once(':') {
@@ -225,10 +228,10 @@ pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
     })
 }
 
-/// A header that no log shows.
+/// Builds a header value marked as sensitive, so that it is never logged.
 ///
 /// # Errors
-/// That it cannot be one.
+/// Fails if `text` contains characters that are invalid in a header.
 pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
     let mut value = HeaderValue::from_str(text)
         .map_err(|_| "it has characters that no header may have".to_owned())?;
@@ -236,7 +239,7 @@ pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// What to do instead of writing a secret into a URL.
+/// Returns the error message for a secret embedded in a URL, with the safe alternatives.
 pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     format!(
         "a URL is no place for keys, as process lists, logs and the volume's metadata show it: \
@@ -245,12 +248,14 @@ pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     )
 }
 
-/// Runs what is asked when a place is opened, on a thread and a runtime of its own: callers
-/// have another, and connections end with the one that they were made in. Blocks for
-/// little more than the deadline.
+/// Runs the requests needed to open a backend, blocking for at most slightly longer than
+/// `deadline`.
+///
+/// Uses a dedicated thread and runtime, because the caller may already be in a runtime. Connections
+/// made by `ask` close when the temporary runtime ends.
 ///
 /// # Errors
-/// `Unavailable` when it is late, as of a disk that hangs; else what `ask` says.
+/// `Unavailable` on timeout, as for a hung disk; otherwise the error from `ask`.
 pub(crate) fn block_on_open<T, Asking>(
     place: &str,
     deadline: Duration,
@@ -268,7 +273,7 @@ where
         BackendError::new(ErrorKind::Other, format!("no thread to open a backend: {error}"))
     };
     let work = move || Ok(Bridge::start(1)?.wait(deadline, ask()));
-    // A little more: what is late on the bridge says so itself.
+    // Allow an extra second so that the bridge's own timeout fires first.
     let answer = within(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
     answer.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
 }

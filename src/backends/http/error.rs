@@ -6,35 +6,36 @@ use reqwest::StatusCode;
 use super::client::{TransportFailure, causes, said};
 use crate::backends::error::{BackendError, ErrorKind};
 
-/// What the failures of one kind of server mean. Each is told with the place first.
+/// Error mapping and hints for one kind of server. Each function takes the backend's address as its
+/// first argument.
 #[derive(Debug)]
 pub(crate) struct ErrorHints {
-    /// `a Kubo`.
+    /// Name of the server in messages, such as `a Kubo`.
     pub server: &'static str,
-    /// An error that it tells: the message of an answer, of a line, or of a trailer.
+    /// Maps an error message from a response body, a streamed line or a trailer.
     pub message: fn(&str, &str) -> BackendError,
-    /// An answer that is no success: its status, how long to wait (ms), its body.
+    /// Maps an unsuccessful response, given its status, retry delay in milliseconds and body.
     pub answer: fn(&str, StatusCode, Option<u64>, &[u8]) -> BackendError,
-    /// What to do when nobody listens.
+    /// Hint for a refused connection.
     pub refused: &'static str,
-    /// When it does not let us in.
+    /// Hint for rejected credentials (401, 403).
     pub denied: &'static str,
-    /// When something else answers.
+    /// Hint for a response from a different kind of service (404, 405).
     pub other: &'static str,
-    /// When it is elsewhere.
+    /// Hint for a redirect (3xx).
     pub elsewhere: &'static str,
-    /// When a proxy takes no body as long as the longest.
+    /// Hint for a request body that exceeds a proxy's limit (413).
     pub long: &'static str,
-    /// When a proxy finds nobody.
+    /// Hint for a proxy that cannot reach the server (502).
     pub away: &'static str,
 }
 
-/// Whether a block is not there.
+/// Returns whether `error` reports a missing block.
 pub(crate) fn is_absent(error: &BackendError) -> bool {
     error.kind == ErrorKind::NotFound
 }
 
-/// A status that says it all.
+/// Maps an HTTP status to an error without inspecting the body.
 pub(crate) fn of_status(
     words: &ErrorHints,
     at: &str,
@@ -61,9 +62,9 @@ pub(crate) fn of_status(
     error
 }
 
-/// No whole answer came.
+/// Maps a request that produced no complete response.
 pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) -> BackendError {
-    // What was to be sent could not be read.
+    // If reading the request body failed locally, report that error.
     let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
     if let Some(ours) = ours {
         return BackendError::new(ours.kind, ours.message.clone());

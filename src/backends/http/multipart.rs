@@ -8,14 +8,14 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 
-/// Parts the form's fields; no body may hold it by chance.
+/// The multipart boundary, chosen so that no body contains it by accident.
 pub(crate) const BOUNDARY: &str = "cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
 
 /// The `Content-Type` of the body.
 pub(crate) const CONTENT_TYPE: &str =
     "multipart/form-data; boundary=cairn-5e1f2b7c9a084d36b1c7f0e2d49a6385";
 
-/// Pieces that are sent one after the other; its length is known.
+/// A request body of known length, sent as a sequence of buffers.
 #[derive(Debug)]
 pub(crate) struct ChunkedBody {
     pub(crate) pieces: VecDeque<Bytes>,
@@ -23,7 +23,7 @@ pub(crate) struct ChunkedBody {
 }
 
 impl ChunkedBody {
-    /// Of these.
+    /// Creates a body that sends `pieces` in order.
     pub fn new(pieces: VecDeque<Bytes>) -> Self {
         let left = pieces.iter().map(|piece| piece.len() as u64).sum();
         Self { pieces, left }
@@ -54,14 +54,14 @@ impl Body for ChunkedBody {
     }
 }
 
-/// A form of these fields and a file, which is an archive.
+/// Builds a multipart form from `fields`, followed by `archive` as its file.
 pub(crate) fn in_form(fields: &[(&str, &str)], mut archive: VecDeque<Bytes>) -> ChunkedBody {
     archive.push_front(Bytes::from(form_head(fields)));
     archive.push_back(Bytes::from(form_end()));
     ChunkedBody::new(archive)
 }
 
-/// What comes before the file of such a form.
+/// Returns the part of the form that precedes the file data.
 pub(crate) fn form_head(fields: &[(&str, &str)]) -> String {
     let field = |(name, value): &(&str, &str)| {
         format!(
@@ -75,7 +75,7 @@ pub(crate) fn form_head(fields: &[(&str, &str)]) -> String {
     )
 }
 
-/// What comes after it.
+/// Returns the closing boundary that follows the file data.
 pub(crate) fn form_end() -> String {
     format!("\r\n--{BOUNDARY}--\r\n")
 }

@@ -1,9 +1,8 @@
-//! Kubo's RPC over HTTP, and servers like it: one request, its answer as it comes, errors
-//! wherever they are.
+//! A streaming HTTP client for the Kubo RPC API and similar services.
 //!
-//! All of Kubo's is POST. An answer of 200 may end in an error: in the trailer `X-Stream-Error`,
-//! or in a line. A body that is cut off is an error of the connection. A future that is
-//! dropped closes its connection.
+//! All Kubo calls use POST. A 200 response can still end in an error, reported in the
+//! `X-Stream-Error` trailer or in a line of the body. A truncated body is a transport error.
+//! Dropping a future closes its connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -27,20 +26,20 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 
-/// The longest line of an answer, and the longest answer that is not a block.
+/// Maximum size in bytes of a response line, and of any response other than a block.
 const LINE_MAX: usize = 1 << 20;
 
-/// The way to one server.
+/// A client for one server.
 pub(crate) struct Rpc {
     words: &'static ErrorHints,
     client: Client,
     base: Url,
     at: String,
     source: Option<SecretSource>,
-    /// The header that has the secret as it is.
+    /// Header that carries the secret verbatim, in place of `Authorization`.
     key_header: Option<HeaderName>,
     secret: RwLock<Option<HeaderValue>>,
-    /// It was refused: to be read again.
+    /// Set when the server rejects the secret, so that `renew` reloads it.
     refused: AtomicBool,
 }
 
@@ -48,8 +47,8 @@ fn invalid(message: String) -> BackendError {
     BackendError::new(ErrorKind::Invalid, message)
 }
 
-/// The header of `bearer:TOKEN`, `basic:USER:PASSWORD`, or a token alone; with `is_key` it is
-/// the secret itself.
+/// Builds the header value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token. With
+/// `is_key`, the secret is used verbatim.
 fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue, String> {
     if is_key {
         client::secret_header(secret.expose().trim())
@@ -71,20 +70,21 @@ fn read(
 }
 
 impl Rpc {
-    /// Reads the secret (from a file or a program: this blocks) and asks for nothing.
+    /// Creates a client without sending a request. Blocks while reading the secret from a file or
+    /// program.
     ///
     /// # Errors
-    /// `Denied` without the secret, `Invalid` for bad certificates.
+    /// `Denied` if the secret cannot be read; `Invalid` for bad certificates.
     pub fn new(address: &Address) -> Result<Self, BackendError> {
         let at = address.shown();
         let secret = read(address.auth.as_ref(), address.key_header().is_some(), &at)?;
         if secret.is_some() && address.is_unencrypted() {
-            tracing::warn!(backend = %at, "the secret of auth= goes there unencrypted: use TLS (+https)");
+            tracing::warn!(backend = %at, "the auth= credentials are sent unencrypted; use TLS (+https)");
         }
         Self::with(address, secret)
     }
 
-    /// The same, with connections of its own.
+    /// Returns a client with the same secret and a separate connection pool.
     ///
     /// # Errors
     /// `Invalid` for bad certificates.
@@ -104,18 +104,18 @@ impl Rpc {
         Ok(Self { words, client, base, at, source, key_header, secret, refused })
     }
 
-    /// Where it is, without secrets.
+    /// Returns the address for display, without secrets.
     pub fn at(&self) -> &str {
         &self.at
     }
 
-    /// The root of its API.
+    /// Returns the base URL of the API.
     pub fn base(&self) -> &Url {
         &self.base
     }
 
-    /// Reads the secret again when it was refused: whoever changed it need not open the
-    /// backend anew.
+    /// Reloads the secret if the server rejected it, so that rotated credentials take effect
+    /// without reopening the backend.
     pub async fn renew(&self) -> Result<(), BackendError> {
         let Some(source) = &self.source else { return Ok(()) };
         if !self.refused.load(Ordering::Acquire) {
@@ -130,7 +130,7 @@ impl Rpc {
         Ok(())
     }
 
-    /// Sends a request to Kubo; nothing of it is ever fetched from the network (`offline`).
+    /// Sends a Kubo request with `offline=true`, so that Kubo never fetches from the IPFS network.
     pub async fn send(
         &self,
         path: &str,
@@ -141,7 +141,7 @@ impl Rpc {
         self.request(Method::POST, path, &arguments, form).await
     }
 
-    /// Sends a request as it is.
+    /// Sends a request with exactly the given arguments.
     pub async fn request(
         &self,
         method: Method,
@@ -153,7 +153,7 @@ impl Rpc {
         self.exchange(method, (path, arguments), &[], body).await
     }
 
-    /// Sends a request with a JSON value.
+    /// Sends a POST request with a JSON body.
     pub async fn post_json<T: Serialize + Sync>(
         &self,
         path: &str,
@@ -164,7 +164,7 @@ impl Rpc {
         self.exchange(Method::POST, (path, &[]), &[], Some(body)).await
     }
 
-    /// Sends a request with these headers, and a body of this type.
+    /// Sends a request with extra headers and an optional `(content type, body)`.
     pub async fn exchange(
         &self,
         method: Method,
@@ -202,12 +202,12 @@ impl Rpc {
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.refused.store(true, Ordering::Release);
         }
-        // Who cannot even tell what failed has failed all the same.
+        // Report the status even if the error body cannot be read.
         let body = answer.whole(LINE_MAX).await.unwrap_or_default();
         Err((self.words.answer)(&self.at, status, wait, &body))
     }
 
-    /// Sends a request to Kubo whose answer is one JSON value.
+    /// Sends a Kubo request and parses the response as one JSON value.
     pub async fn ask<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -228,7 +228,7 @@ fn parse<T: DeserializeOwned>(
     })
 }
 
-/// The body of an answer.
+/// A streaming response.
 pub(crate) struct Answer {
     words: &'static ErrorHints,
     headers: HeaderMap,
@@ -238,12 +238,12 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// A header of it that is text.
+    /// Returns a response header, if it is present and valid text.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The next piece; `None` at the end that Kubo meant.
+    /// Returns the next chunk of the body, or `None` once the stream has ended without an error.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, BackendError> {
         loop {
             let body = &mut self.body;
@@ -257,7 +257,7 @@ impl Answer {
                 Ok(data) => return Ok(Some(data)),
                 Err(frame) => {
                     let trailers = frame.into_trailers().unwrap_or_default();
-                    // Cluster says that there was none, before it says which there was.
+                    // IPFS Cluster sends an empty trailer value before the actual error.
                     let mut said = trailers.get_all("x-stream-error").iter();
                     if let Some(said) = said.find(|said| !said.is_empty()) {
                         let text = String::from_utf8_lossy(said.as_bytes());
@@ -268,10 +268,10 @@ impl Answer {
         }
     }
 
-    /// All of it.
+    /// Reads the whole body.
     ///
     /// # Errors
-    /// `Corrupt` when it is longer than `most` bytes.
+    /// `Corrupt` if it exceeds `most` bytes.
     pub async fn whole(mut self, most: usize) -> Result<Bytes, BackendError> {
         let mut all = BytesMut::new();
         while let Some(piece) = self.piece().await? {
@@ -284,18 +284,18 @@ impl Answer {
         Ok(all.freeze())
     }
 
-    /// All of it, as one JSON value.
+    /// Parses the whole body as one JSON value.
     pub async fn json<T: DeserializeOwned>(self) -> Result<T, BackendError> {
         self.json_of(LINE_MAX).await
     }
 
-    /// The same of at most so many bytes.
+    /// Parses a body of at most `most` bytes as one JSON value.
     pub async fn json_of<T: DeserializeOwned>(self, most: usize) -> Result<T, BackendError> {
         let (words, at) = (self.words, self.at.clone());
         parse(words, &at, &self.whole(most).await?)
     }
 
-    /// The next line, as JSON; `None` at the end.
+    /// Parses the next non-blank line as JSON. Returns `None` at the end of the body.
     pub async fn line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, BackendError> {
         let mut seen = 0;
         loop {

@@ -14,14 +14,14 @@ use crate::backends::leaves::Leaves;
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
-/// Makes one attempt of the call.
+/// Starts one attempt of the wrapped call.
 pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T, BackendError>> + Send + Sync);
 
-/// What a wrapper does around each call. `bytes` is what a write sends, or what
-/// a `get` brings at most.
+/// Middleware that intercepts every backend call.
 #[async_trait]
 pub trait Around: Send + Sync + 'static {
-    /// Makes the call, once or more often, or not at all.
+    /// Runs `attempt` zero or more times. `bytes` is the size of a write, or the maximum size of a
+    /// `get` response.
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -29,35 +29,35 @@ pub trait Around: Send + Sync + 'static {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError>;
 
-    /// Before a call that stores these blocks, or whose answer is relied on for their
-    /// being there. What it refuses is not asked of the place.
+    /// Runs before a call that stores `cids` or checks their presence. An error aborts the call
+    /// before it reaches the backend.
     async fn before(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let _ = cids;
         Ok(())
     }
 
-    /// Whether one call may send as much as it likes.
+    /// Returns whether a single call may upload an unbounded amount of data.
     fn takes_long_calls(&self) -> bool {
         true
     }
 
-    /// Sees the bytes that a `get` brought (and, for faults, changes them).
+    /// Observes the data returned by `get`. Fault injection may alter it.
     fn received(&self, bytes: Bytes) -> Bytes {
         bytes
     }
 
-    /// Sees a page of a listing (and, for faults, changes it).
+    /// Observes a listing page. Fault injection may alter it.
     fn listed(&self, page: ListPage) -> ListPage {
         page
     }
 
-    /// Lets nothing be written, not even by a probe.
+    /// Returns whether all writes are blocked, including those made by a probe.
     fn is_closed(&self) -> bool {
         false
     }
 }
 
-/// A backend with something around its calls.
+/// A backend with middleware applied to every call.
 pub struct Wrapped<A> {
     pub(super) inner: Arc<dyn Backend>,
     pub(super) around: A,
@@ -69,7 +69,7 @@ impl<A: Around> Wrapped<A> {
         Self { inner, around }
     }
 
-    /// What is done around the calls.
+    /// Returns the middleware.
     pub fn around(&self) -> &A {
         &self.around
     }

@@ -1,4 +1,4 @@
-//! Tells rejected credentials from a missing permission.
+//! Distinguishes rejected credentials from a missing permission.
 //!
 //! Backends report both as [`ErrorKind::Denied`]. A backend that still allows reads is read-only,
 //! and its copies count. One that denies reads too is unreachable, and its copies must be

@@ -11,35 +11,35 @@ use crate::backends::backend::ListPage;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
-/// Chances of each fault, in percent of calls.
+/// Probability of each fault, as a percentage of calls.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FaultPlan {
-    /// Refused before anything happens.
+    /// The call fails without reaching the backend.
     pub refused: u8,
-    /// Done, and then reported as failed.
+    /// The call takes effect but reports an error.
     pub applied_then_failed: u8,
-    /// No answer for an hour.
+    /// The call stalls for an hour.
     pub stalled: u8,
-    /// A second late.
+    /// The call is delayed by one second.
     pub slow: u8,
-    /// The place is full.
+    /// The call fails with `Full`.
     pub full: u8,
-    /// Reads come back short.
+    /// A read is truncated.
     pub short: u8,
-    /// Reads come back with a flipped bit.
+    /// A read has one bit flipped.
     pub wrong: u8,
-    /// Pages of a listing come back empty, as if nothing were there.
+    /// A listing page is returned empty.
     pub lost_page: u8,
 }
 
-/// Makes a backend fail in ways that repeat with their seed; for tests.
+/// Test middleware that injects reproducible faults.
 pub struct Fault {
     plan: FaultPlan,
     random: Mutex<fastrand::Rng>,
 }
 
 impl Fault {
-    /// Faults by `plan`, the same for the same seed and calls.
+    /// Creates an injector. The same seed and sequence of calls produce the same faults.
     #[must_use]
     pub fn new(plan: FaultPlan, seed: u64) -> Self {
         Self { plan, random: Mutex::new(fastrand::Rng::with_seed(seed)) }

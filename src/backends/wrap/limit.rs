@@ -11,8 +11,8 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 use crate::runtime::TokenBucket;
 
-/// At most so many calls at a time, requests a second and bytes a second; the
-/// others wait their turn, in order.
+/// Limits concurrent calls, requests per second and bytes per second. Excess calls wait in FIFO
+/// order.
 pub struct Limit {
     places: Semaphore,
     requests: Option<Rate>,
@@ -20,20 +20,20 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// `calls` at a time (at least one).
+    /// Allows `calls` concurrent calls (at least one).
     #[must_use]
     pub fn new(calls: usize) -> Self {
         Self { places: Semaphore::new(calls.max(1)), requests: None, bytes: None }
     }
 
-    /// At most so many requests a second.
+    /// Sets the request rate limit.
     #[must_use]
     pub fn requests_per_second(mut self, requests: u32) -> Self {
         self.requests = Some(Rate::new(u64::from(requests)));
         self
     }
 
-    /// At most so many bytes a second, both directions together.
+    /// Sets the bandwidth limit, shared by uploads and downloads.
     #[must_use]
     pub fn bytes_per_second(mut self, bytes: u64) -> Self {
         self.bytes = Some(Rate::new(bytes));
@@ -41,14 +41,15 @@ impl Limit {
     }
 }
 
-/// Something that may be used up at one speed. A use larger than what a second
-/// allows goes at once, and what comes after it waits for longer.
+/// A rate limiter. A request larger than one second's allowance proceeds immediately, and later
+/// requests wait correspondingly longer.
 pub(crate) struct Rate {
-    /// A bucket without capacity, so that nothing is saved up, and the time of its last refill.
+    /// A token bucket with zero capacity, so idle time earns no burst, and the time of its last
+    /// refill.
     state: Mutex<(TokenBucket, Instant)>,
 }
 
-/// A reservation that is given back unless its time came.
+/// A reservation that is refunded if it is dropped before its start time.
 struct Reserved<'r> {
     rate: &'r Rate,
     amount: u64,
@@ -68,14 +69,14 @@ impl Rate {
         Self { state: Mutex::new((TokenBucket::new(per_second, 0), Instant::now())) }
     }
 
-    /// Waits until `amount` may be used. Who is cut off before that has used nothing.
+    /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
     pub(crate) async fn turn(&self, amount: u64) {
         let mut reserved = Reserved { rate: self, amount, came: false };
         tokio::time::sleep_until(self.reserve(amount)).await;
         reserved.came = true;
     }
 
-    /// Reserves `amount`; the reservation may be used at the given time.
+    /// Reserves `amount` and returns the time at which it may be consumed.
     fn reserve(&self, amount: u64) -> Instant {
         let (bucket, refilled) = &mut *self.state.lock();
         let now = Instant::now();
@@ -95,12 +96,13 @@ impl Around for Limit {
         bytes: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        // Before the place: who waits for a rate holds up no others.
+        // Wait for the rate limits before taking a permit, so that a throttled call does not block
+        // others.
         if let Some(requests) = &self.requests {
             requests.turn(1).await;
         }
         if let Some(rate) = &self.bytes {
-            // What a read brings is known, and charged, when it is here.
+            // Reads are charged in `received`, once their size is known.
             let sends = if operation == Operation::Get { 0 } else { bytes };
             rate.turn(sends).await;
         }
@@ -110,7 +112,8 @@ impl Around for Limit {
         attempt().await
     }
 
-    /// One that does goes at full speed, and what comes after it waits.
+    /// A long call would run at full speed and then stall later calls, defeating the bandwidth
+    /// limit.
     fn takes_long_calls(&self) -> bool {
         self.bytes.is_none()
     }

@@ -12,35 +12,35 @@ use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::telemetry;
 
-/// Counts of one operation.
+/// Counters for one operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OperationStats {
     /// Calls that succeeded.
     pub succeeded: u64,
     /// Calls that failed.
     pub failed: u64,
-    /// Calls that the caller gave up.
+    /// Calls that the caller cancelled.
     pub cancelled: u64,
     /// Bytes sent or received by calls that succeeded.
     pub bytes: u64,
-    /// Time in all calls.
+    /// Total time spent in calls.
     pub busy: Duration,
 }
 
-/// Counts calls, bytes and time: here, and in the metrics of the process.
+/// Records calls, bytes and latency, both per backend and in the process-wide metrics.
 pub struct Metered {
     kind: &'static str,
     stats: Mutex<BTreeMap<Operation, OperationStats>>,
 }
 
 impl Metered {
-    /// `kind` is the backend's kind, a label of the metrics.
+    /// Creates the middleware. `kind` is the backend kind, used as a metrics label.
     #[must_use]
     pub fn new(kind: &'static str) -> Self {
         Self { kind, stats: Mutex::default() }
     }
 
-    /// Counts so far.
+    /// Returns a snapshot of the counters.
     pub fn stats(&self) -> BTreeMap<Operation, OperationStats> {
         self.stats.lock().clone()
     }
@@ -61,7 +61,7 @@ impl Metered {
     }
 }
 
-/// Counts a call as given up unless it came to its end.
+/// Guard that records a call as cancelled if it is dropped before completion.
 struct Running<'a> {
     metered: &'a Metered,
     operation: Operation,

@@ -1,8 +1,7 @@
-//! Wrappers that implement the trait over another backend.
+//! Backend middleware: retries, timeouts, rate limits, metrics and fault injection.
 //!
-//! Every method is forwarded once, in `Wrapped`; a wrapper is what it does
-//! around a call. The usual order, outermost first: metered, retry, limit,
-//! credential check, timeout.
+//! [`Wrapped`] forwards every backend method, so a wrapper only implements [`Around`]. The standard
+//! order, outermost first, is metrics, retry, limit, credential check, timeout.
 
 mod around;
 mod credentials;

@@ -9,12 +9,12 @@ use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
-/// While its switch is on, nothing is written or deleted there; also calls of
-/// batches that are under way are refused.
+/// Rejects writes and deletes while its flag is set, including further calls from batches already
+/// in progress.
 pub struct ReadOnly(Arc<AtomicBool>);
 
 impl ReadOnly {
-    /// The switch is whoever's wraps it.
+    /// Creates the middleware. The caller keeps a clone of `on` to toggle it.
     #[must_use]
     pub fn new(on: Arc<AtomicBool>) -> Self {
         Self(on)

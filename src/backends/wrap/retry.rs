@@ -8,14 +8,14 @@ use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
-/// Repeats calls that failed for a moment, with full jitter (the pause is
-/// random up to a doubling bound, so that callers do not come back together).
+/// Retries transient failures with full jitter: each delay is random up to a bound that doubles, so
+/// that callers do not retry in lockstep.
 pub struct Retry {
-    /// Attempts in all.
+    /// Maximum number of attempts, including the first.
     pub attempts: u32,
-    /// The first bound of the pause.
+    /// Initial bound on the delay.
     pub first: Duration,
-    /// The last one.
+    /// Maximum bound on the delay.
     pub longest: Duration,
 }
 
@@ -26,9 +26,8 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// How long to pause before the next attempt; `None`: give up. A place that
-    /// asks for more time than we wait here gets it: the caller's queue has the
-    /// longer patience.
+    /// Returns the delay before the next attempt, or `None` if the backend requests a delay above
+    /// `longest`. The caller's queue handles such long waits.
     fn pause(&self, attempt: u32, error: &BackendError) -> Option<Duration> {
         let bound = self.first.saturating_mul(1 << attempt.min(16)).min(self.longest);
         let jitter = bound.mul_f64(fastrand::f64());
@@ -40,8 +39,8 @@ impl Retry {
     }
 
     fn should_retry(error: &BackendError) -> bool {
-        // A place that is gone, full or hangs stays so for longer than we wait
-        // here: its item goes back to the queue.
+        // An unreachable, full or hung backend is unlikely to recover within these short delays, so
+        // the caller requeues the work instead.
         error.is_temporary()
             && !matches!(error.kind, ErrorKind::Unavailable | ErrorKind::Full | ErrorKind::Timeout)
     }
@@ -65,7 +64,7 @@ impl Around for Retry {
                 .then(|| self.pause(tries, &error))
                 .flatten();
             let Some(pause) = pause else { return Err(error) };
-            tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "trying again");
+            tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "backend call failed; retrying");
             tokio::time::sleep(pause).await;
             tries += 1;
         }

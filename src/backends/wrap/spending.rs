@@ -11,7 +11,7 @@ use crate::backends::error::BackendError;
 use crate::backends::operation::Operation;
 use crate::types::Cid;
 
-/// What a place may ask money for, since it was last taken.
+/// Billable usage accumulated since the last [`Meter::take`].
 #[derive(Debug, Default)]
 pub struct Meter {
     requests: AtomicU64,
@@ -19,19 +19,19 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Requests and bytes that were read, and begins anew.
+    /// Returns `(requests, bytes downloaded)` and resets both counters.
     #[must_use]
     pub fn take(&self) -> (u64, u64) {
         (self.requests.swap(0, Ordering::Relaxed), self.bytes_out.swap(0, Ordering::Relaxed))
     }
 }
 
-/// Counts requests (one for each block that is stored or asked for, one for any other
-/// call) and bytes that are read. What a retry repeats below is not counted again.
+/// Counts downloaded bytes and requests: one per block stored or checked, and one for any other
+/// call. Retries in inner layers are not counted.
 pub struct Spending(Arc<Meter>);
 
 impl Spending {
-    /// The meter is whoever's wraps it.
+    /// Creates the middleware. The caller keeps a clone of `meter` to read it.
     #[must_use]
     pub fn new(meter: Arc<Meter>) -> Self {
         Self(meter)
@@ -46,7 +46,7 @@ impl Around for Spending {
         _: u64,
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
-        // Of these `before` counts the blocks.
+        // `before` counts these operations per block.
         if !matches!(operation, Operation::Put | Operation::PutMany | Operation::Presence) {
             self.0.requests.fetch_add(1, Ordering::Relaxed);
         }

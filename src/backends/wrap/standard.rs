@@ -10,9 +10,11 @@ use super::timeout::Timeout;
 use crate::backends::backend::Backend;
 use crate::backends::settings::PlaceSettings;
 
-/// The usual stack over a backend that was just opened. The deadline is inside
-/// the limit, so that waiting for a turn is not taken for a slow backend. `bandwidth=`
-/// holds for contents alone (`replication`): what says what the volume is goes at once.
+/// Wraps a newly opened backend in the standard middleware.
+///
+/// The timeout is inside the limiter, so that time spent queueing is not mistaken for a slow
+/// backend. `bandwidth=` is not applied here: `replication` applies it to file content only, so
+/// volume metadata is never throttled.
 pub fn standard(
     inner: Arc<dyn Backend>,
     call_deadline: std::time::Duration,

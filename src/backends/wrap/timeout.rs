@@ -8,22 +8,22 @@ use super::around::{Around, Attempt};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::operation::Operation;
 
-/// The slowest transfer that is still waited for.
+/// Slowest transfer rate that does not time out.
 const BYTES_PER_SECOND: u64 = 256 * 1024;
 
-/// Who only asks whether a place is there waits no longer.
+/// Maximum deadline for `probe` and `usage`.
 const PROBE: Duration = Duration::from_secs(10);
 
-/// A piece of a repacking reads and writes 64 MiB.
+/// Extra time for one compaction step, which reads and writes 64 MiB.
 const COMPACT: Duration = Duration::from_mins(10);
 
-/// A deadline for each call; it grows with the bytes that are moved.
+/// Applies a deadline to each call, scaled by the number of bytes transferred.
 pub struct Timeout {
     base: Duration,
 }
 
 impl Timeout {
-    /// `base` for a call that moves no block.
+    /// Creates the middleware. `base` is the deadline for a call that transfers no block data.
     #[must_use]
     pub fn new(base: Duration) -> Self {
         Self { base }
