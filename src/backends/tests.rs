@@ -1,3 +1,5 @@
+//! Tests of backend conformance, the middleware and URL parsing.
+
 use std::fs::Permissions;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
@@ -50,7 +52,7 @@ async fn a_directory_conforms() {
     .await;
 }
 
-/// By its URL, with these settings.
+/// Runs the conformance suite on directories opened by URL with `settings`.
 async fn directories_conform(settings: &str) {
     let dir = tempfile::tempdir().unwrap();
     let count = AtomicU64::new(0);
@@ -82,7 +84,7 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         files.filter(|path| path.extension().is_some_and(|end| end == "car")).count()
     };
     let some = |from: u8| -> Vec<Block> { (from..from + 20).map(block).collect() };
-    // A place from before there were any.
+    // Start with a backend written without packs.
     let old = open(&spec("?packs=0"), true).unwrap();
     old.put_many(&some(0)).await.unwrap();
     assert!(!dir.path().join("place/packs").exists());
@@ -94,7 +96,7 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         (spec("").settings().gather, spec("?gather=1s").settings().gather),
         (None, Some(Duration::from_secs(1)))
     );
-    // Both are read, by who makes none and by who writes nothing, too.
+    // Packed and unpacked blocks are readable, even with packing or writes disabled.
     for settings in ["", "?packs=0", "?read_only=1"] {
         let place = open(&spec(settings), false).unwrap();
         for one in some(0).iter().chain(&some(100)).chain([&block(200)]) {
@@ -142,7 +144,7 @@ async fn archives_conform(form: &str) {
     let files = || std::fs::read_dir(dir.path().join("last/packs")).unwrap().count();
     assert_eq!(files(), 3, "an archive, the head and its lock");
     drop(archives);
-    // Who names it as a plain directory reads them, and adds none.
+    // Opened as a plain directory, the backend reads the archives but adds none.
     let plain = open(&spec("file", "last"), false).unwrap();
     for one in &all {
         assert_eq!(plain.get(&one.cid, None).await.unwrap(), one.data);
@@ -175,7 +177,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     std::fs::remove_dir(&packs).unwrap();
     std::fs::rename(root.join("away"), &packs).unwrap();
     assert_eq!(archives.presence(&[block(1).cid]).await.unwrap(), [Presence::Present(10)]);
-    // A capacity holds for archives, too.
+    // The capacity also applies to archives.
     let url = format!("{}?capacity=1000", spec.url);
     let full = open(&BackendSpec::parse(&url, &[]).unwrap(), false).unwrap();
     let error = full.put(&Block::raw(vec![9; 900].into())).await.unwrap_err();
@@ -208,7 +210,7 @@ async fn the_suite_finds_a_backend_that_lies() {
     }
 }
 
-/// Writes down which methods were called, and answers what no default does.
+/// Records the methods called and returns values that differ from the trait's defaults.
 #[derive(Default)]
 struct Recording {
     calls: Mutex<Vec<Operation>>,
@@ -324,8 +326,8 @@ async fn every_wrapper_forwards_every_method_once() {
     forwards(Fault::new(FaultPlan::default(), 1)).await;
 }
 
-/// Every fault alone and all together, through the stack: what was acknowledged
-/// is there, and a reader who verifies never takes wrong bytes.
+/// Injects each fault alone, then all together, through the middleware stack. Acknowledged writes
+/// must be stored, and a verifying reader must never accept wrong data.
 #[tokio::test(start_paused = true)]
 async fn faults_cause_no_false_success_and_no_wrong_byte() {
     let none = FaultPlan::default();
@@ -384,7 +386,7 @@ async fn only_what_may_pass_by_itself_is_tried_again() {
         Unavailable, Unsupported,
     };
     let repeated = [Throttled, Corrupt, Other];
-    // Who was late was waited for long enough: what needs it is queued again.
+    // A timeout is not retried here; the caller requeues the work.
     let once = [NotFound, Denied, ReadOnly, Full, Unavailable, Late, Invalid, Unsupported];
     for (kinds, calls) in [(&repeated[..], 3), (&once[..], 1)] {
         for kind in kinds {
@@ -401,7 +403,7 @@ async fn only_what_may_pass_by_itself_is_tried_again() {
     assert_eq!(inner.calls(Operation::Put), 3);
 }
 
-/// Asks its callers to wait.
+/// Middleware that fails with a requested retry delay.
 struct Throttling(u64);
 
 #[async_trait]
@@ -465,9 +467,9 @@ async fn limits_bound_calls_requests_and_bytes() {
     assert_eq!(calls(Limit::new(5)).await, 2_000);
     // The tenth request starts after nine tenths of a second.
     assert!((1_900..1_950).contains(&calls(Limit::new(10).requests_per_second(10)).await));
-    // Ten blocks of 10 bytes; the last one starts when 90 bytes are through.
+    // With ten 10-byte blocks, the last starts after 90 bytes have been sent.
     assert!((10_000..10_050).contains(&calls(Limit::new(10).bytes_per_second(10)).await));
-    // Who is cut off while it waits has used nothing.
+    // A call cancelled while waiting consumes no allowance.
     let backend = Wrapped::new(memory(), Limit::new(1).bytes_per_second(1));
     let start = Instant::now();
     backend.put(&block(1)).await.unwrap();
@@ -525,7 +527,7 @@ fn urls_become_specs() {
     ] {
         let spec = parse(text);
         assert_eq!((spec.id.as_str(), spec.url.as_str()), (id, url), "{text}");
-        // What is stored is read back the same.
+        // The stored URL round-trips.
         assert_eq!(BackendSpec::parse(&spec.url, &[]).unwrap().url, spec.url);
     }
     assert_eq!(parse("/what?#100%").path().unwrap(), std::path::Path::new("/what?#100%"));
@@ -614,7 +616,7 @@ async fn a_spec_opens_what_it_names_with_its_settings() {
     assert_eq!(backend.put(&block(1)).await.unwrap_err().kind, ErrorKind::Full);
     let mode = std::fs::metadata(dir.path().join("b")).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o700, "blocks are every file's bytes, whatever its mode");
-    // How it was made before is its owner's business.
+    // An existing directory keeps its permissions.
     std::fs::create_dir(dir.path().join("c")).unwrap();
     std::fs::set_permissions(dir.path().join("c"), Permissions::from_mode(0o755)).unwrap();
     let text = dir.path().join("c").display().to_string();

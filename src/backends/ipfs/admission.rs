@@ -1,4 +1,4 @@
-//! Who puts which blocks, and how much there is room for.
+//! Admission control for uploads: per-block locks and a free-space estimate.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,14 +8,14 @@ use tokio::sync::Notify;
 
 use crate::types::{Block, Cid};
 
-/// Blocks that are being put.
+/// Locks that prevent concurrent uploads of the same block.
 #[derive(Default)]
 pub(crate) struct PutLocks {
     putting: Mutex<HashSet<Cid>>,
     put: Notify,
 }
 
-/// Blocks that one call puts.
+/// Holds the locks for one upload and releases them on drop.
 pub(crate) struct PutGuard<'t> {
     of: &'t PutLocks,
     cids: Vec<Cid>,
@@ -32,15 +32,15 @@ impl Drop for PutGuard<'_> {
 }
 
 impl PutLocks {
-    /// Waits until nobody else puts one of these.
+    /// Locks all of `blocks` at once, waiting until no other upload holds any of them.
     pub async fn lock_blocks(&self, blocks: &[Block]) -> PutGuard<'_> {
         self.lock_cids(blocks.iter().map(|block| block.cid).collect()).await
     }
 
-    /// The same of those with these CIDs.
+    /// Like [`Self::lock_blocks`], given only the CIDs.
     pub async fn lock_cids(&self, cids: Vec<Cid>) -> PutGuard<'_> {
         loop {
-            // Before the look: what ends after it is heard of.
+            // Register for the notification before checking, so that no release is missed.
             let changed = self.put.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
@@ -56,18 +56,18 @@ impl PutLocks {
     }
 }
 
-/// Bytes that a place had room for when it was asked, less what was put since.
+/// Free bytes last reported by the backend, minus the bytes uploaded since.
 #[derive(Default)]
 pub(crate) struct FreeSpace(AtomicU64);
 
 impl FreeSpace {
-    /// Takes some of it; false when there is not as much.
+    /// Reserves `bytes`. Returns `false` if the estimate is too small.
     pub fn take(&self, bytes: u64) -> bool {
         let take = |room: u64| room.checked_sub(bytes);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
-    /// It was asked for.
+    /// Replaces the estimate with a value reported by the backend.
     pub fn found(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }

@@ -1,5 +1,5 @@
-//! The body of `dag/import`: a `CARv1` in a form of one file, made from blocks that are
-//! not copied.
+//! Builds the request body for `dag/import`: a `CARv1` in a multipart form, without copying block
+//! data.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use crate::content::car::{CarError, encode_header, put_section_head};
 use crate::content::parse_node;
 use crate::types::{Block, Cid, cid};
 
-/// An archive of the blocks, each under this CID.
+/// Encodes `(CID, data)` pairs as a CAR, returned as a sequence of buffers.
 ///
 /// # Errors
-/// None that is known.
+/// Propagates encoder errors, which do not occur in practice.
 pub(crate) fn archive<'b>(
     roots: &[Cid],
     blocks: impl Iterator<Item = (Cid, &'b Bytes)>,
@@ -35,17 +35,17 @@ pub(crate) fn archive<'b>(
     Ok(pieces)
 }
 
-/// An archive of the blocks, each as raw, in a form.
+/// Builds a multipart form holding a CAR of `blocks`, each under its raw-codec CID.
 ///
 /// # Errors
-/// None that is known.
+/// Propagates encoder errors, which do not occur in practice.
 pub(crate) fn form(roots: &[Cid], blocks: &[&Block]) -> Result<ChunkedBody, CarError> {
     let sections = blocks.iter().map(|block| (raw(&block.cid), &block.data));
     Ok(in_form(&[], archive(roots, sections)?))
 }
 
-/// Blocks in generations: each links to none of its own generation or a later one. Raw
-/// blocks, which link to nothing, are the first.
+/// Groups blocks into dependency levels, so that no block links to its own or a later level. Raw
+/// blocks have no links and form the first level.
 pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
     let mut of: HashMap<Cid, usize> = HashMap::new();
     let mut all: Vec<Vec<&Block>> = Vec::new();
@@ -63,7 +63,7 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
                     .max()
                     .unwrap_or(1)
                     .max(1),
-                // What it links to is not known: after all before it.
+                // The links are unknown, so order this block after all preceding ones.
                 Err(_) => all.len().max(1),
             }
         };

@@ -1,28 +1,28 @@
-//! What is pinned for a block, and for a name.
+//! Encodes blocks and names as IPFS pins.
 //!
-//! A block of Cairn's is never pinned under its own CID: Kubo knows one pin a CID, so a
-//! user who pins and unpins the same content would take ours away, or we theirs. What is
-//! pinned is a *holder*: a tiny dag-pb node that links to the block and says whose it is.
-//! It lies in its own CID (identity multihash), so it takes no block and no look-up, and
-//! is known from the block's CID and length alone:
+//! A block is never pinned under its own CID. Kubo keeps one pin per CID, so Cairn and a user who
+//! pins the same content could remove each other's pin. Instead, Cairn pins a *holder*: a tiny
+//! dag-pb node that links to the block and identifies its folder. The holder is inlined in its CID
+//! (identity multihash), so it needs no storage or lookup, and can be derived from the block's CID
+//! and length:
 //!
 //! ```text
 //! 12 LL                     PBLink
-//!   0a 24 01 55 12 20 H..32   the block, as raw: Kubo's blocks, and its collector, go by
-//!                             the multihash, and what is raw links to nothing further
-//!   12 00                     no name
-//!   18 N..                    its length (varint)
+//!   0a 24 01 55 12 20 H..32   the block's CID with the raw codec: Kubo's blockstore and GC use
+//!                             only the multihash, and a raw block has no links to follow
+//!   12 00                     empty name
+//!   18 N..                    block length (varint)
 //! 0a 0e "cairn" C F..8      PBNode.Data: the codec of the block's own CID (0: CIDv0) and
 //!                             the folder (8 bytes of the sha2-256 of its name)
 //! ```
 //!
-//! Blocks that came together are kept by one holder: its link goes to their *inventory*
-//! (`inventory`), as dag-cbor, and has their count for a length.
+//! A batch of blocks shares one holder. It links to the batch's dag-cbor *inventory* (`inventory`)
+//! and stores the block count in place of the length.
 //!
-//! A name is a direct pin, whose name is `cairn:FOLDER:NAME`, of a dag-cbor list
-//! `[F..8, number, CID]`, in its own CID, too: F are 8 bytes of the sha2-256 of the pin's
-//! name, of several numbers the highest holds. Direct, so that what it leads to need not
-//! be there, and so that names are listed without the blocks' pins.
+//! A name is a direct pin named `cairn:FOLDER:NAME`. It pins an inlined dag-cbor list
+//! `[F..8, number, CID]`, where F is 8 bytes of the sha2-256 of the pin's name. If a name has
+//! several pins, the highest number wins. The pin is direct so that its target need not exist, and
+//! so that names can be listed without the block pins.
 
 use ::cid::multibase::Base;
 use ipld_core::ipld::Ipld;
@@ -32,37 +32,37 @@ use unsigned_varint::{decode, encode};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::cid::{self, Cid};
 
-/// Marks pins as Cairn's.
+/// Identifies a holder as Cairn's.
 const MARK: &[u8; 5] = b"cairn";
-/// A `CIDv1` of a raw block up to its digest.
+/// The `CIDv1` prefix, up to the digest, of a raw block.
 const RAW_SHA2: [u8; 4] = [1, cid::RAW as u8, cid::SHA2_256 as u8, 32];
-/// The same of a dag-pb node.
+/// The `CIDv1` prefix of a dag-pb node.
 const PB_SHA2: [u8; 4] = [1, cid::DAG_PB as u8, cid::SHA2_256 as u8, 32];
-/// The same of a dag-cbor node.
+/// The `CIDv1` prefix of a dag-cbor node.
 const CBOR_SHA2: [u8; 4] = [1, cid::DAG_CBOR as u8, cid::SHA2_256 as u8, 32];
-/// What a pin's name begins with.
+/// Prefix of every pin name.
 const NAME_MARK: &str = "cairn";
 
-/// One folder's pins.
+/// Builds and recognises the holders that belong to one folder.
 #[derive(Debug, Clone)]
 pub(crate) struct Holders {
     tag: [u8; 8],
-    /// What its names begin with in pins.
+    /// Prefix of this folder's pin names.
     prefix: String,
-    /// Of what is pinned for a name.
+    /// Codec of the holders for names.
     codec: u64,
 }
 
-/// A name's pin.
+/// A pin that stores a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NamePin {
-    /// The name.
+    /// The name, without the folder prefix.
     pub name: String,
-    /// Of pins of one name the highest holds.
+    /// Version number. If a name has several pins, the highest wins.
     pub number: u64,
-    /// What it points to.
+    /// The CID that the name points to.
     pub target: Cid,
-    /// What is pinned.
+    /// The pinned CID.
     pub holder: Cid,
 }
 
@@ -77,22 +77,23 @@ fn inline(codec: u64, bytes: &[u8]) -> Option<Cid> {
     Some(Cid::new_v1(codec, Multihash::wrap(cid::IDENTITY, bytes).ok()?))
 }
 
-/// The block under a CID of the same multihash and another codec.
+/// Returns a CID with the same multihash and a different codec.
 fn alias(id: &Cid, codec: u64) -> Cid {
     Cid::new_v1(codec, *id.hash())
 }
 
-/// The CID by which Kubo is asked for a block: as raw, whatever it is.
+/// Returns the raw-codec CID under which a block is requested from Kubo.
 pub(crate) fn raw(id: &Cid) -> Cid {
     alias(id, cid::RAW)
 }
 
-/// A CID of the block that nobody pins: `block/rm` looks for pins of that CID alone.
+/// Returns an alias of the block's CID that is never pinned. `block/rm` checks only the given CID
+/// for pins.
 pub(crate) fn unpinned(id: &Cid) -> Cid {
     alias(id, cid::DAG_CBOR)
 }
 
-/// How the codec of a block's own CID is written; 0 is a `CIDv0`.
+/// Encodes the codec of a block's CID as one byte, with 0 for `CIDv0`.
 pub(crate) fn codec_of(id: &Cid) -> Option<u8> {
     match id.version() {
         ::cid::Version::V0 => Some(0),
@@ -100,7 +101,7 @@ pub(crate) fn codec_of(id: &Cid) -> Option<u8> {
     }
 }
 
-/// A block's own CID.
+/// Rebuilds a block's CID from its digest and the byte from [`codec_of`].
 pub(crate) fn cid_of(codec: u8, digest: &[u8; 32]) -> Cid {
     match codec {
         0 => cid::v0(digest),
@@ -109,31 +110,34 @@ pub(crate) fn cid_of(codec: u8, digest: &[u8; 32]) -> Cid {
 }
 
 impl Holders {
-    /// Of a folder.
+    /// Creates the namespace for a folder on a Kubo node.
     pub fn new(folder: &str) -> Self {
         Self { tag: tag(folder), prefix: format!("{NAME_MARK}:{folder}:"), codec: cid::DAG_CBOR }
     }
 
-    /// Of a folder at an IPFS Cluster, which is no folder of any of its Kubos: no folder has
-    /// a colon. Its REST API pins recursively only, so what is pinned for a name is raw.
+    /// Creates the namespace for a folder on an IPFS Cluster.
+    ///
+    /// Folder names cannot contain a colon, so it cannot collide with a folder on the cluster's
+    /// Kubo nodes. The REST API only pins recursively, so holders for names use the raw codec.
     pub fn at_cluster(folder: &str) -> Self {
         Self { codec: cid::RAW, ..Self::new(&format!("cluster:{folder}")) }
     }
 
-    /// Of a folder at a pinning service: as at a cluster, and no folder of one.
+    /// Creates the namespace for a folder on a pinning service. It is encoded as for a cluster, but
+    /// is distinct.
     pub fn at_service(folder: &str) -> Self {
         Self { codec: cid::RAW, ..Self::new(&format!("service:{folder}")) }
     }
 
-    /// Of a folder at an account that keeps archives: no folder of the others.
+    /// Creates a distinct namespace for a folder on an account that stores bundles.
     pub fn at_account(folder: &str) -> Self {
         Self { codec: cid::RAW, ..Self::new(&format!("account:{folder}")) }
     }
 
-    /// What is pinned for a block of this length.
+    /// Returns the holder for a block of `len` bytes.
     ///
     /// # Errors
-    /// `Invalid` for a hash function that no block of Cairn's has.
+    /// `Invalid` if the CID uses a hash function or codec that Cairn's blocks never use.
     pub fn of(&self, id: &Cid, len: u64) -> Result<Cid, BackendError> {
         let refuse = || {
             let message = format!("{id} has a hash function or codec that no block has");
@@ -146,8 +150,8 @@ impl Holders {
         self.node(RAW_SHA2, digest.ok_or_else(refuse)?, len, codec).ok_or_else(refuse)
     }
 
-    /// What is pinned for so many blocks that an inventory lists. `None` for a CID that is
-    /// none of one.
+    /// Returns the holder for an inventory of `count` blocks, or `None` if `id` cannot be an
+    /// inventory's CID.
     pub fn of_inventory(&self, id: &Cid, count: u64) -> Option<Cid> {
         if id.codec() != cid::DAG_CBOR || id.hash().code() != cid::SHA2_256 {
             return None;
@@ -155,7 +159,7 @@ impl Holders {
         self.node(CBOR_SHA2, id.hash().digest().try_into().ok()?, count, cid::DAG_CBOR as u8)
     }
 
-    /// What is pinned for a root and all below it.
+    /// Returns the holder that pins the whole DAG under `root`.
     pub fn of_tree(&self, root: &Cid) -> Option<Cid> {
         let digest = root.hash().digest().try_into().ok()?;
         let link = if root.codec() == cid::RAW { RAW_SHA2 } else { PB_SHA2 };
@@ -164,7 +168,7 @@ impl Holders {
         known.then(|| self.node(link, digest, 0, codec_of(root)?)).flatten()
     }
 
-    /// The root that is pinned with all below it.
+    /// Returns the root of the DAG that `holder` pins.
     pub fn tree_of(&self, holder: &Cid) -> Option<Cid> {
         let found = self.linked(PB_SHA2, holder).or_else(|| self.linked(RAW_SHA2, holder));
         found.map(|(digest, _, codec)| cid_of(codec, &digest))
@@ -185,7 +189,8 @@ impl Holders {
         inline(cid::DAG_PB, &node)
     }
 
-    /// Digest, length and codec of what a holder of this folder links to in this way.
+    /// Returns the digest, length and codec in `holder`, if it belongs to this folder and links
+    /// with the CID prefix `link`.
     fn linked(&self, link: [u8; 4], holder: &Cid) -> Option<([u8; 32], u64, u8)> {
         let hash = holder.hash();
         if holder.codec() != cid::DAG_PB || hash.code() != cid::IDENTITY {
@@ -197,37 +202,37 @@ impl Holders {
         let (len, rest) = decode::u64(rest.strip_prefix(&[0x12, 0, 0x18])?).ok()?;
         let data = rest.strip_prefix(&[0x0a, 14])?.strip_prefix(MARK)?;
         let (codec, folder) = data.split_first()?;
-        // Nothing but what would be made here.
+        // Accept only the exact encoding that `node` produces.
         let same = folder == self.tag && self.node(link, digest, len, *codec)? == *holder;
         same.then_some((*digest, len, *codec))
     }
 
-    /// The block of this folder, and its length, that a pin holds; `None` for others' pins.
+    /// Returns the CID and length of the block that `holder` pins, or `None` for a foreign pin.
     pub fn block_of(&self, holder: &Cid) -> Option<(Cid, u64)> {
         let (digest, len, codec) = self.linked(RAW_SHA2, holder)?;
         Some((cid_of(codec, &digest), len))
     }
 
-    /// The inventory of this folder that a pin holds, with all that it lists.
+    /// Returns the CID of the inventory that `holder` pins, if it belongs to this folder.
     pub fn inventory_of(&self, holder: &Cid) -> Option<Cid> {
         let (digest, _, codec) = self.linked(CBOR_SHA2, holder)?;
         (u64::from(codec) == cid::DAG_CBOR).then(|| cid::v1(cid::DAG_CBOR, &digest))
     }
 
-    /// How pins of blocks are called where those have names, too.
+    /// Returns the pin name for blocks, on services where block pins are named too.
     pub fn block_name(&self) -> &str {
         self.prefix.trim_end_matches(':')
     }
 
-    /// How the pin of a name, or of all with a prefix, is called.
+    /// Returns the pin name for a name or name prefix.
     pub fn pin_name(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
-    /// What is pinned for a name.
+    /// Returns the holder for version `number` of a name.
     ///
     /// # Errors
-    /// `Invalid` for a CID that is too long.
+    /// `Invalid` if `target` is too long to be inlined.
     pub fn of_name(&self, name: &str, number: u64, target: &Cid) -> Result<Cid, BackendError> {
         let refuse = || {
             let message = format!("{target} is too long for a name to point to");
@@ -239,7 +244,7 @@ impl Holders {
         inline(self.codec, &bytes.map_err(|_| refuse())?).ok_or_else(refuse)
     }
 
-    /// The name of this folder that a pin is; `None` for others' pins.
+    /// Decodes a pin as a name in this folder. Returns `None` for a foreign pin.
     pub fn name_of(&self, pin_name: &str, holder: &Cid) -> Option<NamePin> {
         let name = pin_name.strip_prefix(&self.prefix)?;
         if holder.codec() != self.codec || holder.hash().code() != cid::IDENTITY {
@@ -260,13 +265,13 @@ impl Holders {
     }
 }
 
-/// Where Cluster's index of pins has a CID: the base32 text of its bytes.
+/// Returns the sort key of a CID in IPFS Cluster's pin index: its bytes in base32.
 pub(crate) fn cluster_key(id: &Cid) -> Vec<u8> {
     Base::Base32Upper.encode(id.to_bytes()).into_bytes()
 }
 
-/// Where Kubo's index of pins has a CID: the base64url text of its bytes. Datastores that
-/// are ordered list pins in this order.
+/// Returns the sort key of a CID in Kubo's pin index: its bytes in base64url. Ordered datastores
+/// list pins in this order.
 pub(crate) fn index_key(id: &Cid) -> Vec<u8> {
     Base::Base64Url.encode(id.to_bytes()).into_bytes()
 }
@@ -287,7 +292,7 @@ mod tests {
                 assert_eq!(there.block_of(&holder), None);
                 assert_ne!(there.of(&id, len).unwrap(), holder);
                 assert!(holder.hash().digest().len() <= 64, "Kubo takes 128");
-                // It is pinned by its text.
+                // Pins are requested by string, so the CID must round-trip.
                 assert_eq!(holder.to_string().parse::<Cid>().unwrap(), holder);
             }
             assert_eq!(here.block_of(&id), None);
@@ -305,7 +310,7 @@ mod tests {
         assert_eq!(&bytes[4..40], raw(&id).to_bytes().as_slice());
         assert_eq!(&bytes[40..45], &[0x12, 0, 0x18, 0xac, 0x02]);
         assert_eq!(&bytes[45..53], b"\x0a\x0ecairn\x70");
-        // It is no UnixFS: nobody takes it for a file.
+        // A holder is not valid UnixFS, so it cannot be mistaken for a file.
         assert!(parse_node(&holder, &bytes.to_vec().into()).is_err());
     }
 

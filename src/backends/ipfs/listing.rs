@@ -1,10 +1,10 @@
-//! Pins as a server streams them, and blocks in pages.
+//! Turns a server's streamed pin list into pages of blocks.
 //!
-//! Neither Kubo nor IPFS Cluster has pages. A listing is one answer that is read as pages
-//! are asked for (Kubo took a snapshot of its index, 130 bytes a pin, and holds no lock); it
-//! is kept until the next page. One that was lost is begun again and read past the last
-//! page's end, which needs the order of the server's index: of any other order it is an
-//! error.
+//! Neither Kubo nor IPFS Cluster paginates, so one response is kept open between pages and read
+//! incrementally. Kubo streams from a snapshot of its index (130 bytes per pin) and holds no lock.
+//!
+//! If the stream is lost, the listing restarts and skips past the cursor. This requires pins to
+//! arrive in the order of the server's index; any other order is an error.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,15 +19,15 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::rpc::Answer;
 use crate::types::Cid;
 
-/// Blocks on a page at most, whatever was asked for.
+/// Maximum blocks per page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
-/// A listing that nobody goes on with is let go after this.
+/// Idle time after which an unfinished listing is dropped.
 const LISTING_TTL: Duration = Duration::from_mins(1);
 
-/// What a pin's metadata say of the length of its block, where it has some.
+/// Pin metadata key for the block length, on servers that support metadata.
 pub(crate) const LENGTH: &str = "cairn-length";
 
-/// A line of Kubo's `pin/ls`, or of Cluster's `/allocations`.
+/// One line of Kubo's `pin/ls` or Cluster's `/allocations` response.
 #[derive(Deserialize)]
 pub(crate) struct Pin {
     #[serde(default, alias = "Cid")]
@@ -39,12 +39,12 @@ pub(crate) struct Pin {
 }
 
 impl Pin {
-    /// The length of its block, where its metadata have it.
+    /// Returns the block length from the pin's metadata, if present.
     pub fn length(&self) -> Option<u64> {
         self.metadata.as_ref()?.get(LENGTH)?.parse().ok()
     }
 
-    /// The name of this folder that it is; `None` for other pins.
+    /// Decodes the pin as a name in this folder. Returns `None` for any other pin.
     pub fn as_name(&self, holders: &Holders, prefix: &str) -> Option<NamePin> {
         if !self.name.starts_with(prefix) {
             return None;
@@ -55,47 +55,47 @@ impl Pin {
             tracing::warn!(
                 cid = self.cid,
                 name = self.name,
-                "a pin that is called like a name of ours is ignored"
+                "ignoring a pin that has a Cairn name but is not a valid name holder"
             );
         }
         found
     }
 }
 
-/// A place that keeps names by pins.
+/// A backend that stores names as pins.
 #[async_trait]
 pub(crate) trait NameStore: Send + Sync {
-    /// Its folder's pins.
+    /// Returns the pin namespace of the backend's folder.
     fn holders(&self) -> &Holders;
-    /// Pins of names that begin with `prefix`.
+    /// Returns the pins of names that start with `prefix`.
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>, BackendError>;
-    /// Pins what is pinned for a name, durably; of one that is listed makes sure.
+    /// Durably pins a name's holder. If `is_listed`, the pin already exists and is only confirmed.
     async fn pin_name(
         &self,
         pin_name: &str,
         holder: &Cid,
         is_listed: bool,
     ) -> Result<(), BackendError>;
-    /// Ends a pin; false when there was none.
+    /// Removes a pin. Returns `false` if it did not exist.
     async fn unpin(&self, holder: &Cid) -> Result<bool, BackendError>;
 }
 
-/// One that lists the pins of blocks as a stream.
+/// A backend that streams its list of block pins.
 #[async_trait]
 pub(crate) trait Pinned: NameStore {
-    /// Where it is, without secrets.
+    /// Returns the address for display, without secrets.
     fn at(&self) -> &str;
-    /// Where its index of pins has a CID.
+    /// Returns the sort key of a CID in the server's pin index.
     fn order(&self, id: &Cid) -> Vec<u8>;
-    /// Pins of blocks, and maybe others, in that order.
+    /// Streams the block pins, possibly mixed with other pins, in index order.
     async fn pins(&self) -> Result<Pins, BackendError>;
 }
 
-/// Pins, as they come.
+/// A stream of pins.
 pub(crate) struct Pins(pub(crate) Answer);
 
 impl Pins {
-    /// The next pin of this folder's blocks: what is pinned, the block, its length.
+    /// Returns this folder's next block pin as `(holder, block CID, length)`.
     pub async fn next(
         &mut self,
         holders: &Holders,
@@ -111,7 +111,7 @@ impl Pins {
 }
 
 impl Pins {
-    /// The next inventory of this folder: what is pinned for it, and its CID.
+    /// Returns this folder's next inventory pin as `(holder, inventory CID)`.
     pub async fn next_inventory(
         &mut self,
         holders: &Holders,
@@ -124,7 +124,7 @@ impl Pins {
         Ok(None)
     }
 
-    /// What the next pin is of.
+    /// Returns the next pinned CID.
     pub async fn next_pin(&mut self) -> Result<Option<Cid>, BackendError> {
         while let Some(pin) = self.0.line::<Pin>().await? {
             if let Ok(id) = pin.cid.parse() {
@@ -135,20 +135,20 @@ impl Pins {
     }
 }
 
-/// A listing between two pages.
+/// An open pin stream, paused between pages.
 struct Listing {
     pins: Pins,
-    /// What is pinned for the last block of the last page.
+    /// Holder of the last block returned.
     last: Cid,
     since: Instant,
 }
 
-/// The listing of a place that is kept.
+/// Keeps at most one paused listing per backend.
 #[derive(Default)]
 pub(crate) struct Listings(Mutex<Option<Listing>>);
 
 impl Listings {
-    /// Lets a listing go that was begun and not gone on with.
+    /// Drops the paused listing if it has been idle for [`LISTING_TTL`].
     pub fn forget_old(&self) {
         let mut kept = self.0.lock();
         if kept.as_ref().is_some_and(|listing| listing.since.elapsed() >= LISTING_TTL) {
@@ -156,7 +156,7 @@ impl Listings {
         }
     }
 
-    /// A page; the cursor is the last block's holder.
+    /// Returns one page. The cursor is the holder of the previous page's last block.
     pub async fn page(
         &self,
         place: &dyn Pinned,
@@ -175,16 +175,16 @@ impl Listings {
         place.holders().block_of(&last).ok_or_else(not_one)?;
         let kept = self.0.lock().take().filter(|listing| listing.last == last);
         if let Some(listing) = kept {
-            // It may have ended long ago: Kubo was started anew.
+            // The stream may have been closed, for example by a Kubo restart.
             match self.read_page(place, listing.pins, None, limit).await {
                 Ok(page) => return Ok(page),
-                Err(error) => tracing::debug!(%error, "a listing is begun again"),
+                Err(error) => tracing::debug!(%error, "pin stream failed; restarting the listing"),
             }
         }
         self.read_page(place, place.pins().await?, Some(&last), limit).await
     }
 
-    /// Reads on; after `behind`, where that is given.
+    /// Reads one page from `pins`, first skipping up to and including `behind` if it is given.
     async fn read_page(
         &self,
         place: &dyn Pinned,

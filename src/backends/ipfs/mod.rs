@@ -1,5 +1,5 @@
-//! What the pin-based kinds (Kubo, IPFS Cluster, pinning services and Pinata) share: how blocks and
-//! names map to pins.
+//! Maps blocks and names to pins. Shared by the pin-based backends: Kubo, IPFS Cluster, pinning
+//! services and Pinata.
 
 pub(super) mod admission;
 pub(super) mod car;

@@ -1,4 +1,4 @@
-//! Names: direct pins that are called by them. See `holder` for what is pinned.
+//! Stores names as named direct pins. See `holder` for the encoding.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::backends::check;
 use crate::backends::error::BackendError;
 use crate::types::Cid;
 
-/// Names that begin with `prefix`, sorted, with their CIDs.
+/// Returns the names that start with `prefix`, sorted, with their CIDs.
 pub(crate) async fn all(
     place: &dyn NameStore,
     prefix: &str,
@@ -25,8 +25,8 @@ pub(crate) async fn all(
     Ok(newest.into_iter().map(|(name, pin)| (name, pin.target)).collect())
 }
 
-/// Pins the new one before the old one goes: a crash leaves both, and the higher number
-/// holds.
+/// Points `name` at `target`. The new pin is added before the old ones are removed; if a crash
+/// leaves both, the higher version number wins.
 pub(crate) async fn point(
     place: &dyn NameStore,
     name: &str,
@@ -66,7 +66,7 @@ async fn pins_of(place: &dyn NameStore, name: &str) -> Result<Vec<NamePin>, Back
     Ok(pins)
 }
 
-/// Of pins of one name the last one holds.
+/// Sort key for the pins of one name. The greatest is current.
 fn order(pin: &NamePin) -> (u64, Vec<u8>) {
     (pin.number, pin.target.to_bytes())
 }

@@ -1,4 +1,4 @@
-//! The ways in which blocks are arranged on a backend, independent of its kind.
+//! Storage layouts: how blocks are arranged on a backend, independent of its kind.
 
 pub(super) mod as_is;
 pub(super) mod blocks;

@@ -64,7 +64,7 @@ impl Around for Retry {
                 .then(|| self.pause(tries, &error))
                 .flatten();
             let Some(pause) = pause else { return Err(error) };
-            tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "backend call failed; retrying");
+            tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "retrying");
             tokio::time::sleep(pause).await;
             tries += 1;
         }

@@ -21,24 +21,24 @@ use crate::backends::layout::pack::{BlockLocation, Index};
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
 
-/// Files that are asked for at a time.
+/// Maximum number of concurrent file requests.
 const CONCURRENCY: usize = 16;
 
-/// So long a listing waits for the survey before it says that there is more to come.
+/// How long `list` waits for a scan before returning an empty page with a cursor.
 const SCAN_WAIT: Duration = Duration::from_secs(5);
 
-/// A survey that failed is made again after this, or when somebody asks for a listing.
+/// Delay before a failed scan is retried. A new listing retries immediately.
 const RESCAN_DELAY: Duration = Duration::from_mins(1);
 
-/// The cursor of a listing that waits for it.
+/// Cursor returned while a listing waits for the scan.
 const SCANNING_CURSOR: &str = "survey";
 
-/// How far the survey is.
+/// State of the background scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
     UnderWay,
-    /// Under way, and a listing has since asked for a survey that starts after it.
+    /// Running, and a listing has since requested another scan to follow it.
     Outdated,
 }
 
@@ -46,12 +46,13 @@ pub(super) struct Location {
     pub(super) files: Arc<dyn Files>,
     pub(super) index: Index,
     pub(super) phase: watch::Sender<Phase>,
-    /// Why the last survey failed, and when.
+    /// Time and error of the last scan, if it failed.
     pub(super) failed: Mutex<Option<(Instant, ErrorKind, String)>>,
 }
 
 impl Location {
-    /// Why nothing is known: one that failed is not made again at each question.
+    /// Returns the error of a recently failed scan, so that not every request triggers another
+    /// scan.
     fn failure(&self) -> Option<BackendError> {
         let failed = self.failed.lock();
         let (at, kind, message) = failed.as_ref()?;
@@ -59,13 +60,13 @@ impl Location {
     }
 }
 
-/// Others' files, as a backend that is read.
+/// A read-only backend over files written by other tools.
 pub(crate) struct AsIsBackend {
     pub(super) place: Arc<Location>,
     options: PlaceOptions,
 }
 
-/// Where a block is.
+/// A location where the index expects a block.
 enum Candidate {
     File { path: String, len: u64 },
     Section { archive: String, offset: u64, len: u64 },
@@ -76,10 +77,10 @@ pub(super) fn local(error: &std::io::Error) -> BackendError {
 }
 
 impl AsIsBackend {
-    /// `dir`: where the index is kept.
+    /// Creates the backend, keeping its index in `dir`.
     ///
     /// # Errors
-    /// `Other` when there is no room for an index.
+    /// `Other` if the index cannot be created.
     pub fn new(
         files: Arc<dyn Files>,
         options: PlaceOptions,
@@ -102,11 +103,11 @@ impl AsIsBackend {
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 
-    /// Where a block may be; its file is to be asked.
+    /// Returns the indexed locations of a block. The caller must check that the file still exists.
     fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>, BackendError> {
         let index = &self.place.index;
         let mut found = index.find_all(id).map_err(|error| local(&error))?;
-        // A name that is a hash stands for the block of every CID with that hash.
+        // A file named by multihash matches every CID with that hash.
         if let Ok(digest) = id.hash().digest().try_into()
             && cid::v1(cid::RAW, digest) != *id
         {
@@ -127,7 +128,8 @@ impl AsIsBackend {
         self.place.index.is_known(SCAN_COMPLETE)
     }
 
-    /// What became of a block that no file has.
+    /// Returns the presence of a block that was not found: `Unknown` until a scan has completed,
+    /// then `Absent`.
     async fn absent(&self) -> Result<Presence, BackendError> {
         if !self.is_scanned() {
             if let Some(error) = self.place.failure() {
@@ -152,14 +154,14 @@ impl AsIsBackend {
                 return Ok(Presence::Present(len));
             }
             if found.is_some() {
-                // Somebody wrote it anew: it is looked at again, and nothing is said before.
+                // The file was rewritten. Report `Unknown` until it has been rescanned.
                 self.place.index.forget([SCAN_COMPLETE]);
             }
         }
         self.absent().await
     }
 
-    /// Waits for the survey, for a while; false when it goes on.
+    /// Waits up to [`SCAN_WAIT`] for the scan. Returns `false` if it is still running.
     async fn ended(&self) -> Result<bool, BackendError> {
         let mut phase = self.place.phase.subscribe();
         let ended = phase.wait_for(|phase| *phase == Phase::Idle);
@@ -230,8 +232,8 @@ impl Backend for AsIsBackend {
         self.refuse()
     }
 
-    /// In the order of digests. From its start it waits for a new survey: pages are empty
-    /// until that ended.
+    /// Lists blocks in digest order. A new listing triggers a scan and returns empty pages until it
+    /// finishes.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         if from.is_none() {
             Scan::refresh(&self.place);

@@ -1,5 +1,5 @@
-//! Where the sections of an archive are, by little more than their heads: a bucket of
-//! archives is not read whole to know what is in it.
+//! Locates the sections of a CAR file mostly from their headers, so that a bucket of archives can
+//! be indexed without downloading it in full.
 
 use bytes::Bytes;
 
@@ -8,19 +8,19 @@ use crate::backends::error::BackendError;
 use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
-/// Length and CID of a section; identity digests have up to 128 bytes.
+/// Maximum size of a section's length prefix and CID. Identity digests have up to 128 bytes.
 const HEAD: u64 = 10 + 160;
-/// What is read at a time: from a head alone to a stretch of small sections.
+/// Bounds on the read size, which grows from one header to a run of small sections.
 const READ_MIN: u64 = 4 << 10;
 const READ_MAX: u64 = 2 << 20;
-/// A header with more is none (go-car's limit).
+/// Maximum size of the CAR header (go-car's limit).
 const HEADER_MAX: u64 = 33 << 20;
 
-/// Takes the CID of a section, the offset of its data in the archive, and their length.
+/// Callback that receives a section's CID, data offset and data length.
 pub(super) type EachSection<'e> =
     &'e mut (dyn FnMut(Cid, u64, u32) -> Result<(), BackendError> + Send);
 
-/// What was read last.
+/// A read buffer with adaptive readahead.
 struct Window<'f> {
     files: &'f dyn Files,
     path: &'f str,
@@ -31,13 +31,13 @@ struct Window<'f> {
 }
 
 impl Window<'_> {
-    /// The bytes from there on, at least those of a head where there are as many; none when
-    /// the archive is shorter than it was.
+    /// Returns the bytes from offset `at`, covering at least one section header unless the file
+    /// ends first. The result is empty if the file has shrunk.
     async fn at(&mut self, at: u64) -> Result<Bytes, BackendError> {
         let end = self.start + self.bytes.len() as u64;
         let wanted = (at + HEAD).min(self.len);
         if at < self.start || wanted > end {
-            // Sections that follow each other closely come together.
+            // Double the read size while sections are close together.
             let is_near = at <= end + READ_MIN;
             self.step = if is_near { (self.step * 2).min(READ_MAX) } else { READ_MIN };
             let range = at..(at + self.step).min(self.len);
@@ -49,7 +49,8 @@ impl Window<'_> {
     }
 }
 
-/// First section and end of the data, or what is wrong about the archive.
+/// Returns the offsets of the first section and the end of the data. The inner error describes
+/// damage to the archive.
 async fn bounds(
     files: &dyn Files,
     (path, len): (&str, u64),
@@ -79,10 +80,11 @@ async fn bounds(
     }
 }
 
-/// Tells of each section of an archive, not hashed; then what is wrong, if anything is.
+/// Calls `each` for every section, without verifying hashes. Returns a description of the damage if
+/// the scan stops early.
 ///
 /// # Errors
-/// Of the place, and of `each`.
+/// Propagates errors from the backend and from `each`.
 pub(super) async fn sections(
     files: &dyn Files,
     (path, len): (&str, u64),

@@ -7,32 +7,33 @@ use bytes::Bytes;
 
 use crate::backends::error::BackendError;
 
-/// Takes a file: its path below the place, and its length in bytes.
+/// Callback that receives a file's relative path and its length in bytes.
 pub(crate) type FileVisitor<'e> =
     &'e mut (dyn FnMut(String, u64) -> Result<(), BackendError> + Send);
 
-/// Files somewhere, read only.
+/// A read-only collection of files.
 #[async_trait]
 pub(crate) trait Files: Send + Sync + 'static {
-    /// As [`Backend::kind`](crate::backends::Backend::kind) of a place of ours there.
+    /// Returns the [`Backend::kind`](crate::backends::Backend::kind) that a regular backend on this
+    /// storage has.
     fn kind(&self) -> &'static str;
 
-    /// Where they are, without secrets.
+    /// Returns the address for display, without secrets.
     fn location(&self) -> String;
 
-    /// What they fail with, unless the URL says it.
+    /// Returns the failure domain to use if the URL sets none.
     fn domain(&self) -> String;
 
-    /// Each file at any depth, in any order.
+    /// Visits every file recursively, in any order.
     async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError>;
 
-    /// `None` when there is no such file.
+    /// Returns a file's length, or `None` if it does not exist.
     async fn length(&self, path: &str) -> Result<Option<u64>, BackendError>;
 
-    /// The bytes of a range, at most 2 MiB of them; `None` when there is no such file, or it
-    /// ends before.
+    /// Reads a range of at most 2 MiB. Returns `None` if the file is missing or too short.
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>, BackendError>;
 
-    /// Fails unless there is anything: an empty place says nothing of what is absent.
+    /// Fails if the storage is empty. It may be an unplugged disk, so it is no evidence that a
+    /// block is absent.
     async fn check(&self) -> Result<(), BackendError>;
 }

@@ -1,12 +1,12 @@
-//! Files that others put into a folder or a bucket, as copies where they lie (`as_is=1`).
+//! The `as_is=1` layout, which uses files written by other tools as replicas, in place.
 //!
-//! A block is a file that is called by its CID or its multihash ([`block_paths`](super::blocks::block_paths)), or a
-//! section of a CAR archive. Where each is, a *survey* of all files finds out, behind
-//! everything else; what it found is kept in an index, a cache. A listing from its start
-//! makes it anew. Until the first one ended, what is not found may be there all the same.
+//! A block is either a file named by its CID or multihash
+//! ([`block_paths`](super::blocks::block_paths)) or a section of a CAR file. A background scan
+//! locates the blocks and caches the result in a local index, and each new listing triggers a
+//! rescan. Until the first scan completes, a block that is not in the index may still exist.
 //!
-//! Nothing is ever written, so nobody who shares the place is disturbed, and no volume can
-//! be got back from it alone: it has no names.
+//! Nothing is ever written, so other users of the storage are unaffected. The backend holds no
+//! names, so a volume cannot be recovered from it alone.
 
 mod backend;
 mod car;

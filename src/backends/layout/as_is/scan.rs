@@ -1,12 +1,13 @@
-//! The survey: which blocks the files of a place have.
+//! The background scan that indexes the blocks in existing files.
 //!
-//! Its results are "packs" of the index, whose names say where their blocks are:
+//! Results are stored as pseudo-packs in the pack index. A pseudo-pack's name encodes where its
+//! blocks are:
 //!
 //! ```text
-//! *                    a survey ended
-//! =FORM/WHEN/NUMBER    files whose names say which blocks they are (`block_paths`)
-//! @OFFSET/ARCHIVE      sections of an archive from there on
-//! #ARCHIVE             all its sections are known; its length
+//! *                    marks that a scan has completed
+//! =FORM/WHEN/NUMBER    files named after their blocks (`block_paths`)
+//! @OFFSET/ARCHIVE      sections of an archive, starting at OFFSET
+//! #ARCHIVE             marks an archive as fully indexed; records its length
 //! ```
 
 use std::collections::HashMap;
@@ -24,47 +25,48 @@ use crate::backends::layout::blocks::{BY_CID, block_paths};
 use crate::backends::layout::pack::{Index, is_pack, label};
 use crate::types::{Block, Cid, cid};
 
-/// Known when a survey ended.
+/// Pseudo-pack that is in the index once a scan has completed.
 pub(super) const SCAN_COMPLETE: &str = "*";
-/// Rows of a pack.
+/// Maximum rows per pseudo-pack.
 const ROWS: usize = 32_768;
-/// Sections of one part of an archive begin within so many bytes: offsets have 32 bits.
+/// Maximum offset of a section within one part of an archive. Index offsets have 32 bits.
 const PART: u64 = 3 << 30;
-/// Archives that are held in memory by name while they are looked at.
+/// Maximum number of archive names held in memory during a scan.
 const ARCHIVES_MAX: usize = 1 << 18;
 
 fn archive_of(path: &str) -> String {
     format!("#{path}")
 }
 
-/// Where a part of an archive begins, and the archive.
+/// Parses an `@` name into the part's base offset and the archive path.
 pub(super) fn part_of(pack: &str) -> Option<(u64, String)> {
     let (base, path) = pack.strip_prefix('@')?.split_once('/')?;
     Some((base.parse().ok()?, path.to_owned()))
 }
 
-/// The form of the names in a group of files.
+/// Parses the naming scheme from an `=` name.
 fn form_of(pack: &str) -> Option<usize> {
     pack.strip_prefix('=')?.split_once('/')?.0.parse().ok()
 }
 
-/// The file of a block in such a group.
+/// Returns the file path of a block in an `=` pseudo-pack.
 pub(super) fn path_of(pack: &str, id: &Cid) -> Option<String> {
     let path = block_paths(Path::new(""), id).into_iter().nth(form_of(pack)?)?;
     path.into_os_string().into_string().ok()
 }
 
-/// Whether its files are named by the hash alone.
+/// Returns whether the pseudo-pack's files are named by multihash alone.
 pub(super) fn is_by_hash(pack: &str) -> bool {
     form_of(pack).is_some_and(|form| form >= BY_CID)
 }
 
-/// The archive's length when all its sections are known.
+/// Returns the recorded length of an archive, if it is fully indexed.
 pub(super) fn length_of(index: &Index, path: &str) -> Option<u64> {
     index.length(&archive_of(path))
 }
 
-/// Which block a file is by its name, and how it is named: a number of [`block_paths`].
+/// Recognises a block file by its path. Returns the naming scheme, as an index into
+/// [`block_paths`], and the CID.
 fn named(path: &str) -> Option<(usize, Cid)> {
     let mut parts = path.rsplit('/');
     let mut name = parts.next()?;
@@ -82,10 +84,10 @@ fn named(path: &str) -> Option<(usize, Cid)> {
     name.parse().ok().and_then(forms).or_else(|| by_hash.and_then(forms))
 }
 
-/// Blocks by the names of their files, as they come.
+/// Collects block files into pseudo-packs, grouped by naming scheme.
 struct Groups<'p> {
     place: &'p Location,
-    /// Sets those of this survey apart.
+    /// Start time of this scan, which distinguishes its pseudo-packs from older ones.
     when: u128,
     number: usize,
     forms: Vec<Vec<label::Row>>,
@@ -115,16 +117,16 @@ impl Location {
     }
 }
 
-/// A survey that is under way.
+/// Schedules background scans.
 pub(super) struct Scan;
 
 impl Scan {
-    /// Starts a survey unless one is running. It is cancelled when the backend is dropped.
+    /// Starts a scan unless one is running. The scan is cancelled when the backend is dropped.
     pub fn start(place: &Arc<Location>) {
         Self::request(place, Phase::UnderWay);
     }
 
-    /// Ensures that a survey starts after this call. A running one may have listed the files
+    /// Ensures that a scan starts after this call. A running scan may have listed the files
     /// already, so it is followed by another.
     pub fn refresh(place: &Arc<Location>) {
         Self::request(place, Phase::Outdated);
@@ -149,7 +151,8 @@ impl Scan {
         let weak = Arc::downgrade(place);
         tokio::spawn(async move {
             let Some(place) = weak.upgrade() else { return };
-            // Who closes the backend meanwhile does not wait for a bucket to be listed.
+            // Stop when the backend is dropped, so that closing it does not wait for a bucket
+            // listing.
             let closed = async {
                 while Arc::strong_count(&place) > 1 {
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -161,7 +164,7 @@ impl Scan {
             };
             if let Err(error) = result {
                 let at = place.files.location();
-                tracing::warn!(place = at, %error, "what others put there is not known");
+                tracing::warn!(place = at, %error, "cannot scan the as_is backend");
                 *place.failed.lock() = Some((Instant::now(), error.kind, error.message));
             }
             let mut again = false;
@@ -185,7 +188,7 @@ async fn scan(place: &Location) -> Result<(), BackendError> {
         any = true;
         let file = path.rsplit('/').next().unwrap_or_default();
         if let Some((form, id)) = named(&path) {
-            // What is longer is no block: it is a whole file, called by its CID.
+            // A larger file is not a block but a whole file named by its root CID.
             if len <= Block::MAX_LEN as u64 && Index::takes(&id) {
                 groups.add(form, id, len as u32)?;
             }
@@ -218,7 +221,7 @@ async fn scan(place: &Location) -> Result<(), BackendError> {
     place.index.keep().map_err(|error| local(&error))
 }
 
-/// What earlier surveys found and this one did not, or found otherwise.
+/// Removes the results of earlier scans, except for archives that are unchanged.
 fn forget_old(place: &Location, archives: &[(String, u64)], when: u128) {
     let there: HashMap<&str, u64> =
         archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
@@ -238,7 +241,7 @@ fn forget_old(place: &Location, archives: &[(String, u64)], when: u128) {
     place.index.forget(old);
 }
 
-/// Finds the sections of an archive.
+/// Indexes the sections of one archive.
 async fn scan_archive(place: &Location, path: &str, len: u64) -> Result<(), BackendError> {
     let (mut base, mut rows) = (0, Vec::new());
     let mut each = |id: Cid, offset: u64, len: u32| {
@@ -257,7 +260,7 @@ async fn scan_archive(place: &Location, path: &str, len: u64) -> Result<(), Back
     };
     if let Some(damage) = car::sections(&*place.files, (path, len), &mut each).await? {
         let at = place.files.location();
-        tracing::warn!(place = at, archive = path, damage, "the rest of an archive is not used");
+        tracing::warn!(place = at, archive = path, damage, "ignoring rest of damaged archive");
     }
     if !rows.is_empty() {
         place.add(&format!("@{base}/{path}"), 0, rows)?;

@@ -1,3 +1,5 @@
+//! Tests of the `as_is=1` layout: scanning, rescanning and reading existing files.
+
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -23,7 +25,7 @@ fn block(seed: u8, len: usize) -> Block {
     Block::raw(vec![seed; len].into())
 }
 
-/// An archive of these blocks, version 1.
+/// Encodes `blocks` as a `CARv1`.
 fn archive(blocks: &[Block]) -> Vec<u8> {
     let mut out = encode_header(&[blocks[0].cid]).unwrap();
     for block in blocks {
@@ -37,7 +39,7 @@ fn open(folder: &Path, index: &Path) -> Arc<dyn Backend> {
     open_in(&BackendSpec::parse(&url, &[]).unwrap(), false, Some(index)).unwrap()
 }
 
-/// All that is there, found anew.
+/// Rescans the backend and returns every block.
 async fn listed(place: &dyn Backend) -> Vec<(Cid, u64)> {
     let (mut all, mut from) = (Vec::new(), None::<String>);
     loop {
@@ -55,7 +57,7 @@ async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, index) = (dir.path().join("theirs"), dir.path().join("index"));
     fs::create_dir_all(folder.join("deep/er")).unwrap();
-    // Large ones between small ones: heads alone are read of some, stretches of others.
+    // Mix large and small blocks to exercise both header-only reads and readahead.
     let mut inside: Vec<Block> = (0..60).map(|seed| block(seed, 100 + usize::from(seed))).collect();
     inside.extend((60..64).map(|seed| block(seed, 1 << 20)));
     inside.extend((64..120).map(|seed| block(seed, 5000)));
@@ -69,7 +71,7 @@ async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
     fs::write(folder.join("deep/er/two.car"), &newer).unwrap();
     fs::write(folder.join("not.car"), "no archive").unwrap();
     fs::write(folder.join("README"), "others' words").unwrap();
-    // Named in each of the ways.
+    // Store one block under each naming scheme.
     let mut named = Vec::new();
     for form in 0..block_paths_of(&block(0, 1)).len() {
         let one = block(210 + form as u8, 300 + form);
@@ -90,7 +92,7 @@ async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
         assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data);
         assert_eq!(place.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
     }
-    // By its hash a block is that of each CID with it.
+    // A file named by multihash matches every CID with that hash.
     let node = cid::v1(cid::DAG_PB, &sha256(&named[4].data));
     let found = place.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
     assert_eq!(found.unwrap(), [Presence::Present(304), Presence::Absent]);
@@ -98,7 +100,7 @@ async fn blocks_in_the_files_and_archives_of_others_are_read_where_they_lie() {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::ReadOnly);
     }
     assert_eq!(tree(&folder), before);
-    // The index outlives the backend: nothing is looked through again.
+    // The index persists, so reopening needs no rescan.
     drop(place);
     let place = open(&folder, &index);
     assert_eq!(place.presence(&cids[..3]).await.unwrap(), there[..3]);
@@ -109,7 +111,7 @@ fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
     crate::backends::block_paths(Path::new(""), &block.cid)
 }
 
-/// Every file with its length.
+/// Returns every file with its length.
 fn tree(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
@@ -130,13 +132,13 @@ async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
     fs::create_dir(&folder).unwrap();
     let blocks: Vec<Block> = (0..9).map(|seed| block(seed, 1000)).collect();
     let cids: Vec<Cid> = blocks.iter().map(|one| one.cid).collect();
-    // Cut off in its last block.
+    // Truncate the archive in its last block.
     let whole = archive(&blocks[..5]);
     fs::write(folder.join("a.car"), &whole[..whole.len() - 1]).unwrap();
     let place = open(&folder, &index);
     assert_eq!(listed(&*place).await.len(), 4);
     assert_eq!(place.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
-    // Written anew: unknown, until it was looked into again.
+    // After a rewrite, presence is unknown until the rescan.
     fs::write(folder.join("a.car"), archive(&blocks[3..9])).unwrap();
     assert_eq!(place.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
     let deadline = Instant::now() + Duration::from_mins(1);
@@ -162,7 +164,7 @@ async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
     }
 }
 
-/// Files whose listing is taken at once, and returned only when the test adds a permit.
+/// Files whose listing is captured immediately but returned only when the test adds a permit.
 struct HeldListing {
     files: watch::Sender<Vec<String>>,
     listings: watch::Sender<u32>,

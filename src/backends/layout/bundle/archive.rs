@@ -1,9 +1,10 @@
-//! A bundle: a `UnixFS` directory of blocks.
+//! The bundle format: a `UnixFS` directory with one file per block.
 //!
-//! Each entry is a block as raw, called by its own CID, so that whoever serves files gives
-//! it by `ROOT/CID`; `.cairn` is the label, which says what is in it (the one of packs,
-//! format 1). The same blocks make the same bundle, so that one that is sent again is the
-//! one that is there; a number of its own makes it another one.
+//! Each entry is a raw block named by its original CID, so a gateway serves it at `ROOT/CID`. The
+//! `.cairn` entry is the label, which lists the contents in pack label format 1.
+//!
+//! Encoding is deterministic, so a retried upload produces the same bundle. A different bundle
+//! number gives the same blocks a different root.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 
@@ -18,25 +19,25 @@ use crate::backends::layout::pack::label;
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::types::{Block, Cid, cid};
 
-/// The entry that is the label.
+/// Name of the directory entry that holds the label.
 pub(crate) const LABEL: &str = ".cairn";
-/// Blocks in one: what is dead in it has to fit into a hundred characters.
+/// Maximum blocks per bundle, so that the encoded dead set fits in 100 characters.
 pub(super) const BLOCKS_MAX: usize = 512;
-/// Bytes of blocks in one, but for a single larger block.
+/// Maximum bytes of block data per bundle, unless a single block is larger.
 pub(super) const BYTES_MAX: usize = 128 << 20;
 
-/// What is stored as one.
+/// A set of blocks uploaded as one archive.
 #[derive(Debug)]
 pub(crate) struct Bundle {
-    /// The directory.
+    /// CID of the directory.
     pub root: Cid,
-    /// What says what is in it.
+    /// The label, which lists the blocks.
     pub label: Block,
     node: Bytes,
     blocks: Vec<Block>,
 }
 
-/// The block as raw, whatever it is.
+/// Returns the raw-codec CID with the same multihash.
 fn raw(id: &Cid) -> Cid {
     Cid::new_v1(cid::RAW, *id.hash())
 }
@@ -45,7 +46,7 @@ fn broken(why: impl std::fmt::Display) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("blocks make no bundle: {why}"))
 }
 
-/// What marks the bundles of a folder.
+/// Returns the ID that marks bundles as belonging to `folder`.
 pub(super) fn folder_id(folder: &str) -> Uuid {
     let hash = cid::sha256(format!("cairn bundles {folder}").as_bytes());
     let mut id = [0; 16];
@@ -54,10 +55,10 @@ pub(super) fn folder_id(folder: &str) -> Uuid {
 }
 
 impl Bundle {
-    /// Of blocks that differ, in their order.
+    /// Builds a bundle from distinct blocks, preserving their order.
     ///
     /// # Errors
-    /// When there are too many, or none.
+    /// Fails if there are no blocks, or too many.
     pub fn of(place: Uuid, number: u32, blocks: &[Block]) -> Result<Self, BackendError> {
         let row = |block: &Block| {
             let len = Ipld::Integer(block.data.len() as i128);
@@ -85,10 +86,10 @@ impl Bundle {
         Ok(Self { root: link.cid, label, node, blocks: blocks.to_vec() })
     }
 
-    /// A `CARv1` of it, its only root first.
+    /// Encodes the bundle as a `CARv1`, with its single root first.
     ///
     /// # Errors
-    /// None that is known.
+    /// Propagates encoder errors, which do not occur in practice.
     pub fn archive(&self) -> Result<VecDeque<Bytes>, BackendError> {
         let first = [(self.root, &self.node), (self.label.cid, &self.label.data)];
         let mut seen = HashSet::new();
@@ -98,12 +99,12 @@ impl Bundle {
     }
 }
 
-/// What of it is dead, by position.
+/// Positions of the deleted blocks in a bundle.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Dead(pub(super) BTreeSet<u32>);
 
 impl Dead {
-    /// As base64url of a bit for each position, the lowest first.
+    /// Encodes the set as a base64url bitmap, least significant bit first.
     pub fn text(&self) -> String {
         let len = self.0.last().map_or(0, |last| *last as usize / 8 + 1);
         let mut bits = vec![0u8; len];
@@ -113,8 +114,10 @@ impl Dead {
         Base::Base64Url.encode(bits)
     }
 
+    /// Parses the output of [`Self::text`].
+    ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the text is not base64url or is too long.
     pub fn parse(text: &str) -> Result<Self, String> {
         let bits = Base::Base64Url.decode(text).map_err(|error| error.to_string())?;
         if bits.len() > BLOCKS_MAX / 8 {
@@ -124,13 +127,13 @@ impl Dead {
         Ok(Self((0..bits.len() as u32 * 8).filter(set).collect()))
     }
 
-    /// Whether nothing is.
+    /// Returns whether no block is deleted.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Blocks in parts that each are a bundle.
+/// Splits blocks into groups that each fit in one bundle.
 pub(super) fn parts(blocks: Vec<Block>) -> Vec<Vec<Block>> {
     let mut parts: Vec<Vec<Block>> = Vec::new();
     let mut bytes = 0;
@@ -196,13 +199,13 @@ mod tests {
         let of = |folder, number| Bundle::of(folder_id(folder), number, &blocks).unwrap().root;
         assert_eq!(of("f", 0), of("f", 0));
         assert!(of("f", 0) != of("f", 1) && of("f", 0) != of("g", 0));
-        // What lies at accounts is looked for by this.
+        // Existing bundles are looked up by root, so it must not change.
         assert_eq!(
             of("f", 0).to_string(),
             "bafybeihz4ltbtsmlviyjltgfth6ts3lvihjvot4tlakah6v7pualvoa6y4"
         );
         assert!(Bundle::of(folder_id("f"), 0, &[]).is_err());
-        // All that may be in one fits into one node.
+        // A full bundle fits in one directory node.
         let most: Vec<Block> =
             (0..BLOCKS_MAX).map(|n| Block::raw(n.to_le_bytes().to_vec().into())).collect();
         assert!(Bundle::of(folder_id("f"), 0, &most).is_ok());

@@ -1,11 +1,13 @@
-//! Blocks at an account that keeps archives, counts them, and serves what is in them as
-//! files: many blocks a bundle (`archive`).
+//! The bundle layout, for services that store archives, count them, and serve their contents as
+//! files.
 //!
-//! What lies there are the bundles that the account lists, each with what is dead in it in
-//! a text of its own; where each block is, is kept in an index, a cache. Nothing there is
-//! changed by compare-and-swap, and nothing has to be: a bundle is never changed, what is
-//! dead in it only grows, and a block that is put again comes into another bundle. Of two
-//! writers that mark one at once a deletion may be lost, which the next collection finds.
+//! Many blocks share one bundle (see `archive`). The backend's contents are the bundles that the
+//! account lists, minus the dead (deleted) blocks recorded with each one. A local index caches the
+//! location of each block.
+//!
+//! No compare-and-swap is needed: bundles are immutable, dead sets only grow, and a block that is
+//! uploaded again is placed in a new bundle. If two writers update the same dead set concurrently,
+//! a deletion may be lost; the next garbage collection repeats it.
 
 mod archive;
 #[cfg(test)]
@@ -38,66 +40,68 @@ use crate::backends::ipfs::names;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, Cid, cid};
 
-/// Requests at the same time.
+/// Maximum number of concurrent requests.
 const CONCURRENCY: usize = 8;
-/// How often a change is tried that others come before.
+/// Maximum attempts for an operation that races with other writers.
 const ATTEMPTS_MAX: u32 = 8;
-/// Bundles of one folder: some 500,000,000 blocks.
+/// Maximum bundles per folder, about 500 million blocks.
 const BUNDLES_MAX: usize = 1_000_000;
 
-/// A bundle as an account lists it.
+/// A bundle as listed by the account.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub root: Cid,
     pub label: Cid,
-    /// By which the account knows it.
+    /// The service's identifier for the bundle.
     pub handle: String,
     pub dead: Dead,
 }
 
-/// Bundles, the newest first.
+/// One page of bundles, newest first.
 pub(crate) struct EntryPage {
     pub entries: Vec<Entry>,
-    /// Where the next page begins; `None` at the end.
+    /// Cursor for the next page, or `None` on the last page.
     pub next: Option<String>,
 }
 
-/// Who keeps bundles. Names are its own.
+/// A service account that stores bundles. It stores names itself, through [`NameStore`].
 #[async_trait]
 pub(crate) trait Account: NameStore {
-    /// As [`Backend::kind`].
+    /// Returns the value for [`Backend::kind`].
     fn kind(&self) -> &'static str;
-    /// For people, without secrets.
+    /// Returns the address for display, without secrets.
     fn at(&self) -> &str;
-    /// What keeps volumes at one account apart.
+    /// Returns the namespace that separates volumes sharing the account.
     fn folder(&self) -> &str;
     fn options(&self) -> &PlaceOptions;
     fn capabilities(&self) -> Capabilities;
     async fn page(&self, from: Option<&str>) -> Result<EntryPage, BackendError>;
-    /// It as it is now; `None` when it is not there.
+    /// Fetches the current state of a bundle, or `None` if it no longer exists.
     async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>, BackendError>;
-    /// Stores it, and waits until it is served; one that is there is found.
+    /// Uploads a bundle and waits until it is served. Returns the existing entry if it was already
+    /// stored.
     async fn store(&self, bundle: &Bundle) -> Result<Entry, BackendError>;
-    /// Writes down what is dead in it.
+    /// Records the bundle's dead set.
     async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<(), BackendError>;
-    /// Removes it; one that is not there is success.
+    /// Removes a bundle. Succeeds if it does not exist.
     async fn remove(&self, entry: &Entry) -> Result<(), BackendError>;
-    /// A file of a bundle; `None` when nobody serves it.
+    /// Downloads one file of a bundle. Returns `None` if it is not served.
     async fn read(&self, root: &Cid, name: &str) -> Result<Option<Bytes>, BackendError>;
     async fn probe(&self) -> Result<(), BackendError>;
 }
 
-/// An account that stores blocks.
+/// A backend that stores blocks as bundles on an [`Account`].
 pub(crate) struct BundleBackend<A> {
     account: A,
     place: Uuid,
     index: Index,
-    /// By the text of their roots, as the index knows them.
+    /// Known bundles, keyed as in the index by their root CID string.
     entries: Mutex<HashMap<String, Entry>>,
     opened: OnceCell<()>,
     refreshing: AsyncMutex<()>,
     put_locks: PutLocks,
-    /// Who takes blocks away is alone: what is found there meanwhile would be gone.
+    /// Shared by uploads and exclusive for deletion and compaction, so that a block an upload finds
+    /// present is not removed concurrently.
     changes: RwLock<()>,
 }
 
@@ -110,10 +114,10 @@ fn corrupt(message: String) -> BackendError {
 }
 
 impl<A: Account> BundleBackend<A> {
-    /// Over an account that was opened. `dir`: where the index is kept.
+    /// Creates a backend over an open account, keeping its index in `dir`.
     ///
     /// # Errors
-    /// `Other` when there is no room for an index.
+    /// `Other` if the index cannot be created.
     pub fn new(account: A, dir: Option<&Path>) -> Result<Self, BackendError> {
         let place = folder_id(account.folder());
         let index = Index::open(dir, place).map_err(|error| local(&error))?;
@@ -152,7 +156,8 @@ impl<A: Account> BundleBackend<A> {
         self.index.is_known(&key) && self.entries.lock().contains_key(&key)
     }
 
-    /// Asks what is there: all of it, or what came since.
+    /// Updates the index from the account's listing: every bundle if `all`, otherwise only new
+    /// ones.
     async fn refresh(&self, all: bool) -> Result<(), BackendError> {
         let _alone = self.refreshing.lock().await;
         let (mut from, mut seen) = (None::<String>, BTreeSet::new());
@@ -178,7 +183,8 @@ impl<A: Account> BundleBackend<A> {
         if all {
             let gone = self.index.packs().into_iter().filter(|(key, _)| !seen.contains(key));
             for (key, _) in gone {
-                // A listing may be late, or skip what moves while it is read.
+                // A listing may be stale or skip entries that move between pages, so confirm the
+                // removal.
                 let entry = self.entries.lock().get(&key).cloned();
                 if let Some(entry) = entry
                     && self.account.fetch_entry(&entry).await?.is_some()
@@ -188,13 +194,13 @@ impl<A: Account> BundleBackend<A> {
                 self.forget(&key);
             }
             if let Err(error) = self.index.keep() {
-                tracing::warn!(%error, "an index of bundles is not kept");
+                tracing::warn!(%error, "cannot save the bundle index");
             }
         }
         Ok(())
     }
 
-    /// What the account says of one whose blocks are known.
+    /// Records the current entry and dead set of an indexed bundle.
     fn learn(&self, entry: &Entry) {
         let key = entry.root.to_string();
         self.index.add_dead(&key, entry.dead.0.iter().copied());
@@ -217,7 +223,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
-    /// What is in a bundle, by position, as its label says.
+    /// Downloads a bundle's label and returns its `(CID, length)` rows in order.
     async fn rows(&self, entry: &Entry) -> Result<Option<Vec<(Cid, u64)>>, BackendError> {
         let Some(bytes) = self.account.read(&entry.root, LABEL).await? else { return Ok(None) };
         let root = entry.root;
@@ -240,11 +246,11 @@ impl<A: Account> BundleBackend<A> {
         match self.rows(entry).await {
             Ok(Some(rows)) => self.add(entry, &rows),
             Ok(None) => {
-                tracing::warn!(root = %entry.root, "a bundle is listed and not served");
+                tracing::warn!(root = %entry.root, "bundle is listed but not served; skipping it");
                 Ok(())
             }
             Err(error) if error.kind == ErrorKind::Corrupt => {
-                tracing::warn!(%error, "a bundle is left out");
+                tracing::warn!(%error, "skipping a corrupt bundle");
                 Ok(())
             }
             Err(error) => Err(error),
@@ -255,7 +261,7 @@ impl<A: Account> BundleBackend<A> {
         self.entries.lock().get(key).cloned()
     }
 
-    /// Asks whether these bundles are there, and what is dead in them.
+    /// Refreshes the state of these bundles. Returns whether all of them still exist.
     async fn there(&self, keys: BTreeSet<String>) -> Result<bool, BackendError> {
         let looks = keys.into_iter().map(|key| async move {
             let now = match self.entry(&key) {
@@ -272,7 +278,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(found.into_iter().all(|is_there| is_there))
     }
 
-    /// The lengths of those that live, their bundles asked for.
+    /// Returns the length of each live block, after confirming that its bundle exists.
     async fn find(&self, cids: &[Cid]) -> Result<Vec<Option<u64>>, BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             let mut keys = BTreeSet::new();
@@ -292,7 +298,7 @@ impl<A: Account> BundleBackend<A> {
         Ok(at.map(|at| (at.pack, at.len.into())))
     }
 
-    /// Stores blocks that live nowhere as one bundle.
+    /// Uploads blocks that have no live copy as one bundle.
     async fn commit(&self, blocks: &[Block]) -> Result<(), BackendError> {
         let rows: Vec<(Cid, u64)> =
             blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
@@ -300,7 +306,8 @@ impl<A: Account> BundleBackend<A> {
             let bundle = Bundle::of(self.place, number, blocks)?;
             let entry = self.account.store(&bundle).await?;
             self.add(&entry, &rows)?;
-            // An old one of the same blocks, of which some died.
+            // Dead blocks mean that this is an older bundle with the same contents, so retry with
+            // the next number.
             if entry.dead.is_empty() {
                 return Ok(());
             }
@@ -339,7 +346,7 @@ impl<A: Account> BundleBackend<A> {
                 if asked_all {
                     return Err(self.not_found(id));
                 }
-                // Another writer's bundle.
+                // The block may be in another writer's bundle.
                 self.refresh(false).await?;
                 asked_all = true;
                 continue;
@@ -367,7 +374,7 @@ impl<A: Account> BundleBackend<A> {
         Err(self.contended())
     }
 
-    /// Takes blocks away; bundles of which nothing lives go.
+    /// Marks blocks as dead, and removes bundles that have no live blocks left.
     async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
         let mut more: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for id in cids {
@@ -397,7 +404,8 @@ impl<A: Account> BundleBackend<A> {
         iter(changes).buffered(CONCURRENCY).try_collect::<()>().await
     }
 
-    /// Writes what lives in a bundle anew, of which half is dead. Whether there are more.
+    /// Rewrites the live blocks of one bundle that is at least half dead. Returns whether more such
+    /// bundles remain.
     async fn compact_one(&self) -> Result<bool, BackendError> {
         let is_due = |(key, entry): &(&String, &Entry)| {
             !entry.dead.is_empty() && entry.dead.0.len() * 2 >= self.index.rows(key)
@@ -480,7 +488,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.ready().await?;
         let mut found = self.find(cids).await?;
         if found.iter().any(Option::is_none) {
-            // Another writer's bundles.
+            // The missing blocks may be in another writer's bundles.
             self.refresh(false).await?;
             found = self.find(cids).await?;
         }
@@ -514,7 +522,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         };
         let blocks = self.index.page(last.as_ref(), limit).map_err(|error| local(&error))?;
         let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
-        // The one after the last is none: a page of no blocks would be another one.
+        // Return a cursor only if more blocks follow, to avoid an empty final page.
         let next = match next {
             Some(next) => {
                 let after = next.parse::<Cid>().ok();
@@ -540,7 +548,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         names::forget(&self.account, name).await
     }
 
-    /// Of blocks, those that are dead among them until they are written anew.
+    /// Reports bytes of block data. Dead blocks count until their bundle is compacted.
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.ready().await?;
         let used = self.index.bytes();

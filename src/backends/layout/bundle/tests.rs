@@ -1,3 +1,5 @@
+//! Tests of the bundle layout against an in-memory account.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +8,7 @@ use crate::backends::backend::Layout;
 use crate::backends::ipfs::holder::{Holders, NamePin};
 use crate::backends::{MemoryBackend, conformance};
 
-/// What an account keeps.
+/// The data stored in an account.
 #[derive(Default)]
 struct Kept {
     bundles: Vec<(Entry, HashMap<String, Bytes>)>,
@@ -14,13 +16,13 @@ struct Kept {
     number: u64,
 }
 
-/// An account in memory, that others may share.
+/// An in-memory account. Clones share the same data.
 #[derive(Clone)]
 struct Memory {
     holders: Holders,
     options: PlaceOptions,
     kept: Arc<Mutex<Kept>>,
-    /// Bundles on a page.
+    /// Bundles per listing page.
     page: usize,
     stored: Arc<AtomicU64>,
     read: Arc<AtomicU64>,
@@ -186,17 +188,17 @@ async fn many_blocks_are_one_bundle_and_their_deletion_is_one_text() {
     let all = blocks(0..600);
     place.put_many(&all).await.unwrap();
     assert_eq!((account.bundles(), account.stored.load(Ordering::Relaxed)), (2, 2));
-    // All of the second one, and some of the first.
+    // Delete all of the second bundle and part of the first.
     place.delete_many(&cids(&all[500..])).await.unwrap();
     assert_eq!(account.bundles(), 1);
     let found = place.presence(&cids(&all)).await.unwrap();
     let there = |n: usize| found[n] == Presence::Present(4);
     assert!((0..600).all(|n| there(n) == (n < 500)), "{found:?}");
-    // What is put again lives elsewhere.
+    // Blocks uploaded again are placed in a new bundle.
     place.put_many(&all[510..512]).await.unwrap();
     assert_eq!(account.bundles(), 2);
     assert_eq!(place.get(&all[511].cid, None).await.unwrap(), all[511].data);
-    // Another opening sees the same.
+    // Another instance sees the same state.
     let other = account.backend();
     let found = other.presence(&cids(&all)).await.unwrap();
     assert_eq!(found.iter().filter(|one| **one == Presence::Present(4)).count(), 502);
@@ -231,19 +233,19 @@ async fn the_same_blocks_put_again_are_the_bundle_that_is_there_unless_some_of_i
     let place = account.backend();
     let all = blocks(0..4);
     place.put_many(&all).await.unwrap();
-    // A put that was done and not heard of: a new opening whose listing does not have it yet.
+    // Simulate a retry after a lost response by repeating the put from a new instance.
     account.backend().put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 1);
     place.delete_many(&cids(&all[..3])).await.unwrap();
     let entry = account.kept.lock().bundles[0].0.clone();
     let bundle = Bundle::of(place.place, 0, &all).unwrap();
     assert_eq!(account.store(&bundle).await.unwrap(), entry);
-    // All four, of which one lives there: the three make another one.
+    // Only one of the four is live, so the other three form a new bundle.
     place.put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 2);
     place.delete_many(&cids(&all)).await.unwrap();
     assert_eq!(account.bundles(), 0);
-    // The same four again, while the old one lingers with all of it dead.
+    // Upload the same four while the old bundle still exists with every block dead.
     account.kept.lock().bundles.push((
         Entry { dead: Dead((0..4).collect()), ..entry.clone() },
         HashMap::from([(LABEL.to_owned(), bundle.label.data.clone())]),
@@ -273,7 +275,7 @@ async fn two_openings_see_what_the_other_one_does() {
         assert_eq!(found, [no, yes, yes, yes, no, no]);
         assert_eq!(place.list(None, 10).await.unwrap().blocks.len(), 3);
     }
-    // A bundle that somebody removed at the account.
+    // Remove the bundles outside Cairn.
     account.kept.lock().bundles.clear();
     assert_eq!(one.presence(&cids(&all[..2])).await.unwrap(), vec![Presence::Absent; 2]);
     assert!(two.list(None, 10).await.unwrap().blocks.is_empty());
@@ -311,7 +313,7 @@ async fn a_bundle_of_which_something_is_wrong_hides_no_other() {
     }
     let other = account.backend();
     assert_eq!(other.list(None, 10).await.unwrap().blocks.len(), 2);
-    // A block whose bytes are others is no block.
+    // A block with wrong data is rejected.
     let block = &blocks(4..5)[0];
     for file in account.kept.lock().bundles[2].1.values_mut() {
         *file = Bytes::from_static(b"evil");

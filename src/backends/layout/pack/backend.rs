@@ -27,21 +27,21 @@ use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::leaves::Leaves;
 use crate::types::{Block, Cid, cid};
 
-/// Requests for labels and lengths at a time.
+/// Maximum number of concurrent metadata requests.
 const CONCURRENCY: usize = 16;
 
-/// How often a change is tried that others come before.
+/// Maximum attempts for an operation that races with other writers.
 pub(super) const ATTEMPTS_MAX: usize = 16;
 
-/// For messages.
+/// Name of the head in error messages.
 pub(super) const HEAD: &str = "head";
 
-/// Cursors of listings: in packs, and of the inner backend.
+/// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
 const IN_PACKS: char = 'p';
 
 const IN_BLOCKS: char = 'b';
 
-/// The head that the index was last told of.
+/// The head most recently applied to the index, with its dead positions.
 #[derive(Clone)]
 pub(super) struct CachedHead {
     pub(super) head: Head,
@@ -49,7 +49,7 @@ pub(super) struct CachedHead {
     pub(super) dead: Positions,
 }
 
-/// A place with packs.
+/// A backend that stores small blocks in packs and delegates the rest to an inner backend.
 pub(crate) struct PackBackend {
     pub(super) kind: &'static str,
     pub(super) inner: Arc<dyn Backend>,
@@ -57,7 +57,7 @@ pub(crate) struct PackBackend {
     pub(super) id: Uuid,
     pub(super) index: Index,
     pub(super) limits: Limits,
-    /// What was read lately, and a little more.
+    /// Readahead cache of recently read pack ranges.
     pub(super) pieces: Readahead,
     pub(super) known: AsyncMutex<Option<CachedHead>>,
     pub(super) opened: OnceCell<()>,
@@ -66,10 +66,10 @@ pub(crate) struct PackBackend {
 }
 
 impl PackBackend {
-    /// Over a place that was opened, with its shelf. `dir`: where the index is kept.
+    /// Wraps an open backend and its pack store, keeping the index in `dir`.
     ///
     /// # Errors
-    /// `Other` when there is no room for an index.
+    /// `Other` if the index cannot be created.
     pub fn new(
         kind: &'static str,
         (inner, pack_store): (Arc<dyn Backend>, Arc<dyn PackStore>),
@@ -98,7 +98,8 @@ impl PackBackend {
         BackendError::new(ErrorKind::Corrupt, message)
     }
 
-    /// What says what is dead cannot be read: nothing is known of any block then.
+    /// Returns the error for a damaged head or dead list. It is `Unavailable`, because without them
+    /// the state of every block is unknown.
     pub(super) fn damaged(&self, what: &str, why: &str) -> BackendError {
         let message = format!(
             "{what} in {} is damaged: {why}; it is read again, and if it stays so, bring it back \
@@ -116,8 +117,8 @@ impl PackBackend {
         BackendError::new(ErrorKind::Other, message)
     }
 
-    /// Asks once for all that is there. Who may write makes a head where there is none: an
-    /// absent one costs more to ask for than one that is known.
+    /// Loads the index on first use. A writer also creates the head if it is missing, because
+    /// checking a missing head costs more than revalidating a cached one.
     pub(super) async fn ready(&self) -> Result<(), BackendError> {
         let open = || async {
             self.refresh(true).await?;
@@ -125,7 +126,7 @@ impl PackBackend {
             let new = known.is_some_and(|known| known.tag.is_none());
             if new && self.limits.block.is_some() && !self.capabilities().read_only {
                 let head = encode(&Head::new())?;
-                // Was another one first, it is read when it is asked for.
+                // If another writer wins the race, its head is read on the next refresh.
                 self.pack_store.swap(None, head).await?;
             }
             Ok(())
@@ -133,7 +134,7 @@ impl PackBackend {
         self.opened.get_or_try_init(open).await.map(drop)
     }
 
-    /// The head as it is now; the index is told what it says.
+    /// Fetches the current head and applies it to the index.
     pub(super) async fn refresh_head(&self) -> Result<CachedHead, BackendError> {
         let mut known = self.known.lock().await;
         for _ in 0..ATTEMPTS_MAX {
@@ -161,7 +162,8 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// All that the lists of a head say; `None` when one is gone: there is another head.
+    /// Reads all dead lists that `head` names. Returns `None` if one is missing, which means that
+    /// the head has been replaced.
     async fn read_dead(&self, head: &Head) -> Result<Option<Positions>, BackendError> {
         let mut dead = Positions::new();
         let reads: Vec<_> = head.dead.iter().map(|name| self.pack_store.read(name, None)).collect();
@@ -175,8 +177,10 @@ impl PackBackend {
         Ok(Some(dead))
     }
 
-    /// Asks what is there: all of it, or what came since. The head is read first: what it
-    /// gives up was written anew before.
+    /// Updates the index from the store's listing: every pack if `all`, otherwise only recent ones.
+    ///
+    /// The head is read first. Replacement packs are written before the head retires the originals,
+    /// so the listing that follows includes them.
     pub(super) async fn refresh(&self, all: bool) -> Result<(), BackendError> {
         self.refresh_head().await?;
         let newest = if all { None } else { self.index.newest() };
@@ -203,15 +207,15 @@ impl PackBackend {
             let gone = known.iter().filter(|(name, _)| !seen.contains(name));
             self.forget(gone.map(|(name, _)| name.as_str()));
             if let Err(error) = self.index.keep() {
-                tracing::warn!(%error, "an index of packs is not kept");
+                tracing::warn!(%error, "cannot save the pack index");
             }
         }
         self.pack_store.hold(self.index.bytes());
         Ok(())
     }
 
-    /// Learns what is in a pack from its label; where that is damaged, from its blocks, as
-    /// far as they can be found.
+    /// Indexes a pack from its label. If the label is damaged, scans the pack and indexes the
+    /// blocks that can be recovered.
     async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
         let form = PackFormat::of(name);
         let mut wanted = form.label_read_len().min(len);
@@ -224,7 +228,7 @@ impl PackBackend {
                     let is_there = |row: &&super::label::Row| form.is_within(row, len);
                     let there = label.rows.iter().take_while(is_there).count();
                     if there < label.rows.len() {
-                        tracing::warn!(pack = name, "a pack is cut off");
+                        tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
                         label.rows.truncate(there);
                     }
                     return self.index.add(name, len, &label).map_err(|error| local(&error));
@@ -242,7 +246,7 @@ impl PackBackend {
         let found = whole.map(|bytes| form.scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
-        tracing::warn!(pack = name, why, found, "a pack does not say what is in it");
+        tracing::warn!(pack = name, why, found, "cannot read the pack label");
         match label {
             Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
             None => Ok(()),
@@ -254,7 +258,8 @@ impl PackBackend {
             && super::runs::Key::of(&block.cid).is_some()
     }
 
-    /// Which of these packs are there, as long as they were.
+    /// Returns the packs that still exist with their indexed length, and removes the others from
+    /// the index.
     pub(super) async fn there(
         &self,
         packs: BTreeSet<String>,
@@ -275,11 +280,11 @@ impl PackBackend {
         Ok(there.into_iter().map(|(_, name)| name).collect())
     }
 
-    /// Where each lives now, its pack asked for.
+    /// Returns the live location of each block, after confirming that its pack exists.
     async fn locate(&self, cids: &[Cid]) -> Result<Vec<Option<BlockLocation>>, BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             if self.found(cids)?.iter().any(Option::is_some) {
-                // Another volume may have given them up meanwhile.
+                // Another volume may have deleted these blocks since the last refresh.
                 self.refresh_head().await?;
             }
             let found = self.found(cids)?;
@@ -289,7 +294,7 @@ impl PackBackend {
             if self.there(packs).await?.len() == count {
                 return Ok(found);
             }
-            // One is gone: its blocks may live in another.
+            // A pack has disappeared, but its blocks may have been repacked.
             self.refresh(false).await?;
         }
         Err(self.contended())
@@ -299,14 +304,13 @@ impl PackBackend {
         cids.iter().map(|id| self.index.find(id).map_err(|error| local(&error))).collect()
     }
 
-    /// Stores small blocks: those that do not live there come into a pack, with what other
-    /// calls bring at this time.
+    /// Stores the small blocks that have no live copy, sharing packs with concurrent calls.
     async fn put_small(&self, blocks: &[Block]) -> Result<(), BackendError> {
         if blocks.is_empty() {
             return Ok(());
         }
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-        // What is new is sent without a question.
+        // Blocks that are not in the index are uploaded without an existence check.
         let there = self.locate(&cids).await?;
         let mut seen = HashSet::new();
         let due: Vec<Block> = blocks
@@ -329,9 +333,9 @@ impl PackBackend {
     }
 
     pub(super) fn learn(&self, name: &str, sealed: &Sealed) {
-        // It is found by the next listing.
+        // On failure, the next refresh indexes the pack.
         if let Err(error) = self.index.add(name, sealed.bytes.len() as u64, &sealed.label) {
-            tracing::warn!(%error, pack = name, "a pack is not in the index");
+            tracing::warn!(%error, pack = name, "cannot index a new pack; will retry");
         }
         self.pack_store.hold(self.index.bytes());
     }
@@ -357,7 +361,8 @@ impl PackBackend {
             }
             let form = PackFormat::of(&at.pack);
             let mut within = form.range((at.offset, at.len), &part);
-            // A store refuses what begins behind the end, as a part of a long range may.
+            // Clamp to the pack's length. A long range may be split into requests, and stores
+            // reject one that starts past the end.
             if let Some(len) = self.index.length(&at.pack).filter(|len| *len > within.start) {
                 within.end = within.end.min(len);
             }
@@ -372,7 +377,7 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Gives up the living copies of blocks in packs.
+    /// Marks every live packed copy of these blocks as dead.
     async fn mark_dead(&self, cids: &[Cid]) -> Result<(), BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
@@ -389,8 +394,8 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Makes a head of the next generation, with more that is dead; false when another one
-    /// came before.
+    /// Publishes the next head generation, with the positions in `more` marked dead and `also`
+    /// applied. Returns `false` if another writer changed the head first.
     pub(super) async fn change(
         &self,
         CachedHead { mut head, tag, mut dead }: CachedHead,
@@ -404,7 +409,7 @@ impl PackBackend {
             dead.entry(pack).or_default().extend(positions);
         }
         if merged {
-            // What is dead in packs that are gone needs no list.
+            // Drop the entries of packs that no longer exist.
             dead.retain(|pack, _| self.index.is_known(pack));
             replaced = std::mem::take(&mut head.dead);
         }
@@ -426,12 +431,12 @@ impl PackBackend {
         }
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
         replaced.retain(|name| !head.dead.contains(name));
-        // Its version is known when it is read again.
+        // The new head's tag is unknown until it is read back.
         *known = None;
         drop(known);
-        // Who reads the old head meanwhile reads the new one then.
+        // A reader of the old head that finds a list missing reloads the head.
         if let Err(error) = self.pack_store.delete(&replaced).await {
-            tracing::debug!(%error, "old lists of dead blocks stay");
+            tracing::debug!(%error, "cannot delete superseded dead lists");
         }
         Ok(true)
     }
@@ -442,7 +447,7 @@ pub(super) fn encode(head: &Head) -> Result<Bytes, BackendError> {
     Ok(text.into())
 }
 
-/// The folder of the index does not do its work.
+/// Maps an I/O error from the local index.
 fn local(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the index of packs: {error}"))
 }
@@ -475,8 +480,8 @@ impl Backend for PackBackend {
             return self.inner.put_many(blocks).await;
         }
         self.ready().await?;
-        // Small and large ones go side by side; a node comes when what it links to is there,
-        // or in one pack with it.
+        // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
+        // children or in the same pack.
         let (mut small, mut large) = (Vec::new(), Vec::new());
         for block in blocks {
             let (is_small, is_node) = (self.is_small(block), block.cid.codec() != cid::RAW);
@@ -506,7 +511,8 @@ impl Backend for PackBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
-        // On a disk a checkpoint is mostly single files: a recovery need not wait for the index.
+        // On a disk, checkpoint blocks are mostly separate files, so recovery need not wait for the
+        // index.
         if self.limits.least > 1
             && !self.opened.initialized()
             && let Ok(data) = self.inner.get(cid, range.clone()).await
@@ -519,7 +525,7 @@ impl Backend for PackBackend {
         }
         match self.inner.get(cid, range.clone()).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
-                // Another writer's pack.
+                // The block may be in another writer's pack.
                 self.refresh(false).await?;
                 self.get_small(cid, range.as_ref()).await?.ok_or(error)
             }
@@ -549,7 +555,7 @@ impl Backend for PackBackend {
         if others.is_empty() {
             return Ok(found);
         }
-        // Another writer's packs.
+        // The missing blocks may be in another writer's packs.
         self.refresh(false).await?;
         let asked: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
         for (n, at) in others.iter().zip(self.locate(&asked).await?) {

@@ -1,9 +1,8 @@
-//! A pack: a sealed `CARv2` whose first block, its label, says what is in it.
+//! The CAR pack format: an immutable `CARv2` whose first block is the label.
 //!
-//! The label (`label`) is the one root, a raw block that links to nothing, so a tool that
-//! pins roots has nothing to look for elsewhere. What is in a pack is known from its
-//! beginning, and sure when the label has the hash that the header's root has. The index at
-//! the end is for other tools.
+//! The label (see `label`) is the only root. It is a raw block without links, so a tool that pins
+//! roots has nothing else to fetch. A pack's contents can therefore be read from its first bytes
+//! and checked against the root CID in the header. The trailing index exists only for other tools.
 
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
@@ -14,10 +13,11 @@ use crate::content::car::{
 };
 use crate::types::{Block, Cid, cid};
 
-/// Header, root and most labels are within so many bytes from the start.
+/// Size of the initial read, which covers the header and most labels.
 pub(super) const HEAD: u64 = 32 << 10;
 
-/// Rows of blocks that follow a label of `label_len` bytes behind a header of `header_len`.
+/// Computes the rows of `blocks` and the end offset of the data, given the lengths of the header
+/// and label.
 fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) -> (Vec<Row>, u64) {
     let mut at = V2_DATA_OFFSET + header_len + section_len(label, label_len);
     let mut rows = Vec::with_capacity(blocks.len());
@@ -29,10 +29,10 @@ fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) 
     (rows, at)
 }
 
-/// Makes a pack of distinct blocks, in their order, called `id`.
+/// Encodes distinct blocks, in order, as a pack with the given `id`.
 ///
 /// # Errors
-/// When they do not fit; of the encoders, which do not fail.
+/// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
 pub(super) fn seal(
     backend: Uuid,
     (id, created): (Uuid, i64),
@@ -55,7 +55,7 @@ pub(super) fn seal(
         out.extend_from_slice(&header);
         put_section(&mut out, &label.cid, &label.data)?;
         for block in blocks {
-            // Readers find a block's section by its digest.
+            // The `CARv2` index maps each digest to its section.
             if let Ok(digest) = block.cid.hash().digest().try_into() {
                 index.push((digest, out.len() as u64 - V2_DATA_OFFSET));
             }
@@ -68,20 +68,20 @@ pub(super) fn seal(
     Ok(Sealed { bytes: out.into(), label })
 }
 
-/// A varint at the start of `bytes`, and its length.
+/// Decodes a leading varint and returns its value and encoded length.
 fn varint(bytes: &[u8]) -> Result<(u64, usize), FormatError> {
     let (value, rest) = unsigned_varint::decode::u64(bytes)
         .map_err(|error| format!("a length that does not decode: {error}"))?;
     Ok((value, bytes.len() - rest.len()))
 }
 
-/// Reads what a pack is from the beginning of it.
+/// Parses the label from the first bytes of a pack.
 ///
 /// # Errors
-/// With what is wrong about it.
+/// Returns a description of the damage.
 pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     let data_offset = V2_DATA_OFFSET as usize;
-    // Pragma, header of the archive, and room for the length of the next one.
+    // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
     if head.len() < data_offset + 10 {
         return Err("it is shorter than any pack".into());
     }
@@ -133,11 +133,10 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     Ok(Read::Whole(Label { backend, created, rows, end: whole }))
 }
 
-/// What is in a pack whose label does not say it: the whole of it is read, section by
-/// section, as far as their lengths lead. Blocks that do not match are left out, and keep
-/// their positions.
+/// Recovers the contents of a pack with an unreadable label by walking its sections until a length
+/// is invalid. Corrupt blocks become placeholder rows, so that later blocks keep their positions.
 pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
-    // The header of one root of this kind is always as long.
+    // A header with one raw root has a fixed length.
     let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
     let start = V2_DATA_OFFSET as usize;
     let said = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
@@ -145,7 +144,7 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
     let mut rows = Vec::new();
     let mut at = start + header;
-    // The label is the first one.
+    // The first section is the label.
     let mut is_label = true;
     while at < end && rows.len() < BLOCKS_MAX {
         let Ok((len, prefix)) = varint(&bytes[at..end]) else { break };
@@ -158,7 +157,7 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
         let read = Cid::read_bytes(&mut rest).ok().filter(|_| rest.len() <= Block::MAX_LEN);
         if !std::mem::take(&mut is_label) {
             let offset = (at + prefix + body.len() - rest.len()) as u64;
-            // One that is not what it was stands for nothing that anybody asks for.
+            // A corrupt block gets a placeholder that matches no real CID.
             let good = read.filter(|id| cid::verify(id, rest) == cid::Verdict::Match);
             rows.push(match good {
                 Some(cid) => Row { cid, offset, len: rest.len() as u32 },
@@ -210,7 +209,7 @@ mod tests {
                 assert_eq!(pack.bytes.slice(at..at + row.len as usize), block.data);
             }
             assert_eq!(pack.label.rows.len(), count);
-            // From its beginning alone, in at most two steps.
+            // The label is readable from the start of the pack in at most two reads.
             let some = pack.bytes.len().min(HEAD as usize);
             let read = match read_label(&pack.bytes[..some]).unwrap() {
                 Read::More(len) => read_label(&pack.bytes[..len as usize]).unwrap(),

@@ -1,5 +1,5 @@
-//! Blocks that come at one time share a pack: while some packs are on their way, other
-//! calls gather, and the next pack takes all that waits.
+//! Group commit for packs. While the upload permits are in use, further puts queue up, and the next
+//! pack takes as many of them as fit.
 
 use std::collections::HashSet;
 
@@ -12,13 +12,13 @@ use super::name::{now, pack_name};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::Block;
 
-/// Blocks of one call that wait for a pack.
+/// A queued put and the channel for its result.
 pub(super) struct Waiting {
     blocks: Vec<Block>,
     done: oneshot::Sender<Result<(), Shared>>,
 }
 
-/// An error that several calls get.
+/// A cloneable error, delivered to every put in a failed batch.
 #[derive(Debug, Clone)]
 struct Shared {
     kind: ErrorKind,
@@ -40,7 +40,7 @@ impl Shared {
 }
 
 impl PackBackend {
-    /// In parts that fit into a pack each.
+    /// Splits blocks into groups that each fit in one pack.
     pub(super) fn parts(&self, blocks: Vec<Block>) -> Vec<Vec<Block>> {
         let mut parts: Vec<Vec<Block>> = Vec::new();
         let mut bytes = 0;
@@ -60,8 +60,8 @@ impl PackBackend {
         parts
     }
 
-    /// Waits until these are in a pack that is there; makes it, of all that waits, when it
-    /// is this call's turn.
+    /// Queues `blocks` and waits until they are stored. The caller that obtains an upload permit
+    /// writes the queued batch on behalf of the others.
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<(), BackendError> {
         loop {
             let (done, mut told) = oneshot::channel();
@@ -70,7 +70,7 @@ impl PackBackend {
                 biased;
                 answer = &mut told => match answer {
                     Ok(answer) => return answer.map_err(Shared::into_error),
-                    // Who made it was given up in the middle.
+                    // The caller writing this batch was cancelled, so queue the blocks again.
                     Err(_) => continue,
                 },
                 turn = self.turns.acquire() => turn.map_err(|_| self.contended())?,
@@ -86,7 +86,7 @@ impl PackBackend {
         }
     }
 
-    /// What waits, as much as one pack takes. Whoever is gone is left out.
+    /// Dequeues as many puts as fit in one pack, discarding cancelled ones.
     fn take_waiting(&self) -> Vec<Waiting> {
         let mut waiting = self.waiting.lock();
         let (mut bytes, mut count, mut taken) = (0usize, 0usize, Vec::new());
@@ -114,12 +114,13 @@ impl PackBackend {
         let blocks: Vec<Block> = all.filter(|block| seen.insert(block.cid)).cloned().collect();
         let answer = self.store(&blocks).await.map_err(|error| Shared::of(&error));
         for one in batch {
-            // One that went away does not hear it.
+            // Sending fails only if the caller was cancelled.
             drop(one.done.send(answer.clone()));
         }
     }
 
-    /// Seals a pack and stores it; a few blocks need none.
+    /// Seals and uploads a pack. A batch below the minimum count is stored unpacked in the inner
+    /// backend.
     async fn store(&self, blocks: &[Block]) -> Result<(), BackendError> {
         if blocks.len() < self.limits.least {
             return self.inner.put_many(blocks).await;
@@ -131,7 +132,7 @@ impl PackBackend {
         Ok(())
     }
 
-    /// Makes a pack, on a thread for work: what is in it is hashed, and may be compressed.
+    /// Encodes and names a pack on the blocking pool, since hashing and compression are CPU-bound.
     pub(super) async fn seal(
         &self,
         form: PackFormat,

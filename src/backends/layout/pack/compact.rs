@@ -1,9 +1,9 @@
-//! Repacking: packs that are mostly dead, or small, give way to full ones.
+//! Compaction: rewrites mostly dead or small packs into full ones.
 //!
-//! What is written anew is named `retired` by the head before it is there, and counts from
-//! the moment at which the head names the old packs instead: blocks that died meanwhile die
-//! in the new packs with that same change. A crash anywhere leaves retired packs, which
-//! count for nothing and are deleted later.
+//! New packs are marked `retired` in the head before they are uploaded. A single head update then
+//! activates them, retires the old packs, and marks blocks that were deleted in the meantime as
+//! dead in the new packs. A crash at any point leaves only retired packs, which are ignored and
+//! deleted later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,21 +18,22 @@ use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
 use crate::types::Block;
 
-/// Readers have the old index for so long.
+/// Seconds for which retired packs are kept, for readers with a stale index.
 const READER_GRACE_S: i64 = 3600;
-/// Packs of less than this part of a full one are merged, when there are more than a few.
+/// A pack below `1 / SMALL_PACK_DIVISOR` of the target size is small. Small packs are merged in
+/// groups of at least [`FEW`].
 const SMALL_PACK_DIVISOR: u64 = 8;
 const FEW: usize = 16;
-/// So many at a time at most.
+/// Maximum number of packs merged at once.
 const MERGE_MAX: usize = 64;
 
-/// A block that moves: from where, and to which position of which new pack.
+/// A live block being repacked, with its source pack and position.
 struct Moved {
     from: (String, u32),
     block: Block,
 }
 
-/// Packs in groups whose living bytes make about one full pack.
+/// Groups packs so that the live bytes of each group fill about one pack.
 struct Groups {
     target: u64,
     bytes: u64,
@@ -59,8 +60,8 @@ impl Groups {
 }
 
 impl PackBackend {
-    /// Deletes what was retired an hour ago, and repacks one group of those that are worth
-    /// it; whether there are others.
+    /// Deletes packs whose grace period has expired, then repacks one group. Returns whether more
+    /// groups remain.
     pub(super) async fn compact_some(&self) -> Result<bool, BackendError> {
         self.ready().await?;
         self.refresh(true).await?;
@@ -68,18 +69,18 @@ impl PackBackend {
         let groups = self.groups().await?;
         for (n, group) in groups.iter().enumerate() {
             let (retired, written) = self.repack(group).await?;
-            // A group that cannot be read stays.
+            // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
-                tracing::info!(backend, deleted, retired, written, "packs are repacked");
+                tracing::info!(backend, deleted, retired, written, "compacted packs");
                 return Ok(n + 1 < groups.len());
             }
         }
         Ok(false)
     }
 
-    /// Packs that the head gave up long ago go; those that a listing does not show leave
-    /// the head.
+    /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
+    /// their number.
     async fn delete_retired(&self) -> Result<u64, BackendError> {
         let CachedHead { head, .. } = self.refresh_head().await?;
         let due = now().seconds - READER_GRACE_S;
@@ -104,8 +105,7 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Packs that are repacked together: mostly dead ones, whose blocks fill a new pack,
-    /// and small ones.
+    /// Returns the groups worth repacking: mostly dead packs first, then small ones.
     async fn groups(&self) -> Result<Vec<Vec<String>>, BackendError> {
         let CachedHead { head, dead, .. } = self.refresh_head().await?;
         let target = self.limits.pack as u64;
@@ -122,12 +122,13 @@ impl PackBackend {
                 small.add(name, bytes);
             }
         }
-        // A few small ones more or less are not worth it.
+        // Merging only a few small packs is not worth the cost.
         let small = small.all.into_iter().filter(|group| group.len() >= FEW);
         Ok(worn.all.into_iter().chain(small).collect())
     }
 
-    /// A pack, every living block hashed; `None` when it is not what it was.
+    /// Downloads a pack and verifies its live blocks. Returns `None` if the pack is missing or a
+    /// live block is corrupt.
     async fn read_pack(
         &self,
         name: &str,
@@ -149,12 +150,13 @@ impl PackBackend {
             let (start, end) = (at.start.min(bytes.len() as u64), at.end.min(bytes.len() as u64));
             let read = bytes.slice(start as usize..end as usize);
             let data = form.data(read, (&row.cid, row.len), &whole);
-            // A copy: a slice would keep what is dead in memory, too.
+            // Copy the data, because a slice would keep the whole pack in memory.
             let data = data.map(|data| Bytes::copy_from_slice(&data));
             let block = data.map(|data| Block { cid: row.cid, data });
             let Some(block) = block.ok().filter(Block::is_intact) else {
-                // Whoever reads it is told, and brings it anew elsewhere.
-                tracing::warn!(pack = name, cid = %row.cid, "a pack with a bad block stays");
+                // A later read detects the corruption, and repair uploads the block to another
+                // pack.
+                tracing::warn!(pack = name, cid = %row.cid, "corrupt block; pack not compacted");
                 return Ok(None);
             };
             moved.push(Moved { from: (name.to_owned(), position), block });
@@ -162,7 +164,8 @@ impl PackBackend {
         Ok(Some(moved))
     }
 
-    /// Writes the living blocks of these packs into new ones, which take their place.
+    /// Replaces these packs with new ones that hold their live blocks. Returns the numbers of packs
+    /// retired and written.
     async fn repack(&self, group: &[String]) -> Result<(u64, u64), BackendError> {
         let CachedHead { dead, .. } = self.refresh_head().await?;
         let (mut old, mut moved): (Vec<String>, Vec<Moved>) = (Vec::new(), Vec::new());
@@ -175,7 +178,7 @@ impl PackBackend {
         if old.is_empty() {
             return Ok((0, 0));
         }
-        // Who makes no new ones leaves a place as it is.
+        // With packing disabled, keep the existing format.
         let form = match self.limits.block {
             Some(_) => self.limits.form,
             None => PackFormat::of(&old[0]),
@@ -185,7 +188,8 @@ impl PackBackend {
         if names.iter().any(|name| old.contains(name)) {
             return Ok((0, 0));
         }
-        // They count for nothing before they are whole, and before they may count.
+        // Mark the new packs retired before uploading, so that readers ignore them until the
+        // switch.
         self.edit(|head| {
             names.iter().for_each(|name| {
                 head.retired.insert((*name).clone(), now().seconds);
@@ -198,7 +202,7 @@ impl PackBackend {
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
             if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
-                // Another one took them for what a crash left.
+                // Another writer has cleaned them up as leftovers of a crash.
                 return Ok((0, 0));
             }
             let mut more = Positions::new();
@@ -207,7 +211,7 @@ impl PackBackend {
                     more.entry(name.clone()).or_default().insert(*position);
                 }
             }
-            // Known before they count: what lives is found from that moment on.
+            // Index the new packs before activating them, so that live blocks can always be found.
             for (name, sealed) in &packs {
                 self.learn(name, sealed);
             }
@@ -224,7 +228,8 @@ impl PackBackend {
         Err(self.contended())
     }
 
-    /// Full packs of these blocks, each block once; where each went.
+    /// Deduplicates the blocks and seals them into full packs. Also returns the old and new
+    /// `(pack, position)` of each block.
     #[expect(clippy::type_complexity, reason = "from and to, of each block")]
     async fn seal_all(
         &self,
@@ -261,7 +266,7 @@ impl PackBackend {
         Ok((packs, places))
     }
 
-    /// Changes the head, as often as others come before.
+    /// Applies `edit` to the head, retrying on conflicts.
     async fn edit(&self, edit: impl Fn(&mut super::head::Head)) -> Result<(), BackendError> {
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;

@@ -1,4 +1,5 @@
-//! What packs are written as. A place may have packs of each form: their names tell.
+//! Dispatches between the pack file formats. A backend may mix formats; the file extension
+//! identifies each pack's.
 
 use std::ops::Range;
 
@@ -11,18 +12,17 @@ use super::parquet_page::Page;
 use super::{car, parquet};
 use crate::types::{Block, Cid, Timestamp, cid};
 
-/// A kind of file in which blocks share an object.
+/// The file format of a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PackFormat {
-    /// `CARv2`, which says at its beginning what is in it.
+    /// `CARv2`, with the label at the start.
     Car,
-    /// Parquet, which says so at its end.
+    /// Parquet, with the label near the end.
     Parquet,
 }
 
 impl PackFormat {
-    /// Its name, which is also the scheme of a directory of such archives, and how names of
-    /// its packs end.
+    /// Returns the format's name, which is also its URL scheme and file extension.
     pub fn name(self) -> &'static str {
         match self {
             Self::Car => "car",
@@ -30,20 +30,20 @@ impl PackFormat {
         }
     }
 
-    /// The form of a pack, or of a scheme.
+    /// Returns the format for a file extension or URL scheme.
     pub fn named(name: &str) -> Option<Self> {
         [Self::Car, Self::Parquet].into_iter().find(|form| form.name() == name)
     }
 
-    /// The form of a pack with this name; a CAR for any other name.
+    /// Returns the format of a pack from its name, defaulting to CAR.
     pub(super) fn of(pack: &str) -> Self {
         pack.rsplit_once('.').and_then(|(_, end)| Self::named(end)).unwrap_or(Self::Car)
     }
 
-    /// Makes a pack of distinct blocks, in their order, called `id`.
+    /// Encodes distinct blocks, in order, as a pack. `name` holds its ID and creation time.
     ///
     /// # Errors
-    /// When they do not fit; of the encoders, which do not fail.
+    /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
     pub(super) fn seal_as(
         self,
         backend: Uuid,
@@ -56,10 +56,10 @@ impl PackFormat {
         }
     }
 
-    /// The same, called as no other one.
+    /// Encodes a pack with a new random ID.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::seal_as`].
     pub(super) fn seal(
         self,
         backend: Uuid,
@@ -69,7 +69,7 @@ impl PackFormat {
         self.seal_as(backend, (Uuid::new_v4(), now.seconds), blocks)
     }
 
-    /// How much of a pack mostly tells what is in it.
+    /// Returns the read size that usually covers the label.
     pub(super) fn label_read_len(self) -> u64 {
         match self {
             Self::Car => car::HEAD,
@@ -77,7 +77,7 @@ impl PackFormat {
         }
     }
 
-    /// So much of an object of `len` bytes, from the end at which its label lies.
+    /// Returns the range of `wanted` bytes at the label's end of a pack of `len` bytes.
     pub(super) fn part(self, wanted: u64, len: u64) -> Range<u64> {
         let wanted = wanted.min(len);
         match self {
@@ -86,10 +86,10 @@ impl PackFormat {
         }
     }
 
-    /// Reads what a pack of `len` bytes is from such a part of it.
+    /// Parses the label of a pack of `len` bytes from the range given by [`Self::part`].
     ///
     /// # Errors
-    /// With what is wrong about it.
+    /// Returns a description of the damage.
     pub(super) fn read_label(self, part: &[u8], len: u64) -> Result<Read, FormatError> {
         match self {
             Self::Car => car::read_label(part),
@@ -97,7 +97,7 @@ impl PackFormat {
         }
     }
 
-    /// What is in a pack whose label does not say it.
+    /// Recovers the contents of a pack whose label is unreadable.
     pub(super) fn scan(self, backend: Uuid, bytes: &[u8]) -> Label {
         match self {
             Self::Car => car::scan(backend, bytes),
@@ -105,16 +105,16 @@ impl PackFormat {
         }
     }
 
-    /// Whether a block is within an object of `len` bytes, as far as its row tells.
+    /// Returns whether `row` can be within a pack of `len` bytes.
     pub(super) fn is_within(self, row: &Row, len: u64) -> bool {
         match self {
             Self::Car => row.offset + u64::from(row.len) <= len,
-            // A page may be shorter than its block.
+            // A compressed page may be shorter than its block, so only the offset can be checked.
             Self::Parquet => row.offset < len,
         }
     }
 
-    /// What is read of a pack for a part of a block that lies at `offset` and has `len` bytes.
+    /// Returns the pack range to read for `part` of the block at `offset` with `len` bytes.
     pub(super) fn range(self, (offset, len): (u64, u32), part: &Range<u64>) -> Range<u64> {
         match self {
             Self::Car => offset + part.start..offset + part.end,
@@ -122,11 +122,13 @@ impl PackFormat {
         }
     }
 
-    /// The part of a block from what was read for it. Only a part is hashed here, as far as
-    /// its block is at hand: a whole one is by whoever asked for it.
+    /// Extracts `part` of a block from the bytes read for [`Self::range`].
+    ///
+    /// A partial read is verified here if the whole block is available, as in Parquet. The caller
+    /// verifies whole blocks.
     ///
     /// # Errors
-    /// When the bytes are none of this block.
+    /// Fails if the bytes are truncated or do not belong to this block.
     pub(super) fn data(
         self,
         read: Bytes,

@@ -6,12 +6,12 @@ use uuid::Uuid;
 use super::format::PackFormat;
 use super::label::{self, Read};
 
-/// Reads `input` as a bare label and as a pack of each form, then reads the blocks it lists.
+/// Parses `input` as a bare label and as a pack of each format, then reads the blocks it lists.
 ///
 /// # Panics
-/// When a parser does, which is what fuzzing looks for.
+/// Panics if a parser does, which is the failure that fuzzing detects.
 pub fn fuzz_pack(input: &[u8]) {
-    // Inside a pack the label is guarded by its hash, which no mutation passes.
+    // Parse the label directly too: inside a pack, its hash check rejects every mutation.
     for columns in [2, 3] {
         drop(label::parse(input, columns));
     }

@@ -1,4 +1,4 @@
-//! What lies at places that earlier versions wrote.
+//! Golden-file tests that keep the pack formats compatible with earlier versions.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,8 +12,8 @@ use super::label::Read;
 use super::name::{is_pack, pack_name};
 use crate::types::{Block, Timestamp, cid};
 
-/// The bytes of a golden file. With `CAIRN_WRITE_GOLDEN` set, a file that is missing is made;
-/// none is replaced.
+/// Returns the contents of a golden file. With `CAIRN_WRITE_GOLDEN` set, a missing file is created;
+/// existing files are never replaced.
 fn kept(name: &str, made: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden").join(name);
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
@@ -22,14 +22,14 @@ fn kept(name: &str, made: &[u8]) -> Vec<u8> {
     std::fs::read(&path).unwrap()
 }
 
-/// The same, which must be these.
+/// Like [`kept`], but also asserts that the file equals `made`.
 fn golden(name: &str, made: &[u8]) -> Vec<u8> {
     let found = kept(name, made);
     assert!(found == made, "{name} would be written in another way");
     found
 }
 
-/// A raw block, a node with a CID of version 0, and one that compresses.
+/// Returns a raw block, a node with a `CIDv0` and a compressible block.
 fn blocks() -> [Block; 3] {
     let data = [Bytes::from_static(b"cairn"), Bytes::new(), vec![7; 5000].into()];
     let mut blocks = data.map(Block::raw);
@@ -45,7 +45,7 @@ fn packs_of_parquet_are_read_as_ever() {
     let blocks = blocks();
     let form = PackFormat::Parquet;
     let made = form.seal_as(backend, (id, 1_794_000_000), &blocks).unwrap();
-    // Other versions of zstd write other bytes.
+    // The bytes are not compared, because they vary between zstd versions.
     let pack = Bytes::from(kept("shared-pack-1.parquet", &made.bytes));
     for bytes in [pack, made.bytes] {
         let Read::Whole(label) = form.read_label(&bytes, bytes.len() as u64).unwrap() else {

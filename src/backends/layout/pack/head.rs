@@ -1,8 +1,8 @@
-//! `packs/head`: which of what lies in packs is dead.
+//! `packs/head`, the object that records dead (deleted) blocks and retired packs.
 //!
-//! One small object that is changed by compare-and-swap, so that of two writers one loses
-//! and begins anew. What is dead is named by position in its pack: a block that is put
-//! again lies in another pack, and lives.
+//! The head is small and is updated by compare-and-swap, so when two writers race, one fails and
+//! retries. Dead blocks are identified by pack and position, not by CID, so a block that is
+//! uploaded again is live in its new pack.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,53 +11,58 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::cid;
 
-/// Version of the head.
+/// Format version of the head.
 const FORMAT: u32 = 1;
-/// A head is some kilobytes; more is not one.
+/// Size limit in bytes. A real head has a few kilobytes.
 pub(super) const HEAD_MAX: usize = 4 << 20;
-/// More lists than that are merged into one.
+/// Number of dead lists at which they are merged into one.
 pub(super) const LISTS_MAX: usize = 64;
-/// First and last line of a list of dead positions.
+/// First and last lines of a dead list.
 const TITLE: &str = "cairn dead 1";
 const END: &str = "end";
 
-/// What it says, as JSON on one line; the line's SHA-256 in hexadecimal follows. Unknown members are ignored, a higher format is refused.
+/// Contents of the head, stored as one line of JSON followed by that line's SHA-256 in hexadecimal.
+/// Unknown fields are ignored; a newer format version is rejected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     format: u32,
-    /// Rises with each change.
+    /// Incremented on every update.
     pub generation: u64,
-    /// Lists of dead positions that hold, by their names.
+    /// Names of the current dead lists.
     #[serde(default)]
     pub dead: Vec<String>,
-    /// Packs that count for nothing, since when (seconds since 1970): their blocks are
-    /// elsewhere, or they are being made from others.
+    /// Packs that readers ignore, with the Unix time in seconds at which each was retired. A
+    /// retired pack has either been replaced by compaction or is still being written by it.
     #[serde(default)]
     pub retired: BTreeMap<String, i64>,
 }
 
 impl Head {
-    /// Before anything died.
+    /// Creates a head with no dead blocks.
     pub fn new() -> Self {
         Self { format: FORMAT, ..Self::default() }
     }
 
+    /// Serialises the head with its checksum.
+    ///
     /// # Errors
-    /// None that is known.
+    /// Propagates encoder errors, which do not occur in practice.
     pub fn encode(&self) -> Result<Vec<u8>, String> {
         let text = serde_json::to_string(self).map_err(|error| error.to_string())?;
         Ok(format!("{text}\n{}\n", digest_of(&text)).into_bytes())
     }
 
+    /// Parses a head and verifies its checksum.
+    ///
     /// # Errors
-    /// With what is wrong about it.
+    /// Fails if the head is damaged or has an unknown format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
         let (text, digest) = text.split_once('\n').ok_or("it is cut off")?;
         if digest.trim_end() != digest_of(text) {
             return Err("it does not match its hash".into());
         }
-        // The format is read alone first: a newer head may have another shape.
+        // Check the version first, because a newer head may have different fields.
         let value: serde_json::Value =
             serde_json::from_str(text).map_err(|error| error.to_string())?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
@@ -70,10 +75,10 @@ impl Head {
     }
 }
 
-/// Positions in packs, by the packs' names.
+/// Block positions, keyed by pack name.
 pub(super) type Positions = BTreeMap<String, BTreeSet<u32>>;
 
-/// A list of dead positions as text: a line a pack, `NAME 3,17-20`.
+/// Encodes a dead list as text with one line per pack, such as `NAME 3,17-20`.
 pub(super) fn encode_dead(dead: &Positions) -> String {
     let mut text = format!("{TITLE}\n");
     for (pack, positions) in dead.iter().filter(|(_, positions)| !positions.is_empty()) {
@@ -100,10 +105,10 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
     text
 }
 
-/// Adds what the list of this name says to `dead`. `most`: of positions in a pack.
+/// Parses the dead list `name` and merges it into `dead`. Positions must be below `most`.
 ///
 /// # Errors
-/// With what is wrong about it; nothing is added then.
+/// Returns a description of the damage and leaves `dead` unchanged.
 pub(super) fn decode_dead(
     name: &str,
     text: &[u8],
@@ -153,7 +158,7 @@ fn digest_of(text: &str) -> String {
     Base::Base16Lower.encode(cid::sha256(text.as_bytes()))
 }
 
-/// The name of a list: of its content, so that a list which is written twice is one.
+/// Returns the content-addressed name of a dead list, which makes writing it idempotent.
 pub(super) fn dead_name(text: &str) -> String {
     format!("dead-{}.txt", digest_of(text))
 }

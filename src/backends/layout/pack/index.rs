@@ -1,8 +1,8 @@
-//! Where each block is: in which pack, and where in it.
+//! The local index that maps each block to its pack and offset.
 //!
-//! What is known of packs is a cache of what lies at the place: rows of new packs are in
-//! memory, those of others in sorted runs, in a folder of the volume. A folder that does not
-//! read is begun anew, and filled from the packs' labels.
+//! The index is a cache of the backend's pack labels, organised like an LSM tree. Rows of new packs
+//! are held in memory and flushed to sorted runs in a directory of the volume. An unreadable index
+//! is discarded and rebuilt from the labels.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -20,16 +20,16 @@ use super::label::Label;
 use super::runs::{Entry, Key, Merged, Run};
 use crate::types::Cid;
 
-/// Version of the folder.
+/// Format version of the index directory.
 const FORMAT: u32 = 1;
-/// Rows in memory before they are written to a run: some 6 MB.
+/// Number of in-memory rows (about 6 MB) that triggers a flush to a run.
 const FRESH_ROWS: usize = 1 << 16;
-/// A run is merged with the one before it unless that has so many times its rows.
+/// A new run is merged with the previous one unless that is at least this many times larger.
 const RATIO: u64 = 2;
 const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
 
-/// The folder's list of what it holds.
+/// Lists the runs and packs in the index directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Manifest {
     format: u32,
@@ -38,19 +38,20 @@ struct Manifest {
     packs: Vec<IndexedPack>,
 }
 
-/// A pack whose rows are known.
+/// Summary of an indexed pack.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct IndexedPack {
     name: String,
     number: u32,
     bytes: u64,
-    /// Of its blocks, which may be more; not known of packs that earlier versions took in.
+    /// Total uncompressed block bytes, which may exceed `bytes`. Zero for packs indexed by older
+    /// versions.
     #[serde(default)]
     blocks: u64,
     rows: u32,
 }
 
-/// A block that lives.
+/// Location of a live block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockLocation {
     pub pack: String,
@@ -59,7 +60,7 @@ pub(crate) struct BlockLocation {
     pub len: u32,
 }
 
-/// Positions of a pack.
+/// A bitmap of positions in a pack.
 #[derive(Debug, Clone, Default)]
 struct Bits(Vec<u64>);
 
@@ -83,26 +84,26 @@ struct State {
     packs: BTreeMap<String, IndexedPack>,
     by_number: HashMap<u32, String>,
     next: u32,
-    /// Of all packs.
+    /// Total size of all packs.
     bytes: u64,
-    /// Of packs that are in no run.
+    /// Rows not yet flushed to a run.
     fresh: BTreeSet<Entry>,
-    /// The largest first.
+    /// On-disk runs, largest first.
     runs: Vec<Run>,
-    /// What is dead, by pack: also of packs that are not known yet.
+    /// Dead positions by pack, including packs that are not indexed yet.
     dead: HashMap<String, Bits>,
-    /// Packs that count for nothing.
+    /// Packs that lookups ignore.
     retired: BTreeSet<String>,
 }
 
-/// All packs of a place.
+/// The block index for all packs of one backend.
 #[derive(Debug)]
 pub(crate) struct Index {
     backend: Uuid,
     dir: PathBuf,
-    /// Gone with the index, where the volume has no folder for it.
+    /// Temporary directory, deleted on drop, used when no persistent one is available.
     _own: Option<tempfile::TempDir>,
-    /// Its lock.
+    /// Exclusive lock on the persistent directory.
     _held: Option<File>,
     state: RwLock<State>,
 }
@@ -134,7 +135,7 @@ impl State {
         })
     }
 
-    /// All rows from a key on, also those that are dead.
+    /// Iterates over all rows from `key` onwards, including dead ones.
     fn from(&self, key: Key) -> Merged<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> {
         let first = Entry { key, pack: 0, position: 0, offset: 0, len: 0 };
         let mut sources: Vec<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> =
@@ -147,14 +148,14 @@ impl State {
 }
 
 impl Index {
-    /// The index in `dir` (without one: in a folder that goes with it) of this place. One
-    /// that does not read, or of another place, is empty.
+    /// Opens the index for `backend` in `dir`, or in a temporary directory if `dir` is `None`. An
+    /// index that is unreadable or belongs to another backend is reset.
     ///
     /// # Errors
-    /// Of the disk, when nothing can be made there.
+    /// Fails if the directory cannot be created or written.
     pub fn open(dir: Option<&Path>, backend: Uuid) -> io::Result<Self> {
         let held = dir.map(hold).transpose()?;
-        // Another opening of the same place has it: this one keeps its own.
+        // If another instance holds the lock, use a temporary directory.
         let dir = dir.filter(|_| held.as_ref().is_some_and(Option::is_some));
         let own = if dir.is_none() { Some(tempfile::tempdir()?) } else { None };
         let dir = match (dir, &own) {
@@ -166,7 +167,7 @@ impl Index {
         let state = match load(&dir, backend) {
             Ok(state) => state,
             Err(error) => {
-                tracing::warn!(dir = %dir.display(), %error, "an index of packs is made anew");
+                tracing::warn!(dir = %dir.display(), %error, "rebuilding unusable pack index");
                 empty(&dir)?;
                 State::default()
             }
@@ -174,15 +175,16 @@ impl Index {
         Ok(Self { backend, dir, _own: own, _held: held.flatten(), state: RwLock::new(state) })
     }
 
-    /// Whether a block of this CID can be in a pack.
+    /// Returns whether the index supports this CID's hash function and codec.
     pub fn takes(id: &Cid) -> bool {
         Key::of(id).is_some()
     }
 
-    /// Takes in a pack.
+    /// Indexes a pack. Does nothing if it is already indexed.
     ///
     /// # Errors
-    /// Of the disk; the pack is not known then.
+    /// Fails if an offset exceeds 4 GiB, in which case the pack is not added, or if the flush that
+    /// follows the addition fails.
     pub fn add(&self, name: &str, bytes: u64, label: &Label) -> io::Result<()> {
         let mut state = self.state.write();
         if state.packs.contains_key(name) {
@@ -212,7 +214,7 @@ impl Index {
         Ok(())
     }
 
-    /// Writes what is in memory to a run, merged with those that are not much larger.
+    /// Flushes the in-memory rows to a new run, merging in the runs of similar size.
     fn flush(&self, state: &mut State) -> io::Result<()> {
         let mut keep = state.runs.len();
         let mut rows = state.fresh.len() as u64;
@@ -227,7 +229,7 @@ impl Index {
             for run in &state.runs[keep..] {
                 sources.push(Box::new(run.from(Key::FIRST)));
             }
-            // Rows of packs that are gone leave here.
+            // Drop the rows of packs that no longer exist.
             let known = |row: &Entry| state.by_number.contains_key(&row.pack);
             let mut merged = Merged::new(sources).filter(|row| row.as_ref().map_or(true, known));
             Run::write(&self.dir.join(&name), &mut merged)?
@@ -237,9 +239,9 @@ impl Index {
         state.fresh.clear();
         self.save(state)?;
         for path in old {
-            // One that stays is no run of the manifest: the next opening removes it.
+            // A leftover run is not in the manifest, so the next open removes it.
             if let Err(error) = std::fs::remove_file(&path) {
-                tracing::debug!(path = %path.display(), %error, "an old run stays");
+                tracing::debug!(path = %path.display(), %error, "cannot remove an old index run");
             }
         }
         Ok(())
@@ -260,16 +262,16 @@ impl Index {
         temporary.persist(self.dir.join(MANIFEST)).map(drop).map_err(|error| error.error)
     }
 
-    /// Writes all that is known, so that the next opening has to ask for less.
+    /// Persists the index, so that the next open downloads fewer labels.
     ///
     /// # Errors
-    /// Of the disk; what is known stays known.
+    /// Fails on a disk error. The index remains usable in memory.
     pub fn keep(&self) -> io::Result<()> {
         let mut state = self.state.write();
         if state.fresh.is_empty() { self.save(&state) } else { self.flush(&mut state) }
     }
 
-    /// Packs that are gone from the place.
+    /// Removes packs that no longer exist on the backend.
     pub fn forget<'n>(&self, names: impl IntoIterator<Item = &'n str>) {
         let mut state = self.state.write();
         let mut gone = HashSet::new();
@@ -286,7 +288,7 @@ impl Index {
         }
     }
 
-    /// What counts for nothing, as the head and its lists say; all of it.
+    /// Replaces all dead positions and retired packs with those from the head and its lists.
     pub fn set_dead(&self, dead: &Positions, retired: BTreeSet<String>) {
         let mut state = self.state.write();
         state.retired = retired;
@@ -297,36 +299,36 @@ impl Index {
         }
     }
 
-    /// More of a pack is dead.
+    /// Marks more positions of a pack as dead.
     pub fn add_dead(&self, pack: &str, positions: impl IntoIterator<Item = u32>) {
         let mut state = self.state.write();
         let bits = state.dead.entry(pack.to_owned()).or_default();
         positions.into_iter().for_each(|position| bits.set(position));
     }
 
-    /// The living block, in the newest pack that has it.
+    /// Returns the block's location in the newest pack where it is live.
     ///
     /// # Errors
-    /// When the folder does not read.
+    /// Fails if a run cannot be read.
     pub fn find(&self, id: &Cid) -> io::Result<Option<BlockLocation>> {
         let all = self.find_all(id)?;
         Ok(all.into_iter().max_by(|a, b| a.pack.cmp(&b.pack)))
     }
 
-    /// Wherever the block lives.
+    /// Returns every live location of the block.
     ///
     /// # Errors
-    /// When the folder does not read.
+    /// Fails if a run cannot be read.
     pub fn find_all(&self, id: &Cid) -> io::Result<Vec<BlockLocation>> {
         let Some(key) = Key::of(id) else { return Ok(Vec::new()) };
         let state = self.state.read();
         Ok(state.rows(&key)?.iter().filter_map(|entry| state.at(entry)).collect())
     }
 
-    /// Living blocks after one, in the order of their digests, each once.
+    /// Returns up to `limit` distinct live blocks that follow `after`, in digest order.
     ///
     /// # Errors
-    /// When the folder does not read.
+    /// Fails if a run cannot be read.
     pub fn page(&self, after: Option<&Cid>, limit: usize) -> io::Result<Vec<(Cid, u64)>> {
         let from = after.and_then(Key::of);
         let state = self.state.read();
@@ -345,17 +347,17 @@ impl Index {
         Ok(page.into_iter().map(|(key, len)| (key.cid(), len)).collect())
     }
 
-    /// How many blocks a pack has, dead or not.
+    /// Returns the number of blocks in a pack, including dead ones.
     pub fn rows(&self, name: &str) -> usize {
         self.state.read().packs.get(name).map_or(0, |pack| pack.rows as usize)
     }
 
-    /// The length of a pack.
+    /// Returns a pack's size in bytes.
     pub fn length(&self, name: &str) -> Option<u64> {
         self.state.read().packs.get(name).map(|pack| pack.bytes)
     }
 
-    /// The newest pack that is known.
+    /// Returns the name of the newest indexed pack.
     pub fn newest(&self) -> Option<String> {
         self.state.read().packs.keys().next_back().cloned()
     }
@@ -364,25 +366,25 @@ impl Index {
         self.state.read().packs.contains_key(name)
     }
 
-    /// Of all packs that are known.
+    /// Returns the total size of all indexed packs.
     pub fn bytes(&self) -> u64 {
         self.state.read().bytes
     }
 
-    /// All packs that are known, and what taking one apart takes of memory: its length, or
-    /// that of its blocks, which were compressed.
+    /// Returns each pack with the memory needed to unpack it: its stored or uncompressed size,
+    /// whichever is larger.
     pub fn sizes(&self) -> Vec<(String, u64)> {
         let state = self.state.read();
         state.packs.values().map(|pack| (pack.name.clone(), pack.bytes.max(pack.blocks))).collect()
     }
 
-    /// All packs that are known, with their lengths.
+    /// Returns each indexed pack with its size.
     pub fn packs(&self) -> Vec<(String, u64)> {
         self.state.read().packs.values().map(|pack| (pack.name.clone(), pack.bytes)).collect()
     }
 }
 
-/// The folder's lock; `None` when somebody has it.
+/// Locks the index directory. Returns `None` if it is already locked.
 fn hold(dir: &Path) -> io::Result<Option<File>> {
     std::fs::create_dir_all(dir)?;
     let lock = File::options().create(true).truncate(false).write(true).open(dir.join(LOCK))?;
@@ -416,7 +418,7 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
         state.bytes += known.bytes;
         state.packs.insert(known.name.clone(), known);
     }
-    // Numbers of packs that a run has and the list does not are not used again.
+    // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     for run in &state.runs {
         for row in run.from(Key::FIRST) {
             state.next = state.next.max(row?.pack.saturating_add(1));
@@ -432,7 +434,8 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     Ok(state)
 }
 
-/// Removes what an index left; nothing else is in its folder.
+/// Deletes every file in the index directory except the lock. The directory holds nothing but the
+/// index.
 fn empty(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -463,7 +466,7 @@ mod tests {
     fn living_blocks_are_found_where_they_are_newest_in_this_life_and_the_next() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(Some(dir.path()), Uuid::nil()).unwrap();
-        // In memory, in runs, and merged.
+        // Use enough rows to cover memory, runs and merged runs.
         for part in 0..30u32 {
             pack(&index, &format!("{part:03}.car"), part * 5000..part * 5000 + 5000);
         }

@@ -1,13 +1,14 @@
-//! What a pack says is in it: dag-cbor, with the blocks in their order.
+//! The label: a pack's table of contents, encoded as dag-cbor with the blocks in order.
 //!
 //! ```text
 //! {"format": 1, "backend": 16 bytes, "created": seconds since 1970, "id": 16 bytes,
 //!  "blocks": [[CID as bytes, length], ..]}
 //! ```
 //!
-//! Where they lie follows from that in a CAR; in a Parquet file each has its offset as well.
-//! No two packs have the same `id`: a block that is put again soon after it died would else
-//! come into a pack of the same name, and be as dead as it was.
+//! In a CAR, offsets follow from the lengths. In a Parquet file, each row also stores its offset.
+//!
+//! Every pack has a unique `id`. Otherwise, a block uploaded again soon after its deletion could
+//! produce a pack with the same name, in which it is already marked dead.
 
 use std::collections::BTreeMap;
 
@@ -17,63 +18,65 @@ use uuid::Uuid;
 
 use crate::types::{Block, Cid, cid};
 
-/// Version of the label.
+/// Format version of the label.
 const FORMAT: i128 = 1;
-/// Larger blocks are objects of their own where small ones only share.
+/// Largest block that is packed in layouts that pack only small blocks.
 pub(super) const BLOCK_MAX: usize = 128 << 10;
-/// Blocks in a pack: the label stays a block.
+/// Maximum blocks per pack, so that the label fits in one block.
 pub(super) const BLOCKS_MAX: usize = 32_768;
-/// How the words about a newer pack end.
+/// Suffix of the error message for a pack with a newer format version.
 pub(super) const NEWER: &str = "use a newer cairn";
 
-/// A block in a pack.
+/// A block's entry in a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Row {
     pub cid: Cid,
-    /// From the start of the object: of its bytes in a CAR, of its page in Parquet.
+    /// Offset from the start of the pack to the block's data (CAR) or page (Parquet).
     pub offset: u64,
-    /// Of the block itself.
+    /// Uncompressed length of the block.
     pub len: u32,
 }
 
-/// One that is not what it was: it stands for nothing that anybody asks for, and keeps its
-/// position.
+/// Returns a placeholder for a corrupt block. It matches no real CID and preserves the positions of
+/// later rows.
 pub(super) fn lost(offset: u64) -> Row {
     Row { cid: cid::v1(cid::RAW, &[0; 32]), offset, len: 0 }
 }
 
-/// What a pack is, without its blocks.
+/// A pack's metadata and table of contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Label {
-    /// The place that it was made for.
+    /// ID of the backend that the pack was written for.
     pub backend: Uuid,
     pub created: i64,
-    /// By position.
+    /// The blocks, indexed by position.
     pub rows: Vec<Row>,
-    /// Where the blocks end in the object.
+    /// Offset at which the block data ends.
     pub end: u64,
 }
 
-/// A whole pack.
+/// An encoded pack with its label.
 #[derive(Debug, Clone)]
 pub(super) struct Sealed {
     pub bytes: Bytes,
     pub label: Label,
 }
 
-/// Why it is none, in words.
+/// Description of why data is not a valid pack.
 pub(crate) type FormatError = String;
 
-/// How much of a pack has to be read.
+/// Result of parsing a label from part of a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Read {
     Whole(Label),
-    /// So many bytes, from the end at which the label lies.
+    /// More data is needed: this many bytes in total, from the end that holds the label.
     More(u64),
 }
 
+/// Encodes a label.
+///
 /// # Errors
-/// When there are too many blocks, or none.
+/// Fails if there are no blocks, or too many.
 pub(crate) fn encode(
     backend: Uuid,
     (id, created): (Uuid, i64),
@@ -93,11 +96,11 @@ pub(crate) fn encode(
     serde_ipld_dagcbor::to_vec(&label).map_err(|error| error.to_string())
 }
 
-/// Reads a label whose rows have so many columns: the place, the time, and CID, length and
-/// offset (0 without one) of each block.
+/// Parses a label whose rows have `columns` fields. Returns the backend ID, the creation time and
+/// each block's `(CID, length, offset)`. The offset is 0 if the rows have none.
 ///
 /// # Errors
-/// With what is wrong about it; [`NEWER`] ends what is said of a higher format.
+/// Returns a description of the problem, which ends with [`NEWER`] for a newer format version.
 pub(crate) fn parse(
     data: &[u8],
     columns: usize,

@@ -4,58 +4,60 @@ use super::format::PackFormat;
 use super::label::BLOCK_MAX;
 use crate::types::{Block, ByteSize};
 
-/// See [`Limits::small_files`].
+/// Minimum blocks per pack on a disk. See [`Limits::small_files`].
 pub(super) const FEW: usize = 8;
 
-/// Packs on their way at a time.
+/// Maximum number of concurrent pack uploads.
 pub(super) const UPLOADS_MAX: usize = 4;
 
-/// What goes into packs.
+/// Rules that decide which blocks are packed, and how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Limits {
-    /// Larger blocks are the inner backend's; without one all are.
+    /// Largest block that is packed; larger ones are stored in the inner backend. `None` disables
+    /// packing.
     pub block: Option<usize>,
-    /// Bytes of blocks in a pack.
+    /// Target bytes of block data per pack.
     pub pack: usize,
-    /// What new packs are; those that are there may be others.
+    /// Format of new packs. Existing packs may use another.
     pub form: PackFormat,
-    /// Fewer small blocks that come together are the inner backend's, too.
+    /// Minimum blocks per pack. Smaller batches are stored in the inner backend.
     pub least: usize,
 }
 
 impl Limits {
-    /// A directory of archives has all blocks in them.
+    /// Packs every block, for a directory of archives.
     pub fn archives(form: PackFormat, pack: usize) -> Self {
         Self { block: Some(Block::MAX_LEN), pack, form, least: 1 }
     }
 
-    /// No more packs are made: those that are there are read.
+    /// Writes no new packs. Existing ones remain readable.
     pub fn none(pack: usize) -> Self {
         Self { block: None, pack, form: PackFormat::Car, least: 1 }
     }
 
-    /// Larger blocks are objects of their own.
+    /// Packs small blocks and stores larger ones as separate objects.
     pub fn small_blocks(pack: usize) -> Self {
         Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, least: 1 }
     }
 
-    /// So are a few that come alone: on a disk a file is flushed as a pack is, goes by one
-    /// call, and leaves nothing to repack. Decision 0017.
+    /// Like [`Self::small_blocks`], but leaves batches of fewer than [`FEW`] blocks unpacked. On a
+    /// disk, a separate file is flushed just like a pack, is deleted in one call and needs no
+    /// compaction. See decision 0017.
     pub fn small_files(pack: usize) -> Self {
         Self { least: FEW, ..Self::small_blocks(pack) }
     }
 }
 
-/// `pack_size=` of a URL: about so many bytes of blocks make a full pack.
+/// URL parameter for the target bytes of block data per pack.
 pub(crate) const PACK_SIZE: &str = "pack_size";
 
-/// Without it.
+/// Default for `pack_size=`.
 pub(crate) const BYTES: usize = 8 << 20;
 
-/// A pack is made and taken apart in memory.
+/// Allowed pack sizes. Packs are built and unpacked in memory.
 const SIZES: std::ops::RangeInclusive<usize> = 1 << 20..=64 << 20;
 
-/// Reads [`PACK_SIZE`].
+/// Parses the value of [`PACK_SIZE`].
 pub(crate) fn size(value: &str) -> Result<usize, String> {
     let size = value.parse::<ByteSize>().ok().and_then(|size| usize::try_from(size.0).ok());
     size.filter(|size| SIZES.contains(size))

@@ -1,9 +1,11 @@
-//! Small blocks that share objects. See decision 0012.
+//! The pack layout, which combines small blocks into larger objects. See decision 0012.
 //!
-//! A pack is a file that says what is in it (`label`), in one of two forms (`format`): a CAR,
-//! or a Parquet table. What lies at a place are the packs that its listing shows, less what
-//! the *head* (`head`) says is dead. Where each block is, is kept in an index (`index`), a
-//! cache. Larger blocks, names and probes are the inner backend's.
+//! A pack is an immutable CAR or Parquet file (`format`) with its own table of contents (`label`).
+//! The backend's contents are the packs in its listing, minus the blocks that the *head* (`head`)
+//! marks as dead. A local index (`index`) caches the location of each block, and `compact` reclaims
+//! the space of dead blocks.
+//!
+//! Large blocks, names and probes are delegated to the inner backend.
 
 mod backend;
 mod car;

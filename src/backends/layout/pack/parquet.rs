@@ -1,9 +1,9 @@
-//! A pack: a Parquet file of one row group, with the columns `cid`, `codec` and `bytes`.
+//! The Parquet pack format: one row group with the columns `cid`, `codec` and `bytes`.
 //!
-//! Each block is a page of its own in `bytes`, compressed by zstd alone, so that one is read
-//! without the others. What is in a pack is known from its end: behind the pages lies a label
-//! (`label`), whose place and CID the file's metadata say as `cairn.label` (offset, length,
-//! CID). Other tools read the columns, and pass the label over.
+//! Each block is a separate zstd-compressed page of `bytes`, so it can be read on its own. The
+//! label (see `label`) follows the pages, and the `cairn.label` metadata key holds its offset,
+//! length and CID, so a pack's contents can be read from its last bytes. Other tools read the
+//! columns and ignore the label.
 //!
 //! ```text
 //! PAR1  page of cids  page of codecs  page of a block ..  label  page index  metadata  PAR1
@@ -26,19 +26,20 @@ use super::label::{self, BLOCKS_MAX, FormatError, Label, Read, Row, Sealed, lost
 use super::parquet_page::Page;
 use crate::types::{Block, Cid, cid};
 
-/// The label and what is behind it are mostly within so many bytes from the end.
+/// Size of the initial read, which usually covers the label and everything after it.
 pub(super) const TAIL: u64 = 64 << 10;
-/// First and last bytes of a file.
+/// Magic bytes at the start and end of a Parquet file.
 const MAGIC: &[u8] = b"PAR1";
-/// Length of the metadata, and the magic, at the end.
+/// Size of the footer: the metadata length and the magic.
 const FOOTER: usize = 8;
-/// The metadata of three columns; more is not a pack's.
+/// Size limit for the file metadata, which describes only three columns.
 const METADATA_MAX: usize = 64 << 10;
-/// Labels, and pages of texts, are shorter: a row has a hundred bytes at most.
+/// Size limit for a label or a page of strings. A row needs at most 100 bytes.
 const TEXTS_MAX: usize = BLOCKS_MAX * 128;
-/// Bytes of a page before it ends by itself: those of texts end with their column.
+/// Page size limit, large enough that each string column is a single page.
 const PAGE_BYTES: usize = TEXTS_MAX;
-/// Fast, and a third smaller than the fastest for text.
+/// The zstd level. It is fast, and its output for text is a third smaller than at the fastest
+/// level.
 const LEVEL: i32 = 3;
 const LABEL: &str = "cairn.label";
 const BYTES: &str = "bytes";
@@ -69,10 +70,10 @@ fn properties() -> Result<WriterProperties, ParquetError> {
         .build())
 }
 
-/// Makes a pack of distinct blocks, in their order, called `id`.
+/// Encodes distinct blocks, in order, as a pack with the given `id`.
 ///
 /// # Errors
-/// When they do not fit; of the encoders, which do not fail.
+/// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
 pub(super) fn seal(
     backend: Uuid,
     (id, created): (Uuid, i64),
@@ -94,7 +95,7 @@ pub(super) fn seal(
         if let Some(texts) = texts {
             typed.write_batch(texts, None, None).map_err(said)?;
         } else {
-            // A page ends between batches only.
+            // The writer ends a page only between batches, so write one block per batch.
             for block in blocks {
                 let one = ByteArray::from(block.data.clone());
                 typed.write_batch(&[one], None, None).map_err(said)?;
@@ -125,12 +126,11 @@ pub(super) fn seal(
     Ok(Sealed { bytes, label: Label { backend, created, rows, end } })
 }
 
-/// Where the page of each block begins in a file that is being written, and where the last
-/// one ends.
+/// Returns the offset of each block's page in a partly written file, and the end of the last page.
 fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError> {
     let mut at = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
-    // Those of cids and codecs come first.
+    // The `cid` and `codec` pages precede the block pages.
     for n in 0..blocks + 2 {
         let page = Page::read(bytes.get(at..).unwrap_or_default())?;
         if page.values != (if n < 2 { blocks } else { 1 }) {
@@ -147,10 +147,10 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError>
     Ok((pages, at as u64))
 }
 
-/// Reads what a pack of `len` bytes is from the end of it.
+/// Parses the label from the last bytes of a pack of `len` bytes.
 ///
 /// # Errors
-/// With what is wrong about it.
+/// Returns a description of the damage.
 pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
     let start = len.checked_sub(tail.len() as u64).ok_or("it is longer than it was")?;
     let (rest, footer) = tail.split_last_chunk::<FOOTER>().ok_or("it is shorter than any pack")?;
@@ -194,9 +194,9 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
     Ok(Read::Whole(Label { backend, created, rows, end }))
 }
 
-/// What is in a pack whose label does not say it: its pages are read one after the other, as
-/// far as their headers lead. Blocks that do not match are left out, and keep their positions.
-/// Without the page of cids nothing is found.
+/// Recovers the contents of a pack with an unreadable label by walking its pages until a header is
+/// invalid. Corrupt blocks become placeholder rows, so that later blocks keep their positions.
+/// Nothing can be recovered without the `cid` page.
 pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let mut rows = Vec::new();
     let mut at = MAGIC.len();
@@ -236,8 +236,8 @@ mod tests {
 
     const CREATED: i64 = 1_794_000_000;
 
-    /// Empty ones, small and large ones, some that compress and some that do not, and one of
-    /// CID version 0.
+    /// Returns a mix of empty, small, large, compressible and incompressible blocks. The last has a
+    /// `CIDv0`.
     fn blocks(count: usize) -> Vec<Block> {
         let mut random = fastrand::Rng::with_seed(count as u64);
         let data = |n: usize| -> Bytes {
@@ -276,7 +276,7 @@ mod tests {
             let (blocks, sealed) = made(count);
             let Sealed { bytes, label } = sealed;
             let len = bytes.len() as u64;
-            // From its end alone, in at most three steps.
+            // The label is readable from the end of the pack in at most two reads.
             let (mut wanted, mut steps) = (TAIL.min(len), 0);
             let read = loop {
                 steps += 1;
@@ -331,7 +331,7 @@ mod tests {
             }
         }
         assert!(read == blocks);
-        // Text takes less than it has.
+        // Text is compressed.
         let text = Block::raw(b"to be or not to be, ".repeat(5000).into());
         let sealed = seal(Uuid::nil(), (Uuid::nil(), 0), std::slice::from_ref(&text)).unwrap();
         assert!(sealed.bytes.len() < text.data.len() / 10);
@@ -355,7 +355,7 @@ mod tests {
         for cut in end..len {
             assert!(!matches!(read_label(&bytes[end..cut], cut as u64), Ok(Read::Whole(_))));
         }
-        // The blocks are found all the same.
+        // A scan still finds the blocks.
         assert_eq!(scan(Uuid::nil(), &bytes[..end]).rows, label.rows);
     }
 
@@ -371,7 +371,7 @@ mod tests {
                 for part in [0..u64::from(row.len), 1..u64::from(row.len)] {
                     let Ok(found) = data(&bad, row, &part) else { continue };
                     let wanted = block.data.slice(part.start as usize..);
-                    // A whole one is hashed by whoever asked.
+                    // The caller verifies whole blocks.
                     let is_told =
                         part.start == 0 && cid::verify(&row.cid, &found) != cid::Verdict::Match;
                     assert!(found == wanted || is_told, "byte {at}");
@@ -382,7 +382,7 @@ mod tests {
             let hit = at < last.offset as usize;
             assert!(found.get(2) == Some(&label.rows[2]) || hit, "byte {at}");
         }
-        // Without the page of cids it is not known which blocks these are.
+        // Without the `cid` page, the blocks cannot be identified.
         let mut bad = bytes.to_vec();
         bad[MAGIC.len() + 40] ^= 1;
         assert!(scan(Uuid::nil(), &bad).rows.iter().all(|row| !label.rows.contains(row)));
@@ -397,7 +397,7 @@ mod tests {
         for _ in 0..20_000 {
             let len = random.usize(..200);
             let mut bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(len).collect();
-            // Mostly a header that parses.
+            // Give half of the inputs a header that parses.
             if random.bool() {
                 bytes.splice(0..0, [0x15, 0, 0x15, random.u8(..128), 0x15, random.u8(..128)]);
                 bytes.splice(6..6, [0x2c, 0x15, 2, 0x15, 0, 0x15, 6, 0x15, 6, 0, 0]);

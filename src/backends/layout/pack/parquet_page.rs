@@ -1,21 +1,21 @@
-//! Pages of a Parquet file, as packs have them: of version 1, compressed by zstd, their
-//! values required, of variable length and plain.
+//! A minimal reader for the Parquet pages that packs use: version 1, zstd-compressed, with
+//! required, variable-length, plain-encoded values.
 //!
-//! A page is read where the label says that it begins, with nothing else of its file; so
-//! its header (Thrift, compact) is read here.
+//! A page is read at the offset in the label, without the rest of the file, so this module parses
+//! the page header (Thrift compact protocol) itself.
 
 use bytes::Bytes;
 
 use super::label::FormatError;
 
-/// No header of such a page is longer.
+/// Maximum size of a page header.
 const HEADER_MAX: u64 = 64;
-/// Length of a value before its bytes.
+/// Size of the length prefix before each value.
 const PREFIX: usize = 4;
-/// Types of the compact protocol.
+/// Type codes of the Thrift compact protocol.
 const I32: u8 = 5;
 const STRUCT: u8 = 12;
-/// Fields of a page's header, and of a data page's header in it.
+/// Field IDs of the page header and its nested data page header.
 const KIND: i16 = 1;
 const PLAIN_LEN: i16 = 2;
 const STORED_LEN: i16 = 3;
@@ -23,21 +23,21 @@ const DATA_PAGE: i16 = 5;
 const VALUES: i16 = 1;
 const ENCODING: i16 = 2;
 
-/// A page with a block of `len` bytes takes no more than so many, however badly it
-/// compresses: the bound of zstd, and its header.
+/// Returns the maximum stored size of a page for a block of `len` bytes: the zstd worst case plus
+/// the header.
 pub(super) fn most(len: u32) -> u64 {
     let plain = u64::from(len) + PREFIX as u64;
     plain + plain / 256 + 128 + HEADER_MAX
 }
 
-/// A page, not decompressed.
+/// A page whose body is still compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Page<'b> {
     pub values: usize,
-    /// Of its values with their lengths.
+    /// Uncompressed size of the values, including their length prefixes.
     plain_len: usize,
     body: &'b [u8],
-    /// Bytes of its header and its body.
+    /// Stored size of the header and body.
     pub len: usize,
 }
 
@@ -54,7 +54,7 @@ impl Fields<'_> {
         Ok(*byte)
     }
 
-    /// A number in zigzag.
+    /// Reads a zigzag-encoded varint.
     fn number(&mut self) -> Result<i64, FormatError> {
         let mut value = 0u64;
         for shift in (0..63).step_by(7) {
@@ -67,7 +67,7 @@ impl Fields<'_> {
         Err("a number in a page's header is too long".into())
     }
 
-    /// The next field after `last` of a struct, and its type; `None` at its end.
+    /// Returns the ID and type of the field after `last`, or `None` at the end of the struct.
     fn next(&mut self, last: i16) -> Result<Option<(i16, u8)>, FormatError> {
         let byte = self.byte()?;
         if byte == 0 {
@@ -80,7 +80,8 @@ impl Fields<'_> {
         Ok(Some((field, byte & 0xf)))
     }
 
-    /// The numbers of a struct by their fields; `nested` takes those of other types.
+    /// Reads a struct and returns its `i32` fields by ID. Fields of other types are passed to
+    /// `nested`.
     fn numbers(
         &mut self,
         mut nested: impl FnMut(&mut Self, i16, u8) -> Result<(), FormatError>,
@@ -92,7 +93,7 @@ impl Fields<'_> {
             } else {
                 nested(self, field, kind)?;
             }
-            // A struct of these has eight fields at most.
+            // Valid page headers have at most eight fields.
             if found.len() > 16 || !(0..=64).contains(&field) {
                 return Err("a page's header has other fields".into());
             }
@@ -107,10 +108,10 @@ fn unknown(_: &mut Fields<'_>, field: i16, kind: u8) -> Result<(), FormatError> 
 }
 
 impl<'b> Page<'b> {
-    /// The page at the beginning of `bytes`.
+    /// Parses the page at the start of `bytes`.
     ///
     /// # Errors
-    /// When it is none of these, or is cut off.
+    /// Fails if the page is unsupported or truncated.
     pub fn read(bytes: &'b [u8]) -> Result<Self, FormatError> {
         let mut fields = Fields { bytes, at: 0 };
         let mut data = Vec::new();
@@ -139,7 +140,7 @@ impl<'b> Page<'b> {
         Ok(Self { values, plain_len, body, len: fields.at + stored })
     }
 
-    /// All values with their lengths, at most so many bytes.
+    /// Decompresses the length-prefixed values, failing if they exceed `most` bytes.
     fn plain(&self, most: usize) -> Result<Vec<u8>, FormatError> {
         if self.plain_len > most {
             return Err(format!("a page has {} bytes, and {most} at most", self.plain_len));
@@ -152,10 +153,10 @@ impl<'b> Page<'b> {
         Ok(plain)
     }
 
-    /// Its one value, of at most so many bytes.
+    /// Returns the page's single value, of at most `most` bytes.
     ///
     /// # Errors
-    /// When it has others, or does not decompress to it.
+    /// Fails if the page cannot be decompressed or does not hold exactly one value.
     pub fn value(&self, most: usize) -> Result<Bytes, FormatError> {
         let plain = Bytes::from(self.plain(most + PREFIX)?);
         match plain.split_first_chunk::<PREFIX>() {
@@ -168,10 +169,10 @@ impl<'b> Page<'b> {
         }
     }
 
-    /// Its values as text, of at most so many bytes together.
+    /// Returns the page's values as strings, of at most `most` bytes in total.
     ///
     /// # Errors
-    /// When they are none, or do not decompress.
+    /// Fails if the page cannot be decompressed or its values are not valid strings.
     pub fn texts(&self, most: usize) -> Result<Vec<String>, FormatError> {
         let plain = self.plain(most)?;
         let (mut rest, mut texts) = (&plain[..], Vec::new());

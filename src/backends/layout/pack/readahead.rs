@@ -1,5 +1,6 @@
-//! Reads that come one after the other become larger ones: proofs, walks and healing ask
-//! for thousands of small blocks in about the order in which they were written.
+//! Readahead for packs. Verification, DAG walks and repair read thousands of small blocks in
+//! roughly the order in which they were written, so sequential reads are coalesced into larger
+//! requests.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -14,42 +15,46 @@ use tokio::time::Instant;
 use super::store::PackStore;
 use crate::backends::error::BackendError;
 
-/// A read is at most so large, unless a block is.
+/// Maximum readahead size. A read of a larger block may exceed it.
 const READ_MAX: u64 = 1 << 20;
-/// What is kept at a time.
+/// Maximum bytes cached.
 const BUDGET: u64 = 16 << 20;
-/// And in so many pieces: each read looks through them, and tiny ones would be 80,000.
+/// Maximum extents cached. Each read searches them linearly, and tiny extents could otherwise
+/// number 80,000.
 const EXTENTS_MAX: usize = 512;
-/// A read that begins so far behind another one follows it.
+/// A read counts as sequential if it starts within this many bytes after a cached extent.
 const SEQUENTIAL_GAP: u64 = 64 << 10;
-/// After so many reads of a pack, here and there, more of it is wanted.
+/// Number of scattered reads of one pack after which whole aligned chunks are fetched.
 const RANDOM_READS_THRESHOLD: usize = 4;
-/// Bytes are the place's answer for so long, and no longer.
+/// How long cached data is trusted to reflect the backend.
 const EXTENT_TTL: Duration = Duration::from_secs(10);
 
-/// A part of a pack that is read, or was.
+/// A range of a pack that is cached or being fetched.
 #[derive(Debug)]
 struct Extent {
     pack: String,
     range: Range<u64>,
     since: Instant,
-    /// Where what was given out begins. It is given once: who asks again wants to know what
-    /// the place has now.
+    /// Start offsets already served. Each is served from the cache only once, because a caller that
+    /// reads again wants the backend's current data.
     given: HashSet<u64>,
-    /// `None`: the pack was not there.
+    /// The fetched bytes, or `None` if the pack does not exist.
     data: Data,
 }
 
 type Data = Arc<OnceCell<Option<Bytes>>>;
 
-/// What was read lately. A single read moves what was asked for and no more; each that
-/// follows another one twice as much as that; and of a pack that is read here and there
-/// (proofs go by age, and within a second by CID) whole pieces come.
+/// A short-lived cache of pack ranges with adaptive readahead.
+///
+/// An isolated read fetches only the requested range, and each sequential fetch doubles in size.
+/// Repeated random access to one pack fetches whole chunks; verification causes this pattern
+/// because it orders blocks by age, and by CID within a second.
 #[derive(Debug, Default)]
 pub(super) struct Readahead(Mutex<VecDeque<Extent>>);
 
 impl Readahead {
-    /// The bytes of a range, fewer when the pack ends before; `None` when it is not there.
+    /// Reads a range, which is cut short if the pack ends first. Returns `None` if the pack does
+    /// not exist.
     pub async fn read(
         &self,
         pack_store: &dyn PackStore,
@@ -59,7 +64,7 @@ impl Readahead {
         let (range, data) = self.piece(pack, &wanted);
         let read = || pack_store.read(pack, Some(range.clone()));
         let whole = match data.get_or_try_init(read).await {
-            // What is bad may be beside it.
+            // The failure may be in the readahead region, so retry with the exact range.
             Err(_) if range != wanted => return pack_store.read(pack, Some(wanted)).await,
             other => other?,
         };
@@ -69,7 +74,7 @@ impl Readahead {
         Ok(Some(whole.slice(start.min(len) as usize..end.min(len) as usize)))
     }
 
-    /// The piece that has it, or a new one.
+    /// Returns the cached extent that covers `wanted`, or registers a new one.
     fn piece(&self, pack: &str, wanted: &Range<u64>) -> (Range<u64>, Data) {
         let mut pieces = self.0.lock();
         let now = Instant::now();

@@ -1,8 +1,8 @@
-//! Rows of an index in files: sorted runs that are written once, and merged.
+//! Immutable sorted runs, the on-disk files of the pack index.
 //!
-//! A run is pages of 4096 bytes: rows in order, then zeros, then the count of rows (u16) and
-//! the xxh3-64 of what is before it, little-endian. It is a cache: what does not read is
-//! made anew from the packs.
+//! A run consists of 4096-byte pages. Each page holds sorted rows, zero padding, the row count
+//! (u16) and an xxh3-64 of the preceding bytes, all little-endian. Runs are a cache: unreadable
+//! ones are rebuilt from the packs.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -16,17 +16,17 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::types::{Cid, cid};
 
 const PAGE: usize = 4096;
-/// Count and hash at the end of a page.
+/// Size of the row count and checksum at the end of a page.
 const TAIL: usize = 10;
 const ROW: usize = 47;
 const ROWS: usize = (PAGE - TAIL) / ROW;
 
-/// What a block is looked for by: its digest, then which kind of CID names it.
+/// A block's lookup key: its digest, followed by one byte for the kind of CID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Key([u8; 33]);
 
 impl Ord for Key {
-    /// As bytes. The first eight nearly always decide, without a call of `memcmp`.
+    /// Compares bytewise. The first eight bytes almost always decide, which avoids a `memcmp` call.
     fn cmp(&self, other: &Self) -> Ordering {
         let first = |key: &Self| key.0.first_chunk().copied().map(u64::from_be_bytes);
         first(self).cmp(&first(other)).then_with(|| self.0.cmp(&other.0))
@@ -42,7 +42,8 @@ impl PartialOrd for Key {
 impl Key {
     pub const FIRST: Self = Self([0; 33]);
 
-    /// `None` for one that is no sha2-256 of a raw block or of a dag-pb node.
+    /// Returns the key for a CID, or `None` unless it is the sha2-256 of a raw block or dag-pb
+    /// node.
     pub fn of(id: &Cid) -> Option<Self> {
         let digest: [u8; 32] = id.hash().digest().try_into().ok()?;
         if id.hash().code() != cid::SHA2_256 {
@@ -70,11 +71,11 @@ impl Key {
     }
 }
 
-/// A block in a pack. In order: by block, then by pack.
+/// An index row. Rows sort by block, then by pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
     pub key: Key,
-    /// Number of its pack in the index.
+    /// The pack's number in the index.
     pub pack: u32,
     pub position: u16,
     pub offset: u32,
@@ -105,12 +106,12 @@ impl Entry {
     }
 }
 
-/// What a run that does not read says.
+/// Returns the error for a corrupt run.
 fn damaged(path: &Path) -> std::io::Error {
     std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{} is damaged", path.display()))
 }
 
-/// A file of rows.
+/// An open run file.
 #[derive(Debug)]
 pub(super) struct Run {
     path: PathBuf,
@@ -121,7 +122,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Writes rows that come in order; the file is there whole or not at all.
+    /// Writes sorted rows to a new run, which appears at `path` atomically.
     pub fn write(
         path: &Path,
         rows: &mut dyn Iterator<Item = std::io::Result<Entry>>,
@@ -161,11 +162,11 @@ impl Run {
         out.flush()?;
         drop(out);
         let file = temporary.persist(path).map_err(|error| error.error)?;
-        // Opened for reading as well by whoever made it.
+        // The temporary file was opened read-write, so its handle can be reused.
         Ok(Self { path: path.to_owned(), file, fence, rows: count })
     }
 
-    /// Reads every page once.
+    /// Opens a run, verifying every page and collecting its first key.
     pub fn open(path: &Path) -> std::io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
@@ -201,12 +202,12 @@ impl Run {
         Ok(rows[..usize::from(count)].iter().map(Entry::decode).collect())
     }
 
-    /// The page that the first row with this key, or a later one, is in or follows on.
+    /// Returns the page at which a search for `key` must start.
     fn page_of(&self, key: &Key) -> usize {
         self.fence.partition_point(|first| first < key).saturating_sub(1)
     }
 
-    /// Adds the rows of a block.
+    /// Appends all rows with `key` to `found`.
     pub fn find(&self, key: &Key, found: &mut Vec<Entry>) -> std::io::Result<()> {
         for row in self.from(*key) {
             let row = row?;
@@ -218,13 +219,13 @@ impl Run {
         Ok(())
     }
 
-    /// All rows from a key on, in order.
+    /// Iterates in order over the rows from `key` onwards.
     pub fn from(&self, key: Key) -> Rows<'_> {
         Rows { run: self, from: key, next: self.page_of(&key), page: Vec::new().into_iter() }
     }
 }
 
-/// Rows of a run, a page at a time.
+/// Iterator over a run that reads one page at a time.
 pub(super) struct Rows<'r> {
     run: &'r Run,
     from: Key,
@@ -258,7 +259,7 @@ impl Iterator for Rows<'_> {
     }
 }
 
-/// Rows of several sources, each in order, in order.
+/// A k-way merge of sorted row iterators.
 pub(super) struct Merged<I: Iterator<Item = std::io::Result<Entry>>> {
     sources: Vec<I>,
     heads: BinaryHeap<Reverse<(Entry, usize)>>,

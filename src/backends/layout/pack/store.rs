@@ -1,4 +1,4 @@
-//! Where packs lie.
+//! The [`PackStore`] trait: the object storage underneath the pack layout.
 
 use std::ops::Range;
 
@@ -8,30 +8,30 @@ use bytes::Bytes;
 use crate::backends::error::BackendError;
 use crate::types::cid;
 
-/// Which version of an object was read, as its place tells them apart.
+/// An opaque object version, such as an `ETag`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Tag(pub String);
 
 impl Tag {
-    /// Where a place has no versions: of what the bytes are.
+    /// Derives a tag from the content, for stores without object versions.
     pub fn of(bytes: &[u8]) -> Self {
         Self(cid::of_raw(bytes).to_string())
     }
 }
 
-/// The head, to somebody who may know it.
+/// Result of a conditional read of the head.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HeadState {
-    /// There is none.
+    /// The head does not exist.
     None,
-    /// The version that is known.
+    /// The head still has the caller's tag.
     Same,
-    /// This one.
+    /// The head's current content and tag.
     Is(Bytes, Tag),
 }
 
 impl HeadState {
-    /// Of the bytes, where they are what tells versions apart.
+    /// Builds the result for a store whose tags are derived from the content.
     pub fn of(head: Option<Bytes>, known: Option<&Tag>) -> Self {
         let Some(head) = head else { return Self::None };
         let tag = Tag::of(&head);
@@ -39,50 +39,50 @@ impl HeadState {
     }
 }
 
-/// A bucket's prefix, or a directory: whole objects by name, of which one, the head, is
-/// changed by compare-and-swap.
+/// A bucket prefix or directory of named objects. One object, the head, is updated by
+/// compare-and-swap.
 #[async_trait]
 pub(crate) trait PackStore: Send + Sync + 'static {
-    /// For messages.
+    /// Returns the address for messages.
     fn location(&self) -> String;
 
-    /// Stores an object, durably and whole or not at all; over one of this name. Names have
-    /// the hash of what is in an object.
+    /// Stores an object atomically and durably, replacing any with the same name. Names include a
+    /// hash of the content.
     async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackendError>;
 
-    /// The bytes of an object, or of a range that may go beyond its end; `None` when it is
-    /// not there.
+    /// Reads an object, or a range that may extend past its end. Returns `None` if the object does
+    /// not exist.
     async fn read(
         &self,
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, BackendError>;
 
-    /// Its length; `None` when it is not there.
+    /// Returns an object's length, or `None` if it does not exist.
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError>;
 
-    /// Packs that are best asked for by one [`PackStore::list`].
+    /// Returns the preferred page size for [`PackStore::list`].
     fn page(&self) -> usize {
         1000
     }
 
-    /// Packs whose names come after this one, in their order, with their lengths; at most
-    /// so many, and fewer at the end only.
+    /// Returns up to `limit` packs whose names sort after `after`, in order, with their lengths.
+    /// Only the last page may be short.
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError>;
 
-    /// Removes objects; one that is not there is success.
+    /// Deletes objects, ignoring those that do not exist.
     async fn delete(&self, names: &[String]) -> Result<(), BackendError>;
 
-    /// The head as it is now; who knows it is spared its bytes.
+    /// Reads the head, skipping the transfer if its tag is still `known`.
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError>;
 
-    /// Puts another head in the place of the one that was read, or where there was none;
-    /// false when it is another one meanwhile.
+    /// Replaces the head if its tag is `before`, or creates it if `before` is `None`. Returns
+    /// `false` on a conflict.
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError>;
 
-    /// All packs have so many bytes: the place's own sum of what is used counts them.
+    /// Reports the total size of all packs, so that the backend can include it in its usage.
     fn hold(&self, bytes: u64);
 
-    /// `Full` when so many bytes more are beyond the place's `capacity=`.
+    /// Fails with `Full` if `more` additional bytes would exceed `capacity=`.
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError>;
 }

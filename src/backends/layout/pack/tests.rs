@@ -1,4 +1,4 @@
-//! The layer over a shelf in memory whose requests can be cut off.
+//! Tests of the pack layout against an in-memory store with injected failures.
 
 use std::collections::BTreeSet;
 use std::collections::{BTreeMap, HashMap};
@@ -30,23 +30,23 @@ struct Objects {
     head: Option<(Bytes, u64)>,
 }
 
-/// A shelf in memory; each request is numbered from 1.
+/// An in-memory pack store. Requests are numbered from 1.
 struct MemoryShelf {
     objects: Arc<Mutex<Objects>>,
     requests: AtomicU64,
     puts: AtomicU64,
     reads: AtomicU64,
-    /// Where each read of a range was to end.
+    /// End offset of each range read.
     ends: Mutex<Vec<u64>>,
     place: Arc<MemoryBackend>,
-    /// What a put takes.
+    /// Latency of each put.
     delay: Duration,
-    /// From this request on none is answered; `true`: that one is carried out.
+    /// Number of the first request to fail, and whether that request still takes effect.
     cut: Mutex<Option<(u64, bool)>>,
 }
 
 impl MemoryShelf {
-    /// Whether this request is carried out, and whether it is answered.
+    /// Returns whether the next request takes effect, and whether it reports success.
     fn next(&self) -> (bool, bool) {
         let number = self.requests.fetch_add(1, Ordering::SeqCst) + 1;
         match *self.cut.lock() {
@@ -154,13 +154,13 @@ const SMALL: Limits =
     Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, least: 1 };
 const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
 
-/// A place: what lies there outlives who opened it.
+/// Storage that outlives the backends opened on it.
 struct Place {
     inner: Arc<MemoryBackend>,
     objects: Arc<Mutex<Objects>>,
-    /// Of packs that are made there now.
+    /// Format of new packs.
     form: PackFormat,
-    /// Blocks in one, at least.
+    /// Minimum blocks per pack.
     least: usize,
 }
 
@@ -173,7 +173,7 @@ impl Place {
         Self { inner: Arc::new(MemoryBackend::new("m")), objects: Arc::default(), form, least: 1 }
     }
 
-    /// With an index of its own, and requests that can be cut.
+    /// Opens a backend with its own index, and returns its store for failure injection.
     fn open(&self) -> (Arc<MemoryShelf>, PackBackend) {
         self.open_with(Duration::ZERO)
     }
@@ -219,14 +219,14 @@ async fn a_few_small_blocks_that_come_alone_stay_files_and_more_share_one() {
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
     backend.put_many(&few).await.unwrap();
     assert_eq!((puts(), place.inner.len()), (0, 7));
-    // Larger ones among them part nothing.
+    // Interleaved large blocks do not split the pack.
     let mixed: Vec<Block> =
         (10..60).map(|n| block(n, if n % 3 == 0 { 2000 } else { 100 })).collect();
     backend.put_many(&mixed).await.unwrap();
     let large = mixed.iter().filter(|block| block.data.len() == 2000).count();
     assert_eq!((puts(), place.inner.len()), (1, 7 + large));
     assert!(told(&place, &[few, mixed.clone()].concat()).await.iter().all(|there| *there));
-    // One that was alone goes by itself, and no list of the dead is written.
+    // An unpacked block is deleted directly, without writing a dead list.
     backend.delete(&block(0, 100).cid).await.unwrap();
     assert_eq!((puts(), place.inner.len()), (1, 6 + large));
     assert_eq!(told(&place, &[block(0, 100)]).await, [false]);
@@ -241,7 +241,7 @@ async fn a_node_comes_when_the_large_blocks_before_it_are_there() {
         Block { cid: cid::of_dag_pb(&data), data }
     };
     let all = [block(1, 100), block(2, 2000), node(1), block(3, 2000), node(2)];
-    // The second large one is refused: what comes after it is not there.
+    // The second large block is rejected, so the node after it must not be stored.
     place.inner.set_capacity(Some(3000));
     assert!(backend.put_many(&all).await.is_err());
     assert_eq!(told(&place, &all[3..]).await, [false; 2]);
@@ -257,7 +257,7 @@ async fn small_blocks_that_come_together_share_a_request() {
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "16 KiB each");
-    // Calls that wait for each other, too.
+    // Concurrent calls also share packs.
     let backend = Arc::new(backend);
     let calls = (1000..1200).map(|n| {
         let backend = Arc::clone(&backend);
@@ -268,7 +268,7 @@ async fn small_blocks_that_come_together_share_a_request() {
     }
     let puts = pack_store.puts.load(Ordering::SeqCst);
     assert!(puts < 20, "{puts} for 200 blocks at once");
-    // What is there is not sent again.
+    // Stored blocks are not uploaded again.
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), puts);
     let (_, other) = place.open();
@@ -285,7 +285,7 @@ async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
     let (_, backend) = place.open();
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
-    // More lists than are kept apart.
+    // Create enough dead lists to force a merge.
     for one in &blocks[..150] {
         backend.delete(&one.cid).await.unwrap();
     }
@@ -302,7 +302,7 @@ async fn what_is_dead_stays_dead_and_what_is_put_again_lives() {
     assert!(lists <= LISTS_MAX + 1, "{lists}");
 }
 
-/// Everything that a place says of these blocks to somebody who opens it now.
+/// Returns whether each block is present according to a newly opened backend.
 async fn told(place: &Place, blocks: &[Block]) -> Vec<bool> {
     let (_, backend) = place.open();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
@@ -388,7 +388,8 @@ async fn is_cut(form: PackFormat) {
                     "delete" => backend.delete_many(&gone).await,
                     _ => backend.compact().await.map(drop),
                 };
-                // Most cuts hit a read. They leave the same objects, which need only one check.
+                // Most failures hit a read and leave the objects unchanged, so that state is
+                // checked only once.
                 if at > 1 && ended.is_err() && *place.objects.lock() == *prepared.objects.lock() {
                     continue;
                 }
@@ -403,12 +404,12 @@ async fn is_cut(form: PackFormat) {
                     let context = format!("{form:?} {step} {done} {at}: block {n}");
                     assert!(sure.is_none_or(|sure| sure == there), "{context}");
                 }
-                // All or nothing.
+                // The operation is atomic.
                 if ended.is_ok() {
                     assert!(at > 3, "{step}");
                     break;
                 }
-                // Whoever comes next does it.
+                // The next writer completes the operation.
                 let (_, next) = place.open();
                 match step {
                     "put" => next.put_many(&blocks[130..]).await.unwrap(),
@@ -433,7 +434,7 @@ async fn agrees(form: PackFormat) {
     let mut random = fastrand::Rng::with_seed(seed);
     let place = Place::of(form);
     let writers = [Arc::new(place.open().1), Arc::new(place.open().1)];
-    // Each has blocks of its own; both repack.
+    // Each writer has its own blocks, and both compact.
     let mut model: HashMap<u64, bool> = HashMap::new();
     for _ in 0..40 {
         let mut calls = Vec::new();
@@ -476,7 +477,7 @@ async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
     assert_eq!(backend.get(&one.cid, None).await.unwrap_err().kind, ErrorKind::NotFound);
     backend.put(&one).await.unwrap();
     assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
-    // Its beginning rots: who opens the place finds the blocks that are well.
+    // Corrupt the start of the pack. A new instance still finds the intact blocks.
     let rot = |at: usize| {
         let mut objects = place.objects.lock();
         let rotten = objects.all.get_mut(&names[1]).unwrap();
@@ -486,7 +487,7 @@ async fn a_pack_that_is_gone_or_damaged_is_not_believed() {
     let (_, other) = place.open();
     assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Present(100)]);
     assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
-    // A block rots: it is given as it is, and found no more where it is looked for anew.
+    // A corrupt block is returned unverified, and a later scan of the pack omits it.
     let at = other.index.find(&two.cid).unwrap().unwrap();
     rot(at.offset as usize + 5);
     assert_ne!(other.get(&two.cid, None).await.unwrap(), two.data);
@@ -523,7 +524,7 @@ async fn a_head_that_is_damaged_says_nothing_and_is_read_again() {
             other.get(&two.cid, None).await.err().unwrap(),
             other.put(&one).await.err().unwrap(),
         ] {
-            // Not of a block: nothing is mended, or given up, for it.
+            // The error must not blame a block, which would trigger a repair or release.
             assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
             assert!(error.message.contains("is damaged"), "{error}");
         }
@@ -585,14 +586,14 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
     }
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..20).contains(&reads), "{reads}");
-    // Here and there in one pack.
+    // Read one pack in random order.
     let before = pack_store.reads.load(Ordering::SeqCst);
     let mut order: Vec<&Block> = blocks[..80].iter().collect();
     fastrand::Rng::with_seed(1).shuffle(&mut order);
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-    // Each was given out once: it is asked for anew, alone.
+    // Each block was already served once, so it is fetched again on its own.
     assert_eq!(pack_store.reads.load(Ordering::SeqCst) - before, 80);
     let (pack_store, backend) = place.open();
     backend.ready().await.unwrap();
@@ -602,7 +603,7 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
     }
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..16).contains(&reads), "{reads}");
-    // Who asks again has the place's own answer.
+    // A repeated read bypasses the cache.
     let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
     let damaged = |n: usize| {
         let mut objects = place.objects.lock();
@@ -617,7 +618,7 @@ async fn reads_in_a_row_are_few_and_a_single_one_moves_nothing_else() {
 async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
     let place = Place::of(PackFormat::Parquet);
     let (pack_store, backend) = place.open();
-    // Some of them are much longer than their pages.
+    // Some blocks are much larger than their compressed pages.
     let blocks: Vec<Block> =
         (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
     backend.put_many(&blocks[..30]).await.unwrap();
@@ -628,7 +629,7 @@ async fn reads_in_a_row_of_a_table_are_few_and_none_goes_beyond_its_end() {
     }
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..60).contains(&reads), "{reads}");
-    // A single one moves no more than its block and what is around it.
+    // An isolated read transfers only its block and the page overhead.
     for n in [0, 29, 199] {
         let (pack_store, backend) = place.open();
         backend.ready().await.unwrap();
@@ -659,18 +660,18 @@ async fn packs_count_as_used_and_are_refused_where_there_is_no_room() {
     assert_eq!((full.kind, taken), (ErrorKind::Full, 7), "{full}");
     let used = backend.usage().await.unwrap().used_bytes.unwrap();
     assert!((7000..10_000).contains(&used), "{used}");
-    // Large ones have no more.
+    // Large blocks share the same capacity.
     let large = backend.put(&block(1, 2000)).await.unwrap_err();
     assert_eq!(large.kind, ErrorKind::Full);
-    // Whoever opens it knows.
+    // A new instance reports the same usage.
     let (_, other) = place.open();
     assert_eq!(other.usage().await.unwrap().used_bytes, Some(used));
-    // What is dead holds its room until it is repacked, and an hour longer.
+    // Dead blocks occupy space until an hour after compaction.
     backend.delete(&blocks[0].cid).await.unwrap();
     assert_eq!(backend.usage().await.unwrap().used_bytes, Some(used));
 }
 
-/// Text that compresses by ten.
+/// Returns a block that compresses about tenfold.
 fn text(n: u64) -> Block {
     Block::raw(n.to_le_bytes().repeat(100).into())
 }
@@ -690,7 +691,7 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
         bytes
     };
     let one = &blocks[7];
-    // A block rots: no wrong byte is given, and the others are as they were.
+    // Corrupting one block yields no wrong data and leaves the others intact.
     for off in [0, 30, 200] {
         write(rotten(at.offset as usize + off));
         let read = backend.get(&one.cid, None).await;
@@ -705,11 +706,11 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
         assert_eq!(part.unwrap_err().kind, ErrorKind::Corrupt, "{off}");
         assert_eq!(backend.get(&blocks[8].cid, None).await.unwrap(), blocks[8].data);
     }
-    // It is given up, and comes anew into another pack; the bad one is left alone.
+    // Deleting and uploading it again creates a new pack and leaves the damaged one unchanged.
     backend.delete(&one.cid).await.unwrap();
     backend.put(one).await.unwrap();
     assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
-    // The end is lost, or cut off with some blocks: the others are found by their pages.
+    // With a corrupt or truncated tail, the surviving blocks are recovered from their pages.
     let all: Vec<bool> = blocks.iter().map(|_| true).collect();
     for bytes in [rotten(whole.len() - 1), rotten(whole.len() - 60), rotten(whole.len() - 6)] {
         write(bytes);
@@ -719,7 +720,7 @@ async fn a_damaged_table_is_not_believed_and_what_is_well_in_it_is_found() {
     write(whole[..last.offset as usize + 9].to_vec());
     let wanted: Vec<bool> = (0..20).map(|n| n < 15).collect();
     assert_eq!(told(&place, &blocks).await, wanted);
-    // What is absent comes anew.
+    // Missing blocks are uploaded again.
     let (_, other) = place.open();
     other.put_many(&blocks).await.unwrap();
     assert_eq!(told(&place, &blocks).await, all);
@@ -733,7 +734,7 @@ async fn packs_of_both_forms_are_one_place_and_become_one_form() {
         place.form = *form;
         place.open().1.put_many(part).await.unwrap();
     }
-    // Most of each, so that all are repacked.
+    // Delete most of each pack, so that all are compacted.
     let gone = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
     let gone: Vec<Cid> = gone.map(|(_, block)| block.cid).collect();
     place.open().1.delete_many(&gone).await.unwrap();
@@ -756,7 +757,7 @@ async fn packs_of_both_forms_are_one_place_and_become_one_form() {
 async fn full_packs_that_compressed_well_are_left_as_they_are() {
     let place = Place::of(PackFormat::Parquet);
     let (_, backend) = place.open();
-    // Each pack is a tenth of what is in it.
+    // Each pack compresses to a tenth of its contents.
     let blocks: Vec<Block> = (0..400).map(text).collect();
     backend.put_many(&blocks).await.unwrap();
     let names = || -> Vec<String> {
