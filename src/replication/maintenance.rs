@@ -74,7 +74,7 @@ impl Replicator {
                     shared.registry.succeeded(id, Some(backend));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry")
+                    tracing::warn!(%error, backend = %id, "cannot reopen the backend for writing; will retry");
                 }
             }
         }

@@ -114,7 +114,7 @@ async fn probe(
             match backend.usage().await {
                 Ok(usage) => shared.registry.set_usage(&spec.id, usage),
                 Err(error) => {
-                    tracing::debug!(%error, backend = %spec.id, "cannot query the backend's space usage")
+                    tracing::debug!(%error, backend = %spec.id, "cannot query the backend's space usage");
                 }
             }
             shared.registry.succeeded(&spec.id, None);

@@ -288,7 +288,7 @@ impl Checkpointer {
                 }
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::error!(%error, "cannot check the metadata for changes; retrying")
+                    tracing::error!(%error, "cannot check the metadata for changes; retrying");
                 }
             }
         }

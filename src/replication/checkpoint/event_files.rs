@@ -171,7 +171,7 @@ pub fn recover_events(
         match download(&source, &root, (dir, &file)) {
             Ok(()) => sealed = sealed.max(file.last.saturating_add(1)),
             Err(error) => {
-                tracing::warn!(name, %error, "cannot download an event file; skipping it")
+                tracing::warn!(name, %error, "cannot download an event file; skipping it");
             }
         }
     }

@@ -27,7 +27,7 @@ pub(crate) fn fetch_each(
         match Worker::new("cairn-fetch").spawn(move || batch.fetch_remaining(&shared)) {
             Ok(thread) => threads.push(thread),
             Err(error) => {
-                tracing::warn!(%error, "cannot start a download thread; continuing with fewer")
+                tracing::warn!(%error, "cannot start a download thread; continuing with fewer");
             }
         }
     }

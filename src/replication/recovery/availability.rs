@@ -110,7 +110,7 @@ fn presence<'s>(
         match survey.source(one).call(one.backend.presence(roots)) {
             Ok(answers) => return answers,
             Err(error) => {
-                tracing::warn!(%error, backend = %one.id, "cannot check the backend's replicas; keeping their records")
+                tracing::warn!(%error, backend = %one.id, "cannot check the backend's replicas; keeping their records");
             }
         }
         failed.insert(&one.id);
