@@ -87,6 +87,12 @@ impl Volume {
         options: OpenOptions,
         work: impl FnOnce(HandleId) -> Result<T, VfsError>,
     ) -> Result<T, VfsError> {
+        // On a mount the kernel makes this check, so `open_file` does not.
+        match self.namespace.inode(ino)?.kind {
+            FileKind::File => {}
+            FileKind::Directory => return Err(Errno::ISDIR.into()),
+            _ => return Err(Errno::INVAL.into()),
+        }
         let handle = self.vfs.open_file(ino, options)?;
         let result = work(handle);
         let released = self.vfs.release(handle);
@@ -126,11 +132,9 @@ mod tests {
         for (path, errno) in
             [("a", Errno::ISDIR), ("missing/b", Errno::NOENT), ("a/../b", Errno::INVAL)]
         {
-            assert_eq!(
-                volume.write_file(path, b"").unwrap_err().errno(),
-                VfsError::from(errno).errno(),
-                "{path}"
-            );
+            let expected = VfsError::from(errno).errno();
+            assert_eq!(volume.write_file(path, b"").unwrap_err().errno(), expected, "{path}");
+            assert_eq!(volume.read_file(path).unwrap_err().errno(), expected, "{path}");
         }
         assert_eq!(volume.vfs.open_handles(), 0);
         volume.close().unwrap();
