@@ -2,135 +2,135 @@
 
 /// The initial content of `cairn.toml`, with every value at its default.
 pub const TEMPLATE: &str = "\
-# Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables override this file.
-# Sizes: 4096, \"512MiB\", \"10GB\". The suffix of a key gives the unit of a duration.
+# Cairn volume settings. Flags and CAIRN_<SECTION>_<KEY> variables go over this file.
+# Sizes: 4096, \"512MiB\", \"10GB\". Times are in seconds or milliseconds as the name says.
 
 [volume]
-# Number of copies, and when a write is acknowledged. The local store counts as one copy.
+# Copies and what an acknowledgement waits for. The local store counts as one.
 # level: LOCAL_DURABILITY, SINGLE, QUORUM, ALL, TIERED, PROGRESSIVE; wait_on: close, fsync;
-# on_degraded: queue, fail. See `cairn policy set --help` for the other parts.
+# on_degraded: queue, fail; `cairn policy set --help` has the other parts.
 policy = \"min=2,target=3,max=5,level=QUORUM,wait_on=close,on_degraded=queue\"
 
-# Named policies for `cairn policy set NAME PATH`. Add them with `cairn policy define`.
+# Policies by name, for `cairn policy set NAME PATH`; `cairn policy define` writes them.
 # [policies]
 # archive = \"min=3,target=3\"
 
 [mount]
 # Threads that read the kernel's requests.
 threads = 4
-# While one program sends back-to-back requests, a thread polls for this many microseconds
-# after each reply. This lowers latency but uses more CPU. 0 disables polling.
+# While one program asks again and again, a thread stays awake for so many microseconds after
+# each answer: faster, for more processor time. 0: never.
 poll_us = 60
-# Total memory budget of the daemon: dirty data, caches and buffers. The sizes below and
-# in [store] count towards it, so raising them requires a larger budget.
+# Memory of the daemon in all: data being written, caches, buffers. The sizes below and
+# in [store] are parts of it; larger ones need a larger budget.
 memory_bytes = \"512MiB\"
-# Limit on dirty data in memory. Above it, files being written spill to disk.
+# Dirty data in memory; above it files being written go to the disk.
 dirty_bytes = \"64MiB\"
 # Files up to this size stay in memory until they are committed.
 memory_file_bytes = \"128KiB\"
-# Number of threads that hash a large file.
+# Threads that hash a large file.
 hash_threads = 2
 
-# How soon changes become durable if no program syncs them.
+# How soon changes are safe when no program syncs them.
 # [commit]
 # interval_s = 5          # durable on the local disk, open files included
 # replicate_open_s = 60   # a file that stays open is replicated this often
 
 [store]
-# With replica, the local store holds the first copy of everything. With cache, it holds up
-# to cache_bytes and does not count as a copy; data not yet verified on backends is kept
-# even above that limit. `cairn mount --local-role` also changes the role.
+# replica: the local store is the first copy of everything. cache: it keeps up to
+# cache_bytes of what backends have, and counts as no copy; what they are not proven to
+# have stays beyond that. `cairn mount --local-role` changes it, too.
 role = \"replica\"
 cache_bytes = \"20GiB\"
 # A pack is sealed at this size.
 pack_bytes = \"64MiB\"
-# Size of the metadata engine's cache.
+# Cache of the metadata engine.
 engine_cache_bytes = \"64MiB\"
-# Size of the cache for inner nodes of files and directories.
+# Cache of inner nodes of files and directories.
 node_cache_bytes = \"32MiB\"
-# Garbage collection reclaims the space of deleted and overwritten files at this interval,
-# and sooner once collect_bytes have been released or the disk is nearly full.
+# Bytes of removed and overwritten files are given back to the disk this often,
+# and soon after this many were given up or when the disk is nearly full.
 collect_interval_s = 3600
 collect_bytes = \"256MiB\"
 
 [checkpoint]
-# Write a delta at least this often while there are changes.
+# A delta at least this often while there are changes.
 delta_interval_s = 30
-# Write a new base after this long if there are changes.
+# A new base after this long with changes.
 base_interval_s = 300
-# Write a new base when the deltas reach this total size.
+# A new base when the deltas have this many bytes.
 base_bytes = \"64MiB\"
-# Write a new base when there are this many deltas.
+# A new base when there are this many deltas.
 max_deltas = 256
 
 [replication]
-# If false, copies on an unreachable backend keep counting, and scrubbing and garbage
-# collection on backends are off. Run `cairn heal`, `cairn pin verify` and `cairn gc`
-# manually instead.
+# false: copies that lie at a backend which is away count on, nothing is read back to find
+# damage, and nothing is collected elsewhere, until `cairn heal`, `cairn pin verify` and
+# `cairn gc` are asked for it.
 automatic = true
-# Timeout for one backend call.
+# Deadline of one call of a backend.
 call_deadline_s = 30
-# How long close or fsync waits for the policy's level.
+# How long a close or fsync waits for its level.
 level_deadline_s = 60
-# Interval between probes of backend health and free space. A failed call triggers a probe
-# immediately.
+# How often backends are asked whether they are well, and for their space. An error of
+# any call is looked into at once.
 probe_interval_s = 300
-# Interval between probes of an unreachable backend.
+# How often backends that are away are asked whether they are back.
 retry_interval_s = 5
-# Once a backend has been unreachable this long, its copies stop counting and are replaced.
+# Copies at a backend that is away for longer than this do not count: others are made.
 grace_s = 900
-# Interval at which every pin is checked against its policy.
+# Every content is compared with its policy this often.
 check_interval_s = 900
-# A copy is trimmed or drained only if enough other copies were verified within this time.
+# A copy is given up (trimmed, drained) only while enough others were proven within this.
 proof_age_s = 86400
-# Every local and remote copy is read back and verified at this interval and rate.
+# Every copy, here and elsewhere, is read back and hashed this often, at this rate.
 scrub_days = 30
 scrub_bytes_per_second = \"64MiB\"
-# Number of randomly chosen pins that are also verified at each location every day.
+# Besides, so many contents of each place, chosen at random, are proven each day.
 sample_contents = 64
-# A deduplicated file relies on existing copies that were checked within this time.
-# Older copies are audited before they count.
+# A file that is written with a content that is known already relies on copies that were
+# looked at within this; older ones are audited before they count.
 dedup_proof_s = 604800
-# Interval between garbage collection scans of each backend (0: only by `cairn gc`).
-# Unreferenced data is deleted no sooner than collect_grace_s after a scan finds it.
+# What nothing needs any more is looked for on each backend this often (0: only by
+# `cairn gc`), and goes when it was found dead at least this long before.
 collect_interval_s = 86400
 collect_grace_s = 86400
 
 [events]
-# Maximum age and size of the log that `cairn events` shows.
+# How long `cairn events` goes back, and how many bytes it may take.
 keep_days = 90
 keep_bytes = \"256MiB\"
-# Raise an alarm when a backend has been down, or pins below their min, for this long.
+# A backend that is down, or contents below their min, are an alarm after this long.
 alarm_after_s = 60
-# Raise an alarm when a location is this full.
+# A place this full is an alarm.
 full_percent = 90
 
 [capacity]
-# Raise an alarm when total file size or local store usage exceeds these values. Writes are
-# not blocked. For a hard limit, set a quota (`cairn quota set MOUNT --size 1TB`), or `stop=`
-# in a backend's URL (where `alarm=` defaults to 100 GB).
+# More bytes of files than this are an alarm, and so are more in the local store. Nothing
+# stops: what must not be exceeded is a quota (`cairn quota set MOUNT --size 1TB`), and
+# for a backend `stop=` in its URL (`alarm=` there: 100 GB).
 alarm_bytes = \"50GB\"
 local_alarm_bytes = \"100GB\"
-# Monthly cost ceiling. The cost covers all copies (the backends' price_gb_month=) and this
-# month's downloads and requests (price_gb_out=, price_request=). Above the ceiling, an alarm
-# is raised and cheaper backends take priority over other preferences. The copies that
-# policies require are still made. Leave empty for no ceiling.
+# What a month may cost: all copies by the backends' price_gb_month=, and what was read and
+# asked in the running month by price_gb_out= and price_request=; above it is an alarm, and
+# cheaper backends come first, whatever else is wished. The policies' copies are made
+# all the same. Empty: no ceiling.
 cost_ceiling = \"\"
 
 [http]
-# Address of the API and dashboard (`cairn open`), such as \"127.0.0.1:7182\". Empty disables them.
+# The API and the dashboard (`cairn open`): an address such as \"127.0.0.1:7182\"; empty: off.
 listen = \"\"
-# Remote access requires a certificate chain and its key (PEM), and a token (`cairn token`).
+# Beyond this machine it takes certificates and their key (PEM), and a token (`cairn token`).
 cert = \"\"
 key = \"\"
-# Host names that browsers use for this machine. IP addresses and localhost are always accepted.
+# Names of this machine that browsers ask by; addresses and localhost are known.
 hosts = []
-# Allow remote access without a certificate, for use behind a proxy that terminates TLS.
+# Without certificates beyond this machine: where something before it speaks TLS.
 insecure = false
-# Requests per second per client, with bursts of ten times as many. 0 disables the limit.
+# Requests a second that one caller may make, ten times as many at once; 0: no limit.
 rate = 1000
-# Public IPFS gateway for the dashboard's links to files stored on Kubo, a cluster or a
-# pinning service.
+# Where everybody sees what lies in IPFS: the dashboard's links to files that are at a Kubo, a
+# cluster or a pinning service.
 gateway = \"https://dweb.link\"
 
 [log]
@@ -139,20 +139,20 @@ level = \"info\"
 # text or json
 format = \"text\"
 
-# Hooks report alarms: below_min, corrupt, backend_down, capacity, cost. A command receives
-# JSON on standard input, and a webhook receives a POST. Test them with `cairn hooks test`.
+# What is told of alarms: below_min, corrupt, backend_down, capacity, cost. A command gets
+# JSON on its standard input; a webhook a POST. `cairn hooks test` tries them.
 # [[hooks]]
 # on = [\"below_min\", \"corrupt\", \"backend_down\"]
 # command = [\"/usr/local/bin/tell-me\"]
-# interval_s = 3600       # rate limit per kind and subject; the next run reports the count
+# interval_s = 3600       # one of a kind and subject in this time; the next says how many
 # deadline_s = 30
 # [[hooks]]
 # on = [\"corrupt\"]
 # webhook = \"https://example.org/alarm\"
 # headers = { Authorization = \"file:/etc/cairn/token\" }      # or env:NAME
 
-# Backends in addition to the local store. Add them with `cairn backend add URL`.
+# Backends besides the local store; `cairn backend add URL` writes them.
 # [[backends]]
 # id = \"disk-b\"
-# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001 for Kubo
+# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001, a Kubo
 ";
