@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::files::access::{denied, find_as, principal};
 use crate::metadata::Principal;
-use crate::protocol::auth::{Access, AsUser};
+use crate::protocol::auth::Access;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{FileKind, Ino};
@@ -20,10 +20,12 @@ const LIST: u32 = Principal::READ | Principal::SEARCH;
 /// Executes a command on behalf of a user. `run` executes it with the owner's permissions.
 pub(crate) fn execute(
     volume: &Volume,
-    AsUser { as_user, command }: AsUser,
-    run: impl FnOnce(Command) -> Result<Value, Failure>,
+    as_user: &str,
+    message: &crate::protocol::request::Message,
+    run: impl FnOnce() -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
-    let who = principal(&Access::User(as_user.clone()))?;
+    let command = crate::protocol::released::adapter::to_command(&message.clone().with_user(None))?;
+    let who = principal(&Access::User(as_user.to_owned()))?;
     let refusal = || {
         let text = format!(
             "this request covers all files, and the token stands for the user {as_user}; use a \
@@ -33,7 +35,7 @@ pub(crate) fn execute(
     };
     match &command {
         Command::BackendList | Command::History { .. } => {}
-        Command::Status => return run(command).map(redact_status),
+        Command::Status => return run().map(redact_status),
         Command::Info { path } | Command::PolicyExplain { path } => {
             check_readable(volume, &who, path)?;
         }
@@ -52,7 +54,7 @@ pub(crate) fn execute(
             {
                 return Err(denied(&what));
             }
-            let mut page = run(command)?;
+            let mut page = run()?;
             let Value::Array(entries) = page["entries"].take() else { return Err(refusal()) };
             let mut shown = Vec::new();
             for entry in entries {
@@ -63,7 +65,7 @@ pub(crate) fn execute(
         }
         _ => return Err(refusal()),
     }
-    run(command)
+    run()
 }
 
 /// Requires read access to the whole subtree, because a path's CID depends on everything below it.

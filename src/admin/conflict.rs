@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 
 use crate::config::{LocalChange, LocalRole};
 use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
-use crate::protocol::conflict::{Comparison, ConflictRequest, Difference, DifferingPath};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::conflict::{
+    Comparison, ConflictRequest, Difference, DifferingPath,
+};
 use crate::replication::{Conflict, Survey, load_head};
 use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
 use crate::volume::VolumeMode;

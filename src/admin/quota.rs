@@ -1,13 +1,23 @@
 //! `cairn quota`: sets, shows and removes directory quotas.
 
-use serde_json::{Value, json};
-
+use super::error::{Error, failed, usage};
+use super::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
-use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::failure::ErrorCode;
+use crate::protocol::operations::quota::{
+    ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota, ShowQuotas,
+};
 use crate::types::printable_path;
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};
+
+pub(super) const OPERATIONS: &[Registered] = &[
+    register::<SetQuota>(),
+    register::<ShowQuotas>(),
+    register::<ListQuotas>(),
+    register::<RemoveQuota>(),
+];
 
 /// Returns usage as a percentage of `limit`, rounded up but below 100 until the limit is reached.
 fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
@@ -17,70 +27,78 @@ fn percent(used: u64, limit: Option<u64>) -> Option<u64> {
     Some(u64::try_from(percent).unwrap_or(u64::MAX))
 }
 
-fn show_one(volume: &Volume, quota: &QuotaUsage) -> Result<Value, Failure> {
-    let QuotaUsage { ino, limits, bytes, inodes } = *quota;
+fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota, Error> {
+    let QuotaUsage { ino, limits, bytes, inodes } = *usage;
     let path = volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default();
-    Ok(json!({
-        "path": printable_path(&path), "inode": ino,
-        "used_bytes": bytes, "limit_bytes": limits.bytes, "bytes_percent": percent(bytes, limits.bytes),
-        "used_inodes": inodes, "limit_inodes": limits.inodes,
-        "inodes_percent": percent(inodes, limits.inodes),
-    }))
+    Ok(Quota {
+        path: printable_path(&path),
+        inode: ino,
+        used_bytes: bytes,
+        limit_bytes: limits.bytes,
+        bytes_percent: percent(bytes, limits.bytes),
+        used_inodes: inodes,
+        limit_inodes: limits.inodes,
+        inodes_percent: percent(inodes, limits.inodes),
+    })
 }
 
-/// Sets a directory's limits. `None` keeps a limit and 0 removes it.
-pub(crate) fn set(
-    volume: &Volume,
-    path: &[u8],
-    bytes: Option<u64>,
-    inodes: Option<u64>,
-) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &what))?;
-    let known = all.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
-    let known = known.unwrap_or_default();
-    let limit = |given: Option<u64>, known| given.map_or(known, |n| Some(n).filter(|n| *n > 0));
-    let limits =
-        QuotaLimits { bytes: limit(bytes, known.bytes), inodes: limit(inodes, known.inodes) };
-    if limits == QuotaLimits::default() {
-        let text = format!(
-            "{what}: no limit would be left; give --size or --inodes, or use `cairn quota remove`"
-        );
-        return Err(Failure::new(ErrorCode::Usage, text));
-    }
-    let set = volume.vfs.set_quota(ino, limits).map_err(|e| vfs_failure(e, &what))?;
-    record_event(volume, EventKind::QuotaSet, &what, &limits.to_string());
-    show_one(volume, &set)
+fn describe_all(volume: &Volume, path: String, found: &[QuotaUsage]) -> Result<Quotas, Error> {
+    let quotas = found.iter().map(|usage| describe(volume, usage)).collect::<Result<_, _>>()?;
+    Ok(Quotas { path, quotas })
 }
 
-/// Returns the quotas that apply to a path, nearest first.
-pub(crate) fn show(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &what))?;
-    let quotas: Result<Vec<Value>, Failure> = all.iter().map(|q| show_one(volume, q)).collect();
-    Ok(json!({ "path": what, "quotas": quotas? }))
-}
-
-/// Returns the quotas at and below a path.
-pub(crate) fn list(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    let all = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &what))?;
-    let quotas: Result<Vec<Value>, Failure> = all.iter().map(|q| show_one(volume, q)).collect();
-    Ok(json!({ "path": what, "quotas": quotas? }))
-}
-
-/// Removes a directory's own quota.
-pub(crate) fn remove(volume: &Volume, path: &[u8]) -> Result<Value, Failure> {
-    let (ino, what) = resolve(volume, path)?;
-    volume.vfs.remove_quota(ino).map_err(|error| match error {
-        VfsError::Metadata(MetadataError::NoAttribute) => {
-            let text = format!("{what} has no quota of its own; `cairn quota ls` lists them");
-            Failure::new(ErrorCode::NotFound, text)
+impl Operation for SetQuota {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quota, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        let current = all.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
+        let current = current.unwrap_or_default();
+        let limit =
+            |given: Option<u64>, current| given.map_or(current, |n| Some(n).filter(|n| *n > 0));
+        let limits = QuotaLimits {
+            bytes: limit(self.bytes, current.bytes),
+            inodes: limit(self.inodes, current.inodes),
+        };
+        if limits == QuotaLimits::default() {
+            return Err(usage(format!(
+                "{path}: no limit would be left; give --size or --inodes, or use `cairn quota remove`"
+            )));
         }
-        other => vfs_failure(other, &what),
-    })?;
-    record_event(volume, EventKind::QuotaRemoved, &what, "");
-    Ok(json!({ "path": what }))
+        let quota = volume.vfs.set_quota(ino, limits).map_err(|e| vfs_failure(e, &path))?;
+        record_event(volume, EventKind::QuotaSet, &path, &limits.to_string());
+        describe(volume, &quota)
+    }
+}
+
+impl Operation for ShowQuotas {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        let found = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        describe_all(volume, path, &found)
+    }
+}
+
+impl Operation for ListQuotas {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        let found = volume.namespace.quotas_below(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        describe_all(volume, path, &found)
+    }
+}
+
+impl Operation for RemoveQuota {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovedQuota, Error> {
+        let (ino, path) = resolve(volume, &self.path)?;
+        volume.vfs.remove_quota(ino).map_err(|error| match error {
+            VfsError::Metadata(MetadataError::NoAttribute) => {
+                let text = format!("{path} has no quota of its own; `cairn quota ls` lists them");
+                Error::new(ErrorCode::NotFound, text)
+            }
+            other => vfs_failure(other, &path).into(),
+        })?;
+        record_event(volume, EventKind::QuotaRemoved, &path, "");
+        Ok(RemovedQuota { path })
+    }
 }
 
 #[cfg(test)]

@@ -3,22 +3,22 @@
 //! Routes forward a command's JSON unchanged, exactly as `cairn --json` prints it. The test
 //! `the_api_answers_as_the_command_line_does` checks each response against its type here.
 
-pub use crate::protocol::events::{Event, EventsPage};
-pub use crate::protocol::files::{Entry, Found, Tree};
-pub use crate::protocol::history::{History, Series};
-pub use crate::protocol::info::{Info, InfoCopy};
-pub use crate::protocol::pins::{
+pub use crate::protocol::operations::files::{Entry, Found, Tree};
+pub use crate::protocol::operations::info::{Info, InfoCopy};
+pub use crate::protocol::operations::pins::{
     Copy, Paused, Pin, PinsOf, PinsPage, QueuePage, QueueRow, QueuedPin, Work,
 };
-pub use crate::protocol::policy::{
+pub use crate::protocol::operations::policy::{
     ExplainedContent, ExplainedCost, ExplainedPlace, ExplainedWait, Explanation, NamedPolicy, Part,
     Policies, Rule, Step,
 };
-pub use crate::protocol::safety::{
-    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
-    UnreplicatedChanges,
-};
-pub use crate::protocol::status::{
+pub use crate::protocol::operations::status::events::{Event, EventsPage};
+pub use crate::protocol::operations::status::history::{History, Series};
+pub use crate::protocol::operations::status::report::{
     Alarm, Backend, CacheUse, Capacity, Checkpoint, Health, Memory, MemoryPart, Month, Move,
     PinCounts, QueueCounts, Status, VolumeState,
+};
+pub use crate::protocol::operations::status::safety::{
+    BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety, StatusReport,
+    UnreplicatedChanges,
 };

@@ -13,7 +13,7 @@ use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
 use super::jobs::Changed;
 use super::provider::Provider;
-use crate::protocol::released::command::Command;
+use crate::protocol::request::IntoMessage;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -38,16 +38,16 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
 }
 
 impl ChangeRequest {
-    /// Runs `command` if the caller has `role`. Responds with 200 and the result, or with 202 and
+    /// Runs `request` if the caller has `role`. Responds with 200 and the result, or with 202 and
     /// the job if it is still running.
     pub async fn submit(
         self,
         provider: &Arc<Provider>,
         role: Role,
-        (what, command): (&str, Command),
+        (what, request): (&str, impl IntoMessage),
     ) -> Result<Response, Problem> {
         self.caller.need(role)?;
-        match provider.change(&self.caller, (what, command), self.key.as_deref()).await? {
+        match provider.change(&self.caller, (what, request), self.key.as_deref()).await? {
             Changed::Done(value) => Ok(Json(value).into_response()),
             Changed::Runs(job) => {
                 let at = format!("/api/jobs/{}", job.id);

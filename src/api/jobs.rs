@@ -20,7 +20,7 @@ use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, ProgressReport};
-use crate::protocol::released::command::Command;
+use crate::protocol::request::Message;
 use crate::types::cid::sha256;
 use crate::types::{Timestamp, hex};
 
@@ -157,12 +157,11 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        (what, command): (&str, Command),
+        (what, message): (&str, Message),
         key: Option<&str>,
     ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
-        let text = serde_json::to_vec(&command)
-            .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?;
-        let request_hash = hex(&sha256(&text));
+        let text = message.to_wire().to_string();
+        let request_hash = hex(&sha256(text.as_bytes()));
         if key.is_some_and(|key| key.is_empty() || key.len() > MAX_KEY_BYTES) {
             let text = format!("Idempotency-Key has 1 to {MAX_KEY_BYTES} characters");
             return Err(Problem::new(ProblemCode::Usage, text));
@@ -205,7 +204,7 @@ impl Jobs {
         drop(all);
         let (handler, jobs, job) = (Arc::clone(handler), Arc::clone(&self.all), id.clone());
         tokio::task::spawn_blocking(move || {
-            let result = handler.handle(command, 0, &mut |report| {
+            let result = handler.call(&message, 0, &mut |report| {
                 let ProgressReport { what, done, total } = report;
                 change(&jobs, &job, |shown| {
                     shown.progress = Some(JobProgress { what, done, total });
@@ -234,7 +233,7 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: (&str, Command),
+        what: (&str, Message),
     ) -> Result<Job, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, None)?;
         // The job's state reports the outcome whether or not the wait times out.
@@ -251,7 +250,7 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: (&str, Command),
+        what: (&str, Message),
         key: Option<&str>,
     ) -> Result<Changed, Problem> {
         let (id, mut ended) = self.begin(handler, caller, what, key)?;
@@ -273,11 +272,13 @@ mod tests {
 
     use super::super::auth::Role;
     use super::*;
+    use crate::protocol::released::command::Command;
+    use crate::protocol::request::IntoMessage;
 
     /// A handler that counts its calls. `Fetch` blocks until `go_on` is triggered.
     #[derive(Default)]
     struct Counts {
-        request_hash: AtomicUsize,
+        calls: AtomicUsize,
         go_on: crate::runtime::Shutdown,
     }
 
@@ -288,7 +289,7 @@ mod tests {
             _: i32,
             progress: &mut dyn FnMut(ProgressReport),
         ) -> Result<Value, Failure> {
-            let number = self.request_hash.fetch_add(1, Ordering::SeqCst);
+            let number = self.calls.fetch_add(1, Ordering::SeqCst);
             if command == Command::Fetch {
                 progress(ProgressReport { what: "blocks".into(), done: 3, total: None });
                 assert!(self.go_on.wait(Duration::from_mins(1)));
@@ -306,7 +307,7 @@ mod tests {
         let counts: Arc<dyn Handler> = Arc::new(Counts::default());
         let jobs = Jobs::default();
         let ask = async |name: &str, command: Command, key| match jobs
-            .change(&counts, &caller(name), ("test", command), key)
+            .change(&counts, &caller(name), ("test", command.into_message().unwrap()), key)
             .await
         {
             Ok(Changed::Done(value)) => Ok(value.as_u64().unwrap()),
@@ -327,17 +328,34 @@ mod tests {
         let counts = Arc::new(Counts::default());
         let handler = Arc::clone(&counts) as Arc<dyn Handler>;
         let jobs = Jobs::default();
-        let (id, mut ended) =
-            jobs.begin(&handler, &caller("ann"), ("fetch", Command::Fetch), None).unwrap();
+        let (id, mut ended) = jobs
+            .begin(
+                &handler,
+                &caller("ann"),
+                ("fetch", Command::Fetch.into_message().unwrap()),
+                None,
+            )
+            .unwrap();
         while jobs.get(&id).unwrap().progress.is_none() {
             tokio::task::yield_now().await;
         }
         assert_eq!(jobs.get(&id).unwrap().progress.unwrap().done, 3);
         assert_eq!(jobs.forget(&id).unwrap_err().code, ProblemCode::Busy);
         for _ in 1..MAX_RUNNING {
-            jobs.begin(&handler, &caller("ann"), ("fetch", Command::Fetch), None).unwrap();
+            jobs.begin(
+                &handler,
+                &caller("ann"),
+                ("fetch", Command::Fetch.into_message().unwrap()),
+                None,
+            )
+            .unwrap();
         }
-        let one_more = jobs.begin(&handler, &caller("ann"), ("fetch", Command::Fetch), None);
+        let one_more = jobs.begin(
+            &handler,
+            &caller("ann"),
+            ("fetch", Command::Fetch.into_message().unwrap()),
+            None,
+        );
         assert_eq!(one_more.err().unwrap().code, ProblemCode::TooMany);
         counts.go_on.trigger();
         ended.wait_for(Option::is_some).await.unwrap();

@@ -33,10 +33,10 @@ pub use self::provider::{Files, Provider, Site};
 pub use self::router::router;
 pub use crate::protocol::failure::{ErrorCode, Failure};
 pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};
-pub use crate::protocol::pin_requests::{
+pub use crate::protocol::operations::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
-pub use crate::protocol::pins::What;
+pub use crate::protocol::operations::pins::What;
 pub use crate::protocol::released::command::Command;
 pub use crate::protocol::released::pin_requests::RequestCommand;
 pub use crate::protocol::released::pins::{PinCommand, QueueCommand};

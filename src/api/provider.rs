@@ -18,10 +18,10 @@ use super::event_watch::EventWatch;
 use super::jobs::{Changed, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
-use crate::protocol::auth::AsUser;
-use crate::protocol::failure::{ErrorCode, Failure};
+use crate::protocol::failure::Failure;
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
+use crate::protocol::request::{IntoMessage, Message, Request, decode};
 
 /// Maximum number of concurrent commands. Further commands wait.
 const MAX_COMMANDS: usize = 16;
@@ -154,12 +154,26 @@ impl Provider {
         caller: &Caller,
         command: Command,
     ) -> Result<Value, Problem> {
-        let Some(as_user) = caller.user.clone() else { return self.value(command).await };
-        self.run(move |handler| {
-            let request = serde_json::to_value(AsUser { as_user, command });
-            handler.extension(request.map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?)
-        })
-        .await
+        self.send(command.into_message()?.with_user(caller.user.clone())).await
+    }
+
+    /// Runs a request with the permissions of the volume's owner.
+    pub(super) async fn call<R: Request>(&self, request: R) -> Result<R::Response, Problem> {
+        Ok(decode(self.send(request.into_message()?).await?)?)
+    }
+
+    /// Runs a request with the permissions of the user that the caller is bound to, if any.
+    pub(super) async fn call_as<R: Request>(
+        &self,
+        caller: &Caller,
+        request: R,
+    ) -> Result<R::Response, Problem> {
+        let message = request.into_message()?.with_user(caller.user.clone());
+        Ok(decode(self.send(message).await?)?)
+    }
+
+    async fn send(&self, message: Message) -> Result<Value, Problem> {
+        self.run(move |handler| handler.call(&message, 0, &mut |_| {})).await
     }
 
     async fn run(
@@ -214,21 +228,23 @@ impl Provider {
     pub(super) async fn change(
         &self,
         caller: &Caller,
-        what: (&str, Command),
+        (what, request): (&str, impl IntoMessage),
         key: Option<&str>,
     ) -> Result<Changed, Problem> {
-        check_change(caller, &what.1)?;
-        self.jobs.change(&self.handler, caller, what, key).await
+        let message = request.into_message()?;
+        check_change(caller, &message)?;
+        self.jobs.change(&self.handler, caller, (what, message), key).await
     }
 
     /// Checks that the caller may make this change, then calls [`Jobs::run_job`].
     pub(super) async fn run_job(
         &self,
         caller: &Caller,
-        what: (&str, Command),
+        (what, request): (&str, impl IntoMessage),
     ) -> Result<Job, Problem> {
-        check_change(caller, &what.1)?;
-        self.jobs.run_job(&self.handler, caller, what).await
+        let message = request.into_message()?;
+        check_change(caller, &message)?;
+        self.jobs.run_job(&self.handler, caller, (what, message)).await
     }
 
     /// Records a change, its caller and its outcome in the audit log.

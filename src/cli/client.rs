@@ -12,13 +12,13 @@ use serde_json::Value;
 
 use super::output::Output;
 use crate::daemon::offline;
-use crate::protocol::conflict::ConflictRequest;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::Handler;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 use crate::protocol::released::snapshots::SnapshotCommand;
-use crate::protocol::socket::{connect, connect_extension, connect_stream};
+use crate::protocol::request::{Message, Request, StreamRequest, decode};
+use crate::protocol::socket::{connect, connect_stream, send};
 use crate::runtime::Worker;
 use crate::volume::identity::{Lock, default_volume};
 use crate::volume::rebuild::repair_metadata;
@@ -184,17 +184,69 @@ impl Target {
         Volume::start(&self.volume, &VolumeMode::default(), &StartOptions::new(intent))
     }
 
-    /// Like [`Target::send`], for a request about a conflict.
-    pub fn conflict(&self, request: &ConflictRequest) -> Result<Value, Failure> {
-        let value = serde_json::to_value(request).map_err(failed)?;
-        if let Some(answer) = connect_extension(&self.volume, value.clone()) {
-            return answer;
+    /// Sends a request to the daemon, or executes it in this process if no daemon is running.
+    pub fn call<R: Request>(&self, request: &R, output: &Output) -> Result<R::Response, Failure> {
+        let message = Message::new(request)?;
+        let mut bar = output.progress();
+        let mut progress = |report| bar.show(&report);
+        if let Some(response) = send(&self.volume, &message, &mut progress, &mut |_| true) {
+            bar.clear();
+            return decode(response?);
         }
-        let resolves = matches!(request, ConflictRequest::Discard { .. });
-        let commands = offline(self.open(if resolves { Intent::Own } else { Intent::Inspect })?);
-        let answer = commands.extension(value);
-        commands.close()?;
-        answer
+        let handler = offline(self.open(intent_of(request))?);
+        let pid = i32::try_from(std::process::id()).unwrap_or(0);
+        let response = handler.call(&message, pid, &mut progress);
+        bar.clear();
+        handler.close()?;
+        decode(response?)
+    }
+
+    /// Passes the daemon's stream to `item` until that returns `false` or the stream ends. Returns
+    /// `None` if no daemon is running.
+    pub fn subscribe<R: StreamRequest>(
+        &self,
+        request: &R,
+        item: &mut dyn FnMut(R::Item) -> bool,
+    ) -> Option<Result<R::Response, Failure>> {
+        let message = match Message::new(request) {
+            Ok(message) => message,
+            Err(failure) => return Some(Err(failure)),
+        };
+        let mut failure = None;
+        let mut forward =
+            |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);
+        let response = send(&self.volume, &message, &mut |_| {}, &mut forward)?;
+        Some(failure.map_or_else(|| decode(response?), Err))
+    }
+
+    /// Like [`Target::subscribe`]. If no daemon is running, executes the request in this process
+    /// until it finishes or SIGINT or SIGTERM arrives.
+    pub fn serve<R: StreamRequest>(
+        &self,
+        request: &R,
+        item: &mut dyn FnMut(R::Item) -> bool,
+    ) -> Result<R::Response, Failure> {
+        if let Some(response) = self.subscribe(request, item) {
+            return response;
+        }
+        let message = Message::new(request)?;
+        let terminated = termination_flag()?;
+        let handler = offline(self.open(intent_of(request))?);
+        let mut failure = None;
+        let mut forward =
+            |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);
+        let response = handler.call_stream(&message, &mut |value| {
+            value.is_none_or(&mut forward) && !terminated.load(Ordering::Acquire)
+        });
+        handler.close()?;
+        failure.map_or_else(|| decode(response.unwrap_or(Ok(Value::Null))?), Err)
+    }
+
+    pub fn conflict(
+        &self,
+        _: &crate::protocol::operations::conflict::ConflictRequest,
+    ) -> Result<Value, Failure> {
+        Err(failed("temporary"))
     }
 
     /// Checks the volume. With `repair`, metadata that cannot be opened is rebuilt first.
@@ -232,6 +284,10 @@ impl Target {
         commands.close()?;
         answer
     }
+}
+
+fn intent_of(request: &impl Request) -> Intent {
+    if request.is_read_only() { Intent::Inspect } else { Intent::Own }
 }
 
 /// Returns the intent with which `command` opens an unmounted volume. A command that only reads or

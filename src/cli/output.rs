@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::protocol::handler::ProgressReport;
@@ -61,6 +62,20 @@ pub(super) fn line(text: &str) {
     }
 }
 
+/// Converts a response to JSON, with sorted keys. Exits if that fails, as for a path that is not
+/// UTF-8, so that a script never reads a partial response.
+fn to_json(response: &impl Serialize) -> Value {
+    serde_json::to_value(response).unwrap_or_else(|error| {
+        print_stderr(format_args!("cairn: cannot encode the response as JSON: {error}"));
+        std::process::exit(1)
+    })
+}
+
+/// Formats a value with control characters escaped, or `-` if it is absent.
+pub(super) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".into(), |value| printable(&value.to_string()))
+}
+
 pub(super) fn plain(value: &Value) -> String {
     match value {
         Value::Null => "-".into(),
@@ -89,9 +104,9 @@ impl Output {
     }
 
     /// Prints `value` if JSON output is enabled, and returns whether it did.
-    pub fn printed_json(&self, value: &Value) -> bool {
+    pub fn printed_json(&self, value: &impl Serialize) -> bool {
         if self.json {
-            line(&value.to_string());
+            line(&to_json(value).to_string());
         }
         self.json
     }
@@ -102,10 +117,11 @@ impl Output {
     }
 
     /// Prints the named fields one per line, or all of `value` in JSON mode.
-    pub fn fields(&self, value: &Value, names: &[&str]) {
+    pub fn fields(&self, value: &impl Serialize, names: &[&str]) {
         if self.printed_json(value) {
             return;
         }
+        let value = to_json(value);
         let width = names.iter().map(|name| name.len()).max().unwrap_or(0);
         for name in names {
             line(&format!("{name:width$}  {}", plain(&value[*name])));
@@ -120,14 +136,14 @@ impl Output {
     }
 
     /// Prints one string field without a label, or all of `value` in JSON mode.
-    pub fn text(&self, value: &Value, name: &str) {
+    pub fn text(&self, value: &impl Serialize, name: &str) {
         if !self.printed_json(value) {
-            line(value[name].as_str().unwrap_or_default().trim_end());
+            line(to_json(value)[name].as_str().unwrap_or_default().trim_end());
         }
     }
 
     /// Prints `lines`, or `value` in JSON mode.
-    pub fn lines(&self, value: &Value, lines: &[String]) {
+    pub fn lines(&self, value: &impl Serialize, lines: &[String]) {
         if !self.printed_json(value) {
             for text in lines {
                 line(text);

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::client::Target;
 use super::output::Output;
 use crate::protocol::failure::{ErrorCode, Failure};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
 use crate::types::{ByteSize, Cid, Timestamp, printable};

@@ -4,12 +4,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use super::client::Target;
-use super::output::{Output, line, plain, size};
+use super::output::{Output, or_dash};
 use crate::protocol::failure::Failure;
-use crate::protocol::released::command::Command;
+use crate::protocol::operations::quota::{
+    ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
+};
 use crate::types::ByteSize;
 
 fn target(of: QuotaPath) -> Result<(Target, Vec<u8>), Failure> {
@@ -26,34 +27,32 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<(), Failure> {
         QuotaVerb::Set { target: of, size, inodes } => {
             let (target, path) = target(of)?;
             let bytes = size.map(|size| size.0);
-            let value = target.send(&Command::QuotaSet { path, bytes, inodes }, output)?;
-            print_quotas(output, &value, std::slice::from_ref(&value));
+            let quota = target.call(&SetQuota { path, bytes, inodes }, output)?;
+            output.lines(&quota, &table(std::slice::from_ref(&quota)));
         }
         QuotaVerb::Show { target: of } => {
             let (target, path) = target(of)?;
-            show(&target, &Command::QuotaShow { path }, output)?;
+            print_quotas(&target.call(&ShowQuotas { path }, output)?, output);
         }
         QuotaVerb::Ls { target: of } => {
             let (target, path) = target(of)?;
-            show(&target, &Command::QuotaList { path }, output)?;
+            print_quotas(&target.call(&ListQuotas { path }, output)?, output);
         }
         QuotaVerb::Remove { target: of } => {
             let (target, path) = target(of)?;
-            let value = target.send(&Command::QuotaRemove { path }, output)?;
-            output.fields(&value, &["path"]);
+            output.fields(&target.call(&RemoveQuota { path }, output)?, &["path"]);
         }
     }
     Ok(())
 }
 
-fn show(target: &Target, command: &Command, output: &Output) -> Result<(), Failure> {
-    let value = target.send(command, output)?;
-    let quotas = value["quotas"].as_array().map_or(&[][..], Vec::as_slice);
-    print_quotas(output, &value, quotas);
-    if quotas.is_empty() {
+fn print_quotas(found: &Quotas, output: &Output) {
+    if found.quotas.is_empty() {
+        output.lines(found, &[]);
         output.note("there is no quota; `cairn quota set PATH --size 10GiB` sets one");
+    } else {
+        output.lines(found, &table(&found.quotas));
     }
-    Ok(())
 }
 
 #[derive(Debug, Args)]
@@ -98,27 +97,22 @@ pub(super) enum QuotaVerb {
     },
 }
 
-/// Prints `quotas` as a table, or `value` in JSON mode.
-fn print_quotas(output: &Output, value: &Value, quotas: &[Value]) {
-    if output.printed_json(value) {
-        return;
-    }
-    if !quotas.is_empty() {
-        line(&format!(
+fn table(quotas: &[Quota]) -> Vec<String> {
+    let header = format!(
+        "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  path",
+        "used", "limit", "%", "inodes", "limit", "%"
+    );
+    let rows = quotas.iter().map(|quota| {
+        format!(
             "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  {}",
-            "used", "limit", "%", "inodes", "limit", "%", "path"
-        ));
-    }
-    for quota in quotas {
-        line(&format!(
-            "{:>11} {:>11} {:>5}  {:>11} {:>11} {:>5}  {}",
-            size(&quota["used_bytes"]),
-            size(&quota["limit_bytes"]),
-            plain(&quota["bytes_percent"]),
-            plain(&quota["used_inodes"]),
-            plain(&quota["limit_inodes"]),
-            plain(&quota["inodes_percent"]),
-            quota["path"].as_str().unwrap_or_default(),
-        ));
-    }
+            ByteSize(quota.used_bytes).to_string(),
+            or_dash(quota.limit_bytes.map(ByteSize)),
+            or_dash(quota.bytes_percent),
+            quota.used_inodes,
+            or_dash(quota.limit_inodes),
+            or_dash(quota.inodes_percent),
+            quota.path,
+        )
+    });
+    std::iter::once(header).chain(rows).collect()
 }

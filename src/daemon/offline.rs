@@ -9,6 +9,7 @@ use super::stop_signal::StopSignal;
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::{Handler, Progress};
 use crate::protocol::released::command::Command;
+use crate::protocol::request::Message;
 use crate::volume::Volume;
 
 /// A command handler for a volume that this process has opened itself.
@@ -46,8 +47,21 @@ impl Handler for Offline {
         self.daemon_state.handle(command, client, progress)
     }
 
-    fn extension(&self, request: Value) -> Result<Value, Failure> {
-        self.daemon_state.extension(request)
+    fn call(
+        &self,
+        message: &Message,
+        client: i32,
+        progress: Progress<'_>,
+    ) -> Result<Value, Failure> {
+        self.daemon_state.call(message, client, progress)
+    }
+
+    fn call_stream(
+        &self,
+        message: &Message,
+        item: &mut dyn FnMut(Option<Value>) -> bool,
+    ) -> Option<Result<Value, Failure>> {
+        self.daemon_state.call_stream(message, item)
     }
 
     fn stream(

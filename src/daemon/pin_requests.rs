@@ -26,7 +26,7 @@ use crate::admin::files::upload::resolve_entry;
 use crate::backends::{Retriever, retriever};
 use crate::metadata::MetadataError;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
-use crate::protocol::pin_requests::{
+use crate::protocol::operations::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::protocol::released::pin_requests::RequestCommand;

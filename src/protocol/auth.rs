@@ -3,7 +3,61 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::released::command::Command;
+use super::request::Request;
+
+/// Creates a token.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CreateToken {
+    /// A name that identifies the token's holder.
+    pub name: String,
+    /// The role that the token grants.
+    pub role: Role,
+    /// Lifetime in seconds. With `None`, the token is valid until revoked.
+    pub lasts_s: Option<u64>,
+    /// The local user whose permissions apply to file access.
+    pub user: Option<String>,
+}
+
+impl Request for CreateToken {
+    const NAME: &'static str = "token.create";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists all tokens, without their secrets.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListTokens {}
+
+impl Request for ListTokens {
+    const NAME: &'static str = "token.list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Revokes a token.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RevokeToken {
+    /// Name of the token.
+    pub name: String,
+}
+
+impl Request for RevokeToken {
+    const NAME: &'static str = "token.revoke";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// A caller's permission level. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -52,11 +106,4 @@ pub enum Access {
     Others,
     /// The permissions of the named local user.
     User(String),
-}
-
-/// The request to `Handler::extension` that runs a command with a user's permissions.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct AsUser {
-    pub as_user: String,
-    pub command: Command,
 }

@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::failure::{ErrorCode, Failure};
+use super::released::adapter::to_command;
 use super::released::command::Command;
+use super::request::Message;
 use crate::protocol::auth::Access;
 use crate::types::printable_path;
 
@@ -81,12 +83,27 @@ pub trait Handler: Send + Sync + 'static {
         progress: &mut dyn FnMut(ProgressReport),
     ) -> Result<Value, Failure>;
 
-    /// Handles a request that has no [`Command`], such as those of `cairn conflict`.
+    /// Executes a request of any operation, including those that have no [`Command`]. The default
+    /// passes it to [`Handler::handle`].
     ///
     /// # Errors
-    /// `Usage` for an unknown request.
-    fn extension(&self, _request: Value) -> Result<Value, Failure> {
-        Err(Failure::new(ErrorCode::Usage, "the request is unknown"))
+    /// Returns the operation's [`Failure`], or `Usage` for an unknown operation.
+    fn call(
+        &self,
+        message: &Message,
+        client: i32,
+        progress: &mut dyn FnMut(ProgressReport),
+    ) -> Result<Value, Failure> {
+        self.handle(to_command(message)?, client, progress)
+    }
+
+    /// Like [`Handler::stream`], for a request of any operation.
+    fn call_stream(
+        &self,
+        message: &Message,
+        item: &mut dyn FnMut(Option<Value>) -> bool,
+    ) -> Option<Result<Value, Failure>> {
+        self.stream(&to_command(message).ok()?, item)
     }
 
     /// Returns counters that stay equal until a client changes something, by a command or through

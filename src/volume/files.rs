@@ -114,7 +114,7 @@ fn names(path: &Path) -> Result<Vec<Name>, Errno> {
 mod tests {
     use super::*;
     use crate::types::cid::of_raw;
-    use crate::{CreateOptions, VolumeMode};
+    use crate::volume::{CreateOptions, VolumeMode};
 
     #[test]
     fn files_round_trip_by_path() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::handle::Volume;
 use crate::backends::public_warning;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
-use crate::protocol::safety::{
+use crate::protocol::operations::status::safety::{
     BackendCoverage, Backlog, Condition, ConditionKind, ConflictSummary, Safety,
     UnreplicatedChanges,
 };

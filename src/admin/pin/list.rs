@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::protocol::failure::{Failure, failed, usage};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::protocol::released::pins::PinCommand;
 use crate::replication::{PinFilter, PinQuery};
 use crate::types::{BackendId, Cid, FileKind, printable};

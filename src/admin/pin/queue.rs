@@ -8,7 +8,7 @@ use super::select::each_content;
 use crate::metadata::{EventKind, PinOrder};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::protocol::released::pins::QueueCommand;
 use crate::types::Cid;
 use crate::volume::lookup::known_backend;

@@ -9,7 +9,7 @@ use super::batch::{Failures, MAX_IN_FLIGHT, sleep_unless_closing};
 use super::select::each_content;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::replication::CopyStatus;
 use crate::types::Cid;
 use crate::volume::Volume;

@@ -12,7 +12,7 @@ use super::select::each_content;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::replication::machine::Job;
 use crate::types::{BackendId, Cid};
 use crate::volume::Volume;

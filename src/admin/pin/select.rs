@@ -4,7 +4,7 @@ use super::format::display_path;
 use crate::admin::files::tree_walk::TreeWalk;
 use crate::metadata::ContentRecord;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::types::{Cid, FileKind, Ino, cid};
 use crate::volume::Volume;
 use crate::volume::lookup::resolve;

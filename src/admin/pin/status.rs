@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::format::{display_path, pin_json};
 use super::select::find_pin;
 use crate::protocol::failure::{Failure, failed, usage};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::types::FileKind;
 use crate::volume::Volume;
 use crate::volume::lookup::{resolve, vfs_failure};

@@ -12,7 +12,7 @@ use crate::admin::policy::rules;
 use crate::metadata::{ContentRecord, EventKind};
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::types::{Cid, Ino};
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::{Volume, record_event};

@@ -11,7 +11,7 @@ use super::select::each_content;
 use crate::metadata::CopyState;
 use crate::protocol::failure::{ErrorCode, Failure, failed, usage};
 use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
 use crate::types::{BackendId, Cid};

@@ -1,8 +1,8 @@
 //! Derives the volume's state and its one-sentence summary.
 
 use crate::metadata::Stats;
-use crate::protocol::safety::{ConditionKind, Safety};
-use crate::protocol::status::VolumeState;
+use crate::protocol::operations::status::report::VolumeState;
+use crate::protocol::operations::status::safety::{ConditionKind, Safety};
 use crate::replication::{BackendState, BackendStatus};
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::Volume;

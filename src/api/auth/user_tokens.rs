@@ -5,8 +5,7 @@ use axum::http::Method;
 
 use super::caller::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::released::command::Command;
-use crate::protocol::released::pins::QueueCommand;
+use crate::protocol::request::Message;
 
 /// Read-only routes that apply the caller's permissions or reveal nothing about individual files.
 const READS: [&str; 17] = [
@@ -49,13 +48,6 @@ pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Resul
 }
 
 /// Allows maintenance that names no file and sends data to no new backend.
-pub(crate) fn check_change(caller: &Caller, command: &Command) -> Result<(), Problem> {
-    let allowed = matches!(
-        command,
-        Command::Heal { path: None, .. }
-            | Command::Trim { .. }
-            | Command::BackendRebalance { .. }
-            | Command::Queue { queue: QueueCommand::Pause { .. } | QueueCommand::Resume { .. } }
-    );
-    check(caller, allowed)
+pub(crate) fn check_change(caller: &Caller, message: &Message) -> Result<(), Problem> {
+    check(caller, message.is_open_to_user_tokens())
 }

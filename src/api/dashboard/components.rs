@@ -5,9 +5,9 @@ use std::time::SystemTime;
 use maud::{Markup, Render, html};
 
 use crate::metadata::{PinState, Severity};
-use crate::protocol::events::Event;
-use crate::protocol::pins::{Copy, Pin};
-use crate::protocol::status::{Backend, VolumeState};
+use crate::protocol::operations::pins::{Copy, Pin};
+use crate::protocol::operations::status::events::Event;
+use crate::protocol::operations::status::report::{Backend, VolumeState};
 use crate::replication::{BackendState, CopyStatus};
 use crate::types::{ByteSize, Cid, Timestamp, grouped};
 

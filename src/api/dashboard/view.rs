@@ -17,6 +17,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::{Provider, typed};
 use crate::protocol::released::command::Command;
+use crate::protocol::request::{IntoMessage, Request};
 use crate::types::Timestamp;
 
 /// Path and title of each page in the navigation bar.
@@ -62,13 +63,23 @@ impl View {
         typed(self.provider.value_for(&self.caller, command).await?)
     }
 
+    /// Runs a read-only request with the caller's permissions.
+    pub async fn call<R: Request>(&self, request: R) -> Result<R::Response, Problem> {
+        self.provider.call_as(&self.caller, request).await
+    }
+
     /// Returns whether the caller has at least `role`. Pages use this to hide forms.
     pub fn may(&self, role: Role) -> bool {
         self.caller.role >= role
     }
 
     /// Runs a change as a job and redirects to `back`, which shows the result.
-    pub async fn change(&self, role: Role, what: (&str, Command), back: &str) -> FormResult {
+    pub async fn change(
+        &self,
+        role: Role,
+        what: (&str, impl IntoMessage),
+        back: &str,
+    ) -> FormResult {
         self.caller.need(role)?;
         let job = self.provider.run_job(&self.caller, what).await?;
         Ok(Self::to(back, &job))

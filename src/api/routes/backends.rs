@@ -15,9 +15,9 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::status::Backend;
 
 /// The backend to add.
 #[derive(Debug, Deserialize, ToSchema)]

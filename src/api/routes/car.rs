@@ -14,7 +14,7 @@ use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
-use crate::protocol::info::Info;
+use crate::protocol::operations::info::Info;
 use crate::protocol::released::command::Command;
 
 pub(super) fn newest() -> u8 {

@@ -18,7 +18,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{QueryParams, time_of};
 use crate::api::provider::MAX_FOLLOWERS;
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::events::{Event, EventsPage};
+use crate::protocol::operations::status::events::{Event, EventsPage};
 use crate::protocol::released::command::Command;
 use crate::types::Timestamp;
 

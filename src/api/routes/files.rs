@@ -17,9 +17,9 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
-use crate::protocol::files::Tree;
 use crate::protocol::handler::Expected;
-use crate::protocol::info::Info;
+use crate::protocol::operations::files::Tree;
+use crate::protocol::operations::info::Info;
 use crate::protocol::released::command::Command;
 
 /// Maximum size of an error body read from the file router.

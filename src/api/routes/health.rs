@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::operations::status::report::Health;
 use crate::protocol::released::command::Command;
-use crate::protocol::status::Health;
 
 /// Check that the daemon is running.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]

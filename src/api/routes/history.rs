@@ -10,7 +10,7 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::QueryParams;
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::history::History;
+use crate::protocol::operations::status::history::History;
 use crate::protocol::released::command::Command;
 
 /// Maximum number of points in a series.

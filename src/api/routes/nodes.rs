@@ -16,8 +16,8 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
-use crate::protocol::status::Backend;
 
 /// Backend kind of a Cairn storage node.
 const KIND: &str = "cairn";

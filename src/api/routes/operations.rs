@@ -11,7 +11,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
 

@@ -12,7 +12,7 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
-use crate::protocol::policy::{Explanation, Policies};
+use crate::protocol::operations::policy::{Explanation, Policies};
 use crate::protocol::released::command::Command;
 
 /// List the volume's policy and the named policies.

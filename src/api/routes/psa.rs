@@ -16,7 +16,7 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams, time_of};
-use crate::protocol::pin_requests::{
+use crate::protocol::operations::pin_requests::{
     NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
 };
 use crate::protocol::released::command::Command;

@@ -11,10 +11,10 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{PathParam, QueryParams, VolumePath, time_of};
-use crate::protocol::pins::{PinsOf, PinsPage, QueuePage, What};
+use crate::protocol::operations::pins::{PinsOf, PinsPage, QueuePage, What};
+use crate::protocol::operations::status::safety::StatusReport;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
-use crate::protocol::safety::StatusReport;
 use crate::types::ByteSize;
 
 /// Default number of rows per page.

@@ -10,7 +10,7 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::JsonBody;
 use crate::api::limits::{SQL_ROWS, SQL_ROWS_MOST};
-use crate::protocol::files::Found;
+use crate::protocol::operations::files::Found;
 use crate::protocol::released::command::Command;
 
 /// Query timeout in seconds. It is shorter than the provider's command timeout.

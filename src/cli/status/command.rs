@@ -8,9 +8,9 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, line, plain, size};
 use crate::cli::volume::conflict;
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::status::report::VolumeState;
+use crate::protocol::operations::status::safety::{Safety, StatusReport};
 use crate::protocol::released::command::Command;
-use crate::protocol::safety::{Safety, StatusReport};
-use crate::protocol::status::VolumeState;
 use crate::types::printable;
 
 pub(crate) fn status(target: MountOrVolume, check: bool, output: &Output) -> Result<(), Failure> {

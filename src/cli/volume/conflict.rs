@@ -9,10 +9,10 @@ use crate::admin::conflict::keep_theirs;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::conflict::{Comparison, ConflictRequest, Difference};
 use crate::protocol::failure::{ErrorCode, Failure, failed};
+use crate::protocol::operations::conflict::{Comparison, ConflictRequest, Difference};
+use crate::protocol::operations::status::safety::{ConflictSummary, Safety};
 use crate::protocol::released::command::Command;
-use crate::protocol::safety::{ConflictSummary, Safety};
 use crate::types::{ByteSize, counted, grouped};
 use crate::volume::identity::Lock;
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::pin_requests::{RequestFilter, WantedPin};
+use crate::protocol::operations::pin_requests::{RequestFilter, WantedPin};
 
 /// An operation on pin requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::pins::What;
+use crate::protocol::operations::pins::What;
 
 /// An operation on pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use serde::Serialize;
 use serde_json::Value;
 
-use super::wire::{Extension, Request, Response, VERSION, short_path};
+use super::wire::{Envelope, Response, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::released::command::Command;
+use crate::protocol::request::{Message, encode};
 
 /// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
 ///
@@ -21,9 +21,8 @@ pub fn connect(
     command: &Command,
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Option<Result<Value, Failure>> {
-    let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(exchange(&stream, command, progress, &mut |_| true))
+    let stream = open(volume)?;
+    Some(encode(command).and_then(|request| exchange(&stream, request, progress, &mut |_| true)))
 }
 
 /// Sends a streaming command and passes each value to `item`, until `item` returns `false` or the
@@ -36,21 +35,29 @@ pub fn connect_stream(
     command: &Command,
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Option<Result<Value, Failure>> {
-    let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(exchange(&stream, command, &mut |_| {}, item))
+    let stream = open(volume)?;
+    Some(encode(command).and_then(|request| exchange(&stream, request, &mut |_| {}, item)))
 }
 
-/// Sends a request for `Handler::extension`. Returns `None` if no daemon is running.
-pub(crate) fn connect_extension(volume: &Path, extension: Value) -> Option<Result<Value, Failure>> {
+/// Sends a request to the volume's daemon. Returns `None` if no daemon is running. The response is
+/// `null` if `item` ends a stream.
+pub(crate) fn send(
+    volume: &Path,
+    message: &Message,
+    progress: &mut dyn FnMut(ProgressReport),
+    item: &mut dyn FnMut(Value) -> bool,
+) -> Option<Result<Value, Failure>> {
+    Some(exchange(&open(volume)?, message.to_wire(), progress, item))
+}
+
+fn open(volume: &Path) -> Option<UnixStream> {
     let (_dir, path) = short_path(volume).ok()?;
-    let stream = UnixStream::connect(path).ok()?;
-    Some(exchange(&stream, &Extension { extension }, &mut |_| {}, &mut |_| true))
+    UnixStream::connect(path).ok()
 }
 
 fn exchange(
     mut stream: &UnixStream,
-    request: &impl Serialize,
+    request: Value,
     progress: &mut dyn FnMut(ProgressReport),
     item: &mut dyn FnMut(Value) -> bool,
 ) -> Result<Value, Failure> {
@@ -60,15 +67,15 @@ fn exchange(
             format!("the daemon went away ({error}); see daemon.log in the volume"),
         )
     };
-    let mut line = serde_json::to_vec(&Request { version: VERSION, request })
+    let mut line = serde_json::to_vec(&Envelope { version: VERSION, request })
         .map_err(|e| Failure::new(ErrorCode::Failed, e.to_string()))?;
     line.push(b'\n');
     stream.write_all(&line).map_err(broken)?;
     for line in BufReader::new(stream).lines() {
-        let answer: Response = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
-            Failure::new(ErrorCode::Failed, format!("the daemon's answer does not decode: {e}"))
+        let response: Response = serde_json::from_str(&line.map_err(broken)?).map_err(|e| {
+            Failure::new(ErrorCode::Failed, format!("cannot decode the daemon's response: {e}"))
         })?;
-        match answer {
+        match response {
             Response::Progress(report) => progress(report),
             Response::Item(value) => {
                 if !item(value) {

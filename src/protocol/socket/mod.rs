@@ -8,6 +8,6 @@ mod client;
 mod server;
 mod wire;
 
-pub(crate) use self::client::connect_extension;
+pub(crate) use self::client::send;
 pub use self::client::{connect, connect_stream};
 pub use self::server::serve;

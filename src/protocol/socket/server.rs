@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::wire::{Extension, Request, Response, VERSION, short_path};
+use super::wire::{Envelope, Response, VERSION, short_path};
 use crate::protocol::failure::{ErrorCode, Failure};
 use crate::protocol::handler::Handler;
+use crate::protocol::request::Message;
 use crate::runtime::Worker;
 
 /// Maximum number of concurrent connections. Further ones are closed immediately.
@@ -61,8 +62,8 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     })
 }
 
-fn send(mut stream: &UnixStream, answer: &Response) -> std::io::Result<()> {
-    let mut line = serde_json::to_vec(answer)?;
+fn send(mut stream: &UnixStream, response: &Response) -> std::io::Result<()> {
+    let mut line = serde_json::to_vec(response)?;
     line.push(b'\n');
     stream.write_all(&line)
 }
@@ -72,19 +73,11 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
     std::io::Read::take(BufReader::new(stream), MAX_REQUEST).read_line_into(&mut line)?;
-    if let Ok(Request { version: VERSION, request: Extension { extension } }) =
-        serde_json::from_str(&line)
-    {
-        return send(
-            stream,
-            &handler.extension(extension).map_or_else(Response::Error, Response::Ok),
-        );
-    }
-    let request: Request = match serde_json::from_str(&line) {
+    let request: Envelope = match serde_json::from_str(&line) {
         Ok(request) => request,
         Err(error) => {
             let failure =
-                Failure::new(ErrorCode::Usage, format!("the request does not decode: {error}"));
+                Failure::new(ErrorCode::Usage, format!("cannot decode the request: {error}"));
             return send(stream, &Response::Error(failure));
         }
     };
@@ -95,7 +88,11 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
         );
         return send(stream, &Response::Error(Failure::new(ErrorCode::Usage, text)));
     }
-    let streamed = handler.stream(&request.request, &mut |value| match value {
+    let message = match Message::from_wire(request.request) {
+        Ok(message) => message,
+        Err(failure) => return send(stream, &Response::Error(failure)),
+    };
+    let streamed = handler.call_stream(&message, &mut |value| match value {
         Some(value) => send(stream, &Response::Item(value)).is_ok(),
         None => has_reader(stream),
     });
@@ -107,7 +104,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     let client = rustix::net::sockopt::socket_peercred(stream)
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
     let mut last = std::time::Instant::now();
-    let result = handler.handle(request.request, client, &mut |report| {
+    let result = handler.call(&message, client, &mut |report| {
         // Send at most five reports a second, so that a slow terminal does not slow the work.
         if last.elapsed() >= Duration::from_millis(200) {
             last = std::time::Instant::now();

@@ -8,21 +8,15 @@ use serde_json::Value;
 
 use crate::protocol::failure::Failure;
 use crate::protocol::handler::ProgressReport;
-use crate::protocol::released::command::Command;
 
 /// Version of the wire protocol.
 pub(super) const VERSION: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Request<T = Command> {
+pub(super) struct Envelope {
     pub(crate) version: u32,
-    pub(crate) request: T,
-}
-
-/// A request that is not a [`Command`]. That enum is released, and cannot get new variants.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Extension {
-    pub(crate) extension: Value,
+    /// The result of `Message::to_wire`.
+    pub(crate) request: Value,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -17,11 +17,11 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::time_of;
 use crate::api::jobs::{Job, JobState};
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::events::{Event, EventsPage};
-use crate::protocol::pins::{QueuePage, QueuedPin};
+use crate::protocol::operations::pins::{QueuePage, QueuedPin};
+use crate::protocol::operations::status::events::{Event, EventsPage};
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::status::Backend;
 use crate::types::path_in_url;
 
 /// Number of queue entries shown, highest risk first.

@@ -13,9 +13,9 @@ use crate::api::dashboard::view::View;
 use crate::api::dashboard::{backend_form, outcome};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::QueueCommand;
-use crate::protocol::status::Backend;
 use crate::types::grouped;
 
 async fn find(view: &View, id: &str) -> Result<Backend, Problem> {

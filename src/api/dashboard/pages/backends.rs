@@ -11,9 +11,9 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
+use crate::protocol::operations::status::report::Backend;
+use crate::protocol::operations::status::safety::StatusReport;
 use crate::protocol::released::command::Command;
-use crate::protocol::safety::StatusReport;
-use crate::protocol::status::Backend;
 use crate::types::grouped;
 
 /// Serves `GET /backends`.

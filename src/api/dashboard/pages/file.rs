@@ -12,12 +12,12 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
-use crate::protocol::info::Info;
-use crate::protocol::pins::{Pin, PinsOf, What};
-use crate::protocol::policy::Explanation;
+use crate::protocol::operations::info::Info;
+use crate::protocol::operations::pins::{Pin, PinsOf, What};
+use crate::protocol::operations::policy::Explanation;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
-use crate::protocol::status::Backend;
 use crate::replication::CopyStatus;
 use crate::types::path_in_url;
 

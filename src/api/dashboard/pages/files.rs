@@ -14,8 +14,8 @@ use crate::api::dashboard::response::{ErrorPage, FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
 use crate::api::receive::form;
-use crate::protocol::files::{Entry, Tree};
 use crate::protocol::handler::Expected;
+use crate::protocol::operations::files::{Entry, Tree};
 use crate::protocol::released::command::Command;
 use crate::types::path_in_url;
 

@@ -10,10 +10,10 @@ use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::metadata::{EventQuery, Severity};
-use crate::protocol::events::{Event, EventsPage};
+use crate::protocol::operations::status::events::{Event, EventsPage};
+use crate::protocol::operations::status::report::{Alarm, Backend, Move, Status, VolumeState};
+use crate::protocol::operations::status::safety::{Safety, StatusReport};
 use crate::protocol::released::command::Command;
-use crate::protocol::safety::{Safety, StatusReport};
-use crate::protocol::status::{Alarm, Backend, Move, Status, VolumeState};
 use crate::types::grouped;
 
 /// Number of events shown on the overview.

@@ -16,11 +16,11 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
 use crate::metadata::EventQuery;
-use crate::protocol::events::EventsPage;
-use crate::protocol::pins::{Pin, PinsOf, PinsPage, What};
+use crate::protocol::operations::pins::{Pin, PinsOf, PinsPage, What};
+use crate::protocol::operations::status::events::EventsPage;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::{PinCommand, QueueCommand};
-use crate::protocol::status::Backend;
 use crate::types::{Timestamp, grouped, path_in_url};
 
 /// Number of pins per page.

@@ -11,9 +11,9 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{outcome, settings_form};
 use crate::api::error::Problem;
-use crate::protocol::policy::Policies;
+use crate::protocol::operations::policy::Policies;
+use crate::protocol::operations::status::report::Backend;
 use crate::protocol::released::command::Command;
-use crate::protocol::status::Backend;
 
 /// Value and label of a select option.
 type Choice = (&'static str, &'static str);

@@ -13,10 +13,10 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::history::History;
+use crate::protocol::operations::status::history::History;
+use crate::protocol::operations::status::report::Status;
 use crate::protocol::released::command::Command;
 use crate::protocol::released::pins::PinCommand;
-use crate::protocol::status::Status;
 use crate::types::{Timestamp, grouped};
 
 /// Key, label and length in seconds of each selectable time range.
@@ -222,7 +222,7 @@ fn size_left(limit: u64, used: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::history::Series;
+    use crate::protocol::operations::status::history::Series;
 
     #[test]
     fn what_is_stored_for_a_byte_is_told_once_there_are_enough() {

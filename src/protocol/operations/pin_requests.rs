@@ -6,6 +6,75 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::protocol::request::Request;
+
+/// Lists pin requests.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListPinRequests {
+    /// Selects the requests to list.
+    pub filter: RequestFilter,
+}
+
+impl Request for ListPinRequests {
+    const NAME: &'static str = "requests.list";
+    type Response = serde_json::Value;
+}
+
+/// Returns one request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetPinRequest {
+    /// Id of the request.
+    pub id: String,
+}
+
+impl Request for GetPinRequest {
+    const NAME: &'static str = "requests.get";
+    type Response = serde_json::Value;
+}
+
+/// Adds a request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddPinRequest {
+    /// The data to pin.
+    pub pin: WantedPin,
+    /// Id of an existing request that this one replaces.
+    pub replaces: Option<String>,
+}
+
+impl Request for AddPinRequest {
+    const NAME: &'static str = "requests.add";
+    type Response = serde_json::Value;
+}
+
+/// Adds one request per CID, or none if any CID is invalid.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddPinRequests {
+    /// The CIDs to pin.
+    pub cids: Vec<String>,
+}
+
+impl Request for AddPinRequests {
+    const NAME: &'static str = "requests.add_all";
+    type Response = serde_json::Value;
+}
+
+/// Removes a request and the data that it imported.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemovePinRequest {
+    /// Id of the request.
+    pub id: String,
+}
+
+impl Request for RemovePinRequest {
+    const NAME: &'static str = "requests.remove";
+    type Response = serde_json::Value;
+}
+
 /// The data that a client asks to pin.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WantedPin {

@@ -3,6 +3,45 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::protocol::request::Request;
+
+/// Returns the volume's metrics over time.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetHistory {
+    /// Names of the metrics to return, or empty for all.
+    pub metrics: Vec<String>,
+    /// Start in seconds since the Unix epoch. Defaults to a day before `to`.
+    pub from: Option<i64>,
+    /// End in seconds since the Unix epoch. Defaults to now.
+    pub to: Option<i64>,
+    /// Maximum number of points per series.
+    pub points: u16,
+}
+
+impl Request for GetHistory {
+    const NAME: &'static str = "history";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Returns the current metrics.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetStats {}
+
+impl Request for GetStats {
+    const NAME: &'static str = "stats";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
 /// The volume's metrics over a time range.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct History {

@@ -5,6 +5,60 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::pins::Pin;
+use crate::protocol::request::Request;
+
+/// Returns a page of a directory, with each entry's pin.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListFiles {
+    /// The directory to list.
+    pub path: Vec<u8>,
+    /// Searches the subtree for names that contain this text, ignoring case.
+    pub name: Option<String>,
+    /// Maximum number of entries.
+    pub limit: u16,
+    /// The cursor returned with the previous page.
+    pub after: Option<String>,
+}
+
+impl Request for ListFiles {
+    const NAME: &'static str = "list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Returns the CID of a path.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetCid {
+    /// The file or directory whose CID is returned.
+    pub path: Vec<u8>,
+}
+
+impl Request for GetCid {
+    const NAME: &'static str = "cid";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Waits until a path reaches its policy's durability level.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SyncPath {
+    /// The file or directory to sync.
+    pub path: Vec<u8>,
+}
+
+impl Request for SyncPath {
+    const NAME: &'static str = "sync";
+    type Response = serde_json::Value;
+}
 
 /// A page of a directory listing or of search results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

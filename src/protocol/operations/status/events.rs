@@ -3,7 +3,41 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::metadata::Severity;
+use crate::metadata::{EventQuery, Severity};
+use crate::protocol::request::Request;
+
+/// Returns a page of events, or streams them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListEvents {
+    /// Selects the events.
+    pub query: EventQuery,
+    /// Keeps streaming new events.
+    pub follow: bool,
+}
+
+impl Request for ListEvents {
+    const NAME: &'static str = "events";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Sends a test alarm to every hook.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TestHooks {}
+
+impl Request for TestHooks {
+    const NAME: &'static str = "hooks_test";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// A page of events, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

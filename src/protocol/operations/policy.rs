@@ -4,7 +4,109 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::protocol::request::Request;
 use crate::replication::{BackendState, ReplicationStatus};
+
+/// Returns the policy of a path, a named policy, or the volume's policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ShowPolicy {
+    /// The path whose policy is returned.
+    pub path: Option<Vec<u8>>,
+    /// The named policy to return. Takes precedence over `path`.
+    pub name: Option<String>,
+}
+
+impl Request for ShowPolicy {
+    const NAME: &'static str = "policy_show";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Creates or changes a named policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DefinePolicy {
+    /// Name of the policy.
+    pub name: String,
+    /// The policy in text form.
+    pub text: String,
+}
+
+impl Request for DefinePolicy {
+    const NAME: &'static str = "policy_define";
+    type Response = serde_json::Value;
+}
+
+/// Lists the named policies.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListPolicies {}
+
+impl Request for ListPolicies {
+    const NAME: &'static str = "policy_list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Removes a named policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemovePolicy {
+    /// Name of the policy.
+    pub name: String,
+}
+
+impl Request for RemovePolicy {
+    const NAME: &'static str = "policy_remove";
+    type Response = serde_json::Value;
+}
+
+/// Explains a path's policy: the source of each rule, and the resulting placement.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExplainPolicy {
+    /// The path to explain.
+    pub path: Vec<u8>,
+}
+
+impl Request for ExplainPolicy {
+    const NAME: &'static str = "policy_explain";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Sets the policy of a path or of the volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SetPolicy {
+    /// The path to change, or `None` for the volume's policy.
+    pub path: Option<Vec<u8>>,
+    /// The policy in text form. For a path, it may start with a policy name, and an empty
+    /// string restores inheritance.
+    pub text: String,
+    /// Only reports what would change. Supported only for the volume's policy.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl Request for SetPolicy {
+    const NAME: &'static str = "policy_set";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        self.dry_run
+    }
+}
 
 /// The volume's default policy and its named policies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,141 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{PinState, VerifyMethod};
+use crate::protocol::request::Request;
 use crate::replication::{CopyStatus, ReplicationStatus};
+
+/// Returns a page of pins.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListPins {
+    /// Matches pins in this state, or with a replica in this state.
+    pub state: Option<String>,
+    /// Matches pins with a replica on this backend.
+    pub backend: Option<String>,
+    /// Matches files below a path, or CIDs with a prefix.
+    pub prefix: Option<What>,
+    /// Minimum size in bytes.
+    pub min_size: Option<u64>,
+    /// Maximum size in bytes.
+    pub max_size: Option<u64>,
+    /// Matches pins created at or after this time, in seconds since the Unix epoch.
+    pub since_s: Option<i64>,
+    /// Matches pins created at or before this time, in seconds since the Unix epoch.
+    pub until_s: Option<i64>,
+    /// Sort order: `size` (largest first) or `age` (oldest first). `None` uses the fastest
+    /// order.
+    pub sort: Option<String>,
+    /// Maximum number of pins.
+    pub limit: u16,
+    /// The cursor returned with the previous page.
+    pub after: Option<String>,
+}
+
+impl Request for ListPins {
+    const NAME: &'static str = "pin.list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Counts files by directory, replication state and age of verification.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MapPins {
+    /// The directory whose entries form the rows.
+    pub path: Vec<u8>,
+}
+
+impl Request for MapPins {
+    const NAME: &'static str = "pin.map";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Returns the details of the given pins, or the volume's totals.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetPinStatus {
+    /// The pins to describe, or empty for the totals.
+    pub of: Vec<What>,
+}
+
+impl Request for GetPinStatus {
+    const NAME: &'static str = "pin.status";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Verifies replicas by reading them back.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct VerifyPins {
+    /// The pins to verify.
+    pub of: Vec<What>,
+    /// Verifies only the replicas on this backend.
+    pub backend: Option<String>,
+    /// Audits instead: checks that all blocks are present and reads a sample of byte ranges.
+    #[serde(default)]
+    pub audit: bool,
+    /// Skips replicas that were verified within this many seconds.
+    #[serde(default)]
+    pub older_s: Option<u64>,
+    /// Waits until all replicas have been read.
+    pub wait: bool,
+}
+
+impl Request for VerifyPins {
+    const NAME: &'static str = "pin.verify";
+    type Response = serde_json::Value;
+}
+
+/// Creates missing replicas immediately.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ReplicatePins {
+    /// The pins to replicate.
+    pub of: Vec<What>,
+    /// Creates a replica on this backend, even if the target is already met.
+    #[serde(default)]
+    pub to: Option<String>,
+    /// Waits until the target is met or no more progress is possible.
+    pub wait: bool,
+}
+
+impl Request for ReplicatePins {
+    const NAME: &'static str = "pin.replicate";
+    type Response = serde_json::Value;
+}
+
+/// Reduces files to a single replica by setting their policy.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Unpin {
+    /// The paths or CIDs to unpin.
+    pub of: Vec<What>,
+    /// Unpins every file that has a given CID. Without this flag, CIDs are refused.
+    #[serde(default)]
+    pub files: bool,
+    /// Only reports what would change.
+    pub dry_run: bool,
+}
+
+impl Request for Unpin {
+    const NAME: &'static str = "pin.unpin";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        self.dry_run
+    }
+}
 
 /// A page of pins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

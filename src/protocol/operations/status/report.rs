@@ -5,7 +5,36 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::protocol::request::Request;
 use crate::replication::BackendState;
+
+/// Returns the volume's status.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetStatus {}
+
+impl Request for GetStatus {
+    const NAME: &'static str = "status";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Lists backends.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListBackends {}
+
+impl Request for ListBackends {
+    const NAME: &'static str = "backend_list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// The overall safety of the volume's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

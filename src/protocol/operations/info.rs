@@ -4,7 +4,25 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::metadata::{CopyState, PinState, VerifyMethod};
+use crate::protocol::request::Request;
 use crate::replication::ReplicationStatus;
+
+/// Returns the details and replicas of a file or directory.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GetInfo {
+    /// The file or directory to describe.
+    pub path: Vec<u8>,
+}
+
+impl Request for GetInfo {
+    const NAME: &'static str = "info";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// Details of a file or directory, as shown by `cairn info`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::status::{Status, VolumeState};
+use super::report::{Status, VolumeState};
 
 /// The full response of `cairn status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]

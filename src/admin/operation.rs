@@ -1,0 +1,53 @@
+//! The trait that implements a request, and what an implementation can access.
+
+use std::error::Error as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::error::Error;
+use super::files::names::NameEditor;
+use super::sql::SqlRunner;
+use crate::protocol::failure::Failure;
+use crate::protocol::handler::Progress;
+use crate::protocol::request::{Message, Request};
+use crate::volume::Volume;
+
+/// The volume and the client of one request.
+pub(crate) struct Context<'c> {
+    pub volume: &'c Arc<Volume>,
+    /// `None` if the volume is not mounted.
+    pub mountpoint: Option<&'c Path>,
+    /// Changes directory entries that the kernel may have cached.
+    pub name_editor: &'c Arc<NameEditor>,
+    pub sql: &'c SqlRunner,
+    /// The pid of the requesting process, or 0 for an HTTP client.
+    pub client: i32,
+    pub progress: Progress<'c>,
+}
+
+/// A request that runs on an open volume.
+pub(crate) trait Operation: Request {
+    /// Executes the request, which has passed [`Request::validate`].
+    fn run(self, context: Context<'_>) -> Result<Self::Response, Error>;
+}
+
+/// An operation in a group's `OPERATIONS` table.
+pub(crate) struct Registered {
+    pub name: &'static str,
+    pub run: fn(&Message, Context<'_>) -> Result<Value, Failure>,
+}
+
+/// Returns the table entry for the operation `O`.
+pub(crate) const fn register<O: Operation>() -> Registered {
+    Registered { name: O::NAME, run: serve::<O> }
+}
+
+fn serve<O: Operation>(message: &Message, context: Context<'_>) -> Result<Value, Failure> {
+    message.serve(|request: O| {
+        request.run(context).inspect_err(|error| {
+            tracing::debug!(operation = O::NAME, %error, source = ?error.source(), "operation failed");
+        })
+    })
+}

@@ -1,0 +1,64 @@
+//! Requests that export and import CAR archives.
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::request::Request;
+
+/// Writes a CAR archive of all pins that have a good replica on a backend.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ExportBackend {
+    /// Id of the backend.
+    pub id: String,
+    /// The client's file descriptor to write to.
+    pub fd: i32,
+    /// CAR format version: 1 or 2.
+    pub version: u8,
+}
+
+impl Request for ExportBackend {
+    const NAME: &'static str = "backend_export";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Exports a file or directory as a CAR archive.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Export {
+    /// The file or directory to export.
+    pub path: Vec<u8>,
+    /// The client's file descriptor to write to.
+    pub fd: i32,
+    /// CAR format version: 1 or 2.
+    pub version: u8,
+    /// Adds a second root that holds the metadata as Parquet.
+    pub metadata: bool,
+}
+
+impl Request for Export {
+    const NAME: &'static str = "export";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Imports a CAR archive.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Import {
+    /// Destination of the tree. Must not exist.
+    pub path: Vec<u8>,
+    /// The client's file descriptor to read from.
+    pub fd: i32,
+}
+
+impl Request for Import {
+    const NAME: &'static str = "import";
+    type Response = serde_json::Value;
+}

@@ -1,0 +1,5 @@
+//! Operations on backends and the replicas that they hold.
+
+pub(crate) mod heal;
+pub(crate) mod membership;
+pub(crate) mod migration;

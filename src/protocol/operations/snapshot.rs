@@ -1,0 +1,81 @@
+//! Requests of `cairn snapshot`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::request::Request;
+
+/// Takes a snapshot of a directory.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CreateSnapshot {
+    /// Name of the snapshot. Defaults to the current time.
+    pub name: Option<String>,
+    /// Path of the directory relative to the volume root, or empty for the root.
+    pub path: Vec<u8>,
+}
+
+impl Request for CreateSnapshot {
+    const NAME: &'static str = "snapshot.create";
+    type Response = serde_json::Value;
+}
+
+/// Lists all snapshots, oldest first.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ListSnapshots {}
+
+impl Request for ListSnapshots {
+    const NAME: &'static str = "snapshot.list";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Describes a snapshot, including the size of the data that only it retains.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ShowSnapshot {
+    /// Name of the snapshot.
+    pub name: String,
+}
+
+impl Request for ShowSnapshot {
+    const NAME: &'static str = "snapshot.show";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+/// Removes a snapshot.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemoveSnapshot {
+    /// Name of the snapshot.
+    pub name: String,
+}
+
+impl Request for RemoveSnapshot {
+    const NAME: &'static str = "snapshot.remove";
+    type Response = serde_json::Value;
+}
+
+/// Copies files from a snapshot into the live tree.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreSnapshot {
+    /// Name of the snapshot.
+    pub name: String,
+    /// Path to restore, relative to the snapshot's root, or empty for everything.
+    pub path: Vec<u8>,
+    /// Destination path. Must not exist.
+    pub to: Vec<u8>,
+}
+
+impl Request for RestoreSnapshot {
+    const NAME: &'static str = "snapshot.restore";
+    type Response = serde_json::Value;
+}

@@ -1,0 +1,26 @@
+//! The request of `cairn query`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::request::Request;
+
+/// Runs an SQL query on the metadata tables.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RunQuery {
+    /// A single `SELECT` statement.
+    pub sql: String,
+    /// Maximum number of result rows.
+    pub limit: u32,
+    /// Timeout in seconds, including the wait for other queries.
+    pub seconds: u32,
+}
+
+impl Request for RunQuery {
+    const NAME: &'static str = "query";
+    type Response = serde_json::Value;
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,215 @@
+//! The traits that tie a request to its name and its response, and the form in which transports
+//! carry any request.
+//!
+//! Each operation has one request struct that implements [`Request`]. A client converts it to a
+//! [`Message`], which the control socket and the HTTP job queue pass on without knowing its type.
+//! [`Message::serve`] restores the struct on the other side, validates it and encodes the response.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::failure::{ErrorCode, Failure, failed, usage};
+
+/// The arguments of one operation. Paths are byte strings relative to the volume root.
+pub(crate) trait Request: Serialize + DeserializeOwned + Send + 'static {
+    /// The operation's name on the control socket, such as `heal` or `pin.list`.
+    const NAME: &'static str;
+
+    /// The result. Its JSON is what `cairn --json` prints and what the HTTP API returns.
+    type Response: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Checks the arguments that can be checked without a volume.
+    ///
+    /// # Errors
+    /// `Usage` with the cause.
+    fn validate(&self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Returns whether the request writes nothing to the volume's backends. On an unmounted volume
+    /// such a request takes no ownership, so it works on a trial restore while the original runs.
+    fn is_read_only(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a token that is bound to a local user may request this change. That is safe
+    /// only for maintenance that names no file and sends data to no new backend.
+    fn is_open_to_user_tokens(&self) -> bool {
+        false
+    }
+}
+
+/// A request that yields items until the client disconnects, before its final response.
+pub(crate) trait StreamRequest: Request {
+    /// One element of the stream.
+    type Item: Serialize + DeserializeOwned;
+}
+
+/// Receives each item of a stream, or `None` when there is nothing new. Returns whether the client
+/// is still connected.
+pub(crate) type Sink<'s, T> = &'s mut dyn FnMut(Option<T>) -> bool;
+
+/// Groups whose requests are nested on the wire, with the key that holds the inner request:
+/// `pin.list` is `{"verb": "pin", "pin": {"verb": "list"}}`.
+const NESTED: [(&str, &str); 5] = [
+    ("pin", "pin"),
+    ("queue", "queue"),
+    ("requests", "request"),
+    ("snapshot", "snapshot"),
+    ("token", "token"),
+];
+
+fn nesting_key(group: &str) -> Option<&'static str> {
+    NESTED.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
+}
+
+fn undecodable(cause: impl std::fmt::Display) -> Failure {
+    usage(format!("cannot decode the request: {cause}"))
+}
+
+/// A request of any operation, in the form that transports carry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Message {
+    name: String,
+    fields: Map<String, Value>,
+    /// The local user whose permissions apply, or `None` for the owner's. Never sent on the socket.
+    user: Option<String>,
+    open_to_user_tokens: bool,
+}
+
+impl Message {
+    /// Encodes a request. Fails if it holds a host path that is not UTF-8.
+    pub(crate) fn new<R: Request>(request: &R) -> Result<Self, Failure> {
+        let Value::Object(fields) = encode(request)? else {
+            return Err(failed(format!("the request `{}` is not a struct", R::NAME)));
+        };
+        let open_to_user_tokens = request.is_open_to_user_tokens();
+        Ok(Self { name: R::NAME.to_owned(), fields, user: None, open_to_user_tokens })
+    }
+
+    /// Parses the JSON form that [`Message::to_wire`] writes.
+    pub(crate) fn from_wire(value: Value) -> Result<Self, Failure> {
+        fn take_verb(value: Option<Value>) -> Result<(String, Map<String, Value>), Failure> {
+            if let Some(Value::Object(mut fields)) = value
+                && let Some(Value::String(verb)) = fields.remove("verb")
+            {
+                return Ok((verb, fields));
+            }
+            Err(undecodable("expected an object with a `verb`"))
+        }
+        let (mut name, mut fields) = take_verb(Some(value))?;
+        if let Some(key) = nesting_key(&name) {
+            let (verb, inner) = take_verb(fields.remove(key))?;
+            if let Some(extra) = fields.keys().next() {
+                return Err(undecodable(format_args!("unknown field `{extra}`")));
+            }
+            (name, fields) = (format!("{name}.{verb}"), inner);
+        }
+        Ok(Self { name, fields, user: None, open_to_user_tokens: false })
+    }
+
+    /// Returns the JSON form used on the control socket.
+    pub(crate) fn to_wire(&self) -> Value {
+        let tagged = |verb: &str, mut fields: Map<String, Value>| {
+            fields.insert("verb".into(), verb.into());
+            Value::Object(fields)
+        };
+        if let Some((group, verb)) = self.name.split_once('.')
+            && let Some(key) = nesting_key(group)
+        {
+            let inner = tagged(verb, self.fields.clone());
+            return tagged(group, Map::from_iter([(key.to_owned(), inner)]));
+        }
+        tagged(&self.name, self.fields.clone())
+    }
+
+    /// Returns the [`Request::NAME`] of the operation.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Restricts the request to the permissions of a local user.
+    pub(crate) fn with_user(self, user: Option<String>) -> Self {
+        Self { user, ..self }
+    }
+
+    pub(crate) fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// See [`Request::is_open_to_user_tokens`].
+    pub(crate) fn is_open_to_user_tokens(&self) -> bool {
+        self.open_to_user_tokens
+    }
+
+    /// Decodes and validates the request.
+    pub(crate) fn decode<R: Request>(&self) -> Result<R, Failure> {
+        let request = R::deserialize(&self.fields).map_err(undecodable)?;
+        request.validate()?;
+        Ok(request)
+    }
+
+    /// Decodes and validates the request, passes it to `run` and encodes the response.
+    pub(crate) fn serve<R: Request, E: Into<Failure>>(
+        &self,
+        run: impl FnOnce(R) -> Result<R::Response, E>,
+    ) -> Result<Value, Failure> {
+        encode(&run(self.decode()?).map_err(Into::into)?)
+    }
+
+    /// Like [`Message::serve`], and also encodes each item for `sink`.
+    pub(crate) fn serve_stream<R: StreamRequest>(
+        &self,
+        sink: Sink<'_, Value>,
+        run: impl FnOnce(R, Sink<'_, R::Item>) -> Result<R::Response, Failure>,
+    ) -> Result<Value, Failure> {
+        let mut failure = None;
+        let response =
+            run(self.decode()?, &mut |item| match item.as_ref().map(encode).transpose() {
+                Ok(item) => sink(item),
+                Err(error) => {
+                    failure = Some(error);
+                    false
+                }
+            })?;
+        failure.map_or_else(|| encode(&response), Err)
+    }
+
+    /// Returns the failure for an operation that this version does not have.
+    pub(crate) fn unknown(&self) -> Failure {
+        undecodable(format_args!(
+            "unknown operation `{}`; is the daemon older than this client?",
+            self.name
+        ))
+    }
+}
+
+/// A typed request, or a [`Message`] where the operation is chosen at run time.
+pub(crate) trait IntoMessage: Send {
+    fn into_message(self) -> Result<Message, Failure>;
+}
+
+impl<R: Request> IntoMessage for R {
+    fn into_message(self) -> Result<Message, Failure> {
+        Message::new(&self)
+    }
+}
+
+impl IntoMessage for Message {
+    fn into_message(self) -> Result<Message, Failure> {
+        Ok(self)
+    }
+}
+
+/// Encodes a request, a response or a stream item.
+pub(crate) fn encode(value: &impl Serialize) -> Result<Value, Failure> {
+    serde_json::to_value(value).map_err(failed)
+}
+
+/// Decodes a response or a stream item.
+pub(crate) fn decode<T: DeserializeOwned>(value: Value) -> Result<T, Failure> {
+    serde_json::from_value(value).map_err(|error| {
+        Failure::new(ErrorCode::Failed, format!("cannot decode the daemon's response: {error}"))
+    })
+}
