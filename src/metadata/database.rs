@@ -275,7 +275,7 @@ impl Namespace {
         if numbers.is_empty() {
             let end = numbers.end + INO_BATCH;
             if Ino(end).is_frozen() {
-                return Err(MetadataError::Invalid("all inode numbers were used"));
+                return Err(MetadataError::Invalid("inode numbers are exhausted"));
             }
             let mut inner = self.engine.begin()?;
             inner.put(keys::NEXT_INO, &encode(&end));

@@ -34,16 +34,16 @@ pub enum MetadataError {
     #[error("operation not permitted: {0}")]
     NotPermitted(&'static str),
     /// The directory's quota would be exceeded (EDQUOT, or ENOSPC for the root).
-    #[error("the quota of directory {0} is used up")]
+    #[error("quota exceeded for directory {0}")]
     QuotaExceeded(Ino),
     /// A directory or a hard-linked file would cross a quota boundary (EXDEV).
-    #[error("inode {0} cannot move between quotas; copy it")]
+    #[error("inode {0} cannot move between quotas; copy it instead")]
     CrossesQuota(Ino),
     /// The volume has the maximum number of quotas (ENOSPC).
-    #[error("a volume has at most {0} quotas")]
+    #[error("a volume can have at most {0} quotas")]
     TooManyQuotas(usize),
     /// The transaction conflicted on every attempt (EAGAIN).
-    #[error("the metadata is too contended; try again")]
+    #[error("too many conflicting metadata transactions; try again")]
     Contended,
     /// A stored record is corrupt (EIO).
     #[error("record {key} is damaged: {reason}; run `cairn fsck`")]

@@ -476,7 +476,7 @@ pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
 /// corruption.
 pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataError> {
     let Some((&version, rest)) = value.split_first() else {
-        return Err(damaged(key, "it is empty"));
+        return Err(damaged(key, "the value is empty"));
     };
     if version > T::VERSION {
         return Err(MetadataError::TooNew { found: version.into(), supported: T::VERSION.into() });
@@ -488,13 +488,13 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         let lacks = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
         let lacks = lacks.filter(|lacks| !lacks.is_empty());
         let lacks =
-            lacks.ok_or_else(|| damaged(key, format!("version {version} was never written")))?;
+            lacks.ok_or_else(|| damaged(key, format!("unknown record version {version}")))?;
         completed = [rest, &lacks.concat()].concat();
         &completed
     };
     match postcard::take_from_bytes(rest) {
         Ok((record, [])) => Ok(record),
-        Ok((_, left)) => Err(damaged(key, format!("{} bytes too many", left.len()))),
+        Ok((_, left)) => Err(damaged(key, format!("{} trailing bytes", left.len()))),
         Err(error) => Err(damaged(key, error.to_string())),
     }
 }

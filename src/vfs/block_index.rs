@@ -38,8 +38,9 @@ fn encode(place: &Location) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Location, StoreError> {
-    let part =
-        |range: std::ops::Range<usize>| bytes.get(range).ok_or_else(|| failed("a short location"));
+    let part = |range: std::ops::Range<usize>| {
+        bytes.get(range).ok_or_else(|| failed("truncated block location"))
+    };
     Ok(Location {
         segment: SegmentId(u64::from_be_bytes(part(0..8)?.try_into().map_err(failed)?)),
         offset: u64::from_be_bytes(part(8..16)?.try_into().map_err(failed)?),

@@ -63,7 +63,7 @@ impl Namespace {
         })?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
-            let id = id.ok_or_else(|| damaged(key, "it names no backend"))?;
+            let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;
             Ok((id, decode(key, value)?))
         };
         rows.iter().map(row).collect()

@@ -119,7 +119,12 @@ impl Tx<'_> {
             Some(record) => record.clone(),
             None => match moment.get(&key)? {
                 Some(value) => decode(&key, &value)?,
-                None => return Err(damaged(&key, "a file refers to it, and it is not known")),
+                None => {
+                    return Err(damaged(
+                        &key,
+                        "a file refers to this content, but its record is missing",
+                    ));
+                }
             },
         };
         let (after, row) = (ContentRecord { refs: 1, ..record }, QueueRecord::new(now));

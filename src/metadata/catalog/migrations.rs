@@ -33,7 +33,7 @@ impl Namespace {
         })?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
-            let number = number.ok_or_else(|| damaged(key, "it is no number"))?;
+            let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
             Ok((u32::from_be_bytes(number), decode(key, value)?))
         };
         rows.iter().map(row).collect()

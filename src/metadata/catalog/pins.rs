@@ -321,7 +321,7 @@ impl Namespace {
         let page = key_page(self.engine.snapshot()?.as_ref(), &start, &keys::end_of(&first))?;
         let named = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
-            None => Err(damaged(&key, "it names no content")),
+            None => Err(damaged(&key, "invalid content ID")),
         };
         page.into_iter().map(named).collect()
     }
@@ -347,7 +347,7 @@ impl Namespace {
         let mut last: Option<Vec<u8>> = None;
         let mut examine = |page: &mut PinPage, key: &[u8], value: &[u8]| {
             page.examined += 1;
-            let root = order.root_in(key).ok_or_else(|| damaged(key, "it names no content"))?;
+            let root = order.root_in(key).ok_or_else(|| damaged(key, "invalid content ID"))?;
             let record: Option<ContentRecord> = if matches!(order, PinOrder::ByCid(..)) {
                 Some(decode(key, value)?)
             } else {

@@ -40,7 +40,7 @@ impl Namespace {
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
-            let number = number.ok_or_else(|| damaged(key, "it is no number"))?;
+            let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
             Ok((u32::from_be_bytes(number), decode::<PolicyRecord>(key, value)?.expression))
         };
         self.rows_of(keys::POLICY)?.iter().map(row).collect()
@@ -98,7 +98,7 @@ impl Namespace {
     /// Fails with `Damaged` or `Storage`.
     pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let ino = keys::number_in(key).ok_or_else(|| damaged(key, "it is no inode"))?;
+            let ino = keys::number_in(key).ok_or_else(|| damaged(key, "invalid inode number"))?;
             Ok((Ino(ino), decode(key, value)?))
         };
         self.rows_of(keys::WALK)?.iter().map(row).collect()

@@ -65,7 +65,7 @@ impl Namespace {
         self.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
-            tx.inner.get(&header)?.ok_or_else(|| damaged(&header, "it is gone"))?;
+            tx.inner.get(&header)?.ok_or_else(|| damaged(&header, "the record is missing"))?;
             tx.inner.put(&header, &encode(staged));
             for (leaf, pages) in &staged.pages {
                 let key = leaf_key(ino, *leaf);

@@ -388,7 +388,7 @@ fn a_manifest_of_a_newer_format_is_told_from_damage() {
         "{error}"
     );
     let cut = Manifest::decode(&text.as_bytes()[..text.len() - 2]).unwrap_err().to_string();
-    assert!(cut.contains("does not decode"), "{cut}");
+    assert!(cut.contains("cannot decode the manifest"), "{cut}");
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl Manifest {
             format: u32,
         }
         let bad = |e: serde_json::Error| {
-            MetadataError::Checkpoint(format!("a manifest does not decode: {e}"))
+            MetadataError::Checkpoint(format!("cannot decode the manifest: {e}"))
         };
         let head: Head = serde_json::from_slice(bytes).map_err(bad)?;
         if head.format > FORMAT {
@@ -135,7 +135,10 @@ impl Manifest {
     pub fn roots(&self) -> Result<Vec<Cid>, MetadataError> {
         let parse = |file: &FileEntry| {
             file.cid.parse().map_err(|e| {
-                MetadataError::Checkpoint(format!("manifest names `{}`: {e}", file.cid))
+                MetadataError::Checkpoint(format!(
+                    "invalid entry `{}` in the manifest: {e}",
+                    file.cid
+                ))
             })
         };
         self.files().map(parse).collect()

@@ -25,7 +25,7 @@ const BATCH_ROWS: usize = 1024;
 
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
-        "{} is damaged: {reason}; an earlier checkpoint or another backend may have it whole",
+        "{} is damaged: {reason}; try an earlier checkpoint or another backend",
         path.display()
     ))
 }
@@ -127,7 +127,7 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows, MetadataError> {
         let Some(row) = rows.next() else {
             // A leftover replica row means that the two files do not match.
             let left = copies.next()?;
-            return Some(left.and_then(|_| Err(damaged(&path, "a copy without its content"))));
+            return Some(left.and_then(|_| Err(damaged(&path, "a copy row has no content row"))));
         };
         let joined = row.and_then(|change| {
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
@@ -180,7 +180,7 @@ fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>, MetadataE
                     Some(Change::Content(of, Some(record))) if *of == root => {
                         record.copies.push(copy);
                     }
-                    _ => return Err(damaged(path, "a copy without its content")),
+                    _ => return Err(damaged(path, "a copy row has no content row")),
                 }
                 continue;
             }

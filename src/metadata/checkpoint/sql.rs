@@ -79,15 +79,13 @@ pub enum SqlError {
     #[error("{0}")]
     Question(String),
     /// The query timed out.
-    #[error(
-        "this takes too long here: ask for fewer tables, or ask the Parquet files of a checkpoint"
-    )]
+    #[error("the query timed out; use fewer tables, or query a checkpoint's Parquet files")]
     TooLong,
     /// The rows could not be read.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// The temporary database failed.
-    #[error("the temporary database: {0}")]
+    #[error("the temporary database failed: {0}")]
     Database(#[source] rusqlite::Error),
 }
 
@@ -103,7 +101,9 @@ impl From<rusqlite::Error> for SqlError {
             ) => Self::Database(error),
             // Use the bare message, without the query text appended.
             _ => Self::Question(match &error {
-                rusqlite::Error::MultipleStatement => "ask one question at a time".into(),
+                rusqlite::Error::MultipleStatement => {
+                    "only one statement is allowed per query".into()
+                }
                 rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
                 rusqlite::Error::SqliteFailure(_, Some(text)) => text.clone(),
                 other => other.to_string(),
@@ -206,11 +206,11 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
     database.authorizer(Some(note))?;
     let statement = database.prepare(query)?;
     if statement.column_count() == 0 {
-        return Err(SqlError::Question("ask with SELECT".into()));
+        return Err(SqlError::Question("only SELECT statements are allowed".into()));
     }
     if statement.parameter_count() > 0 {
         return Err(SqlError::Question(
-            "there is nothing to fill parameters with: write values".into(),
+            "query parameters are not supported; use literal values".into(),
         ));
     }
     drop(statement);

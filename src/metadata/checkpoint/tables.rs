@@ -317,10 +317,7 @@ struct Cells<'r> {
 
 impl<'r> Cells<'r> {
     fn bad(&self) -> MetadataError {
-        MetadataError::Checkpoint(format!(
-            "table {} has a row that does not decode",
-            self.table.name()
-        ))
+        MetadataError::Checkpoint(format!("cannot decode a row of table {}", self.table.name()))
     }
     fn u64(&mut self) -> Result<u64, MetadataError> {
         match self.row.next() {

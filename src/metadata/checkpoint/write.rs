@@ -48,7 +48,7 @@ pub struct WrittenFile {
 }
 
 fn failed(error: impl std::fmt::Display) -> MetadataError {
-    MetadataError::Checkpoint(format!("cannot be written: {error}"))
+    MetadataError::Checkpoint(format!("write failed: {error}"))
 }
 
 fn data_type(kind: Kind) -> DataType {
@@ -284,13 +284,13 @@ impl Encoder {
         }
         // The channel closes when the thread fails. Join it to get the error.
         self.end()?;
-        Err(failed("its encoder has ended"))
+        Err(failed("the encoder has stopped"))
     }
 
     fn end(&mut self) -> Result<Vec<OutputFile>, MetadataError> {
         self.batches = None;
         let ended = self.thread.take().map(JoinHandle::join);
-        ended.and_then(Result::ok).unwrap_or_else(|| Err(failed("its encoder has ended")))
+        ended.and_then(Result::ok).unwrap_or_else(|| Err(failed("the encoder has stopped")))
     }
 }
 
@@ -445,7 +445,7 @@ impl DeltaWriter {
         match (&mut self.encoder, &mut self.target) {
             (Some(encoder), _) => encoder.send(0, batch),
             (None, Some(target)) => target.write(&batch),
-            (None, None) => Err(failed("its encoder did not start")),
+            (None, None) => Err(failed("the encoder did not start")),
         }
     }
 
@@ -459,7 +459,7 @@ impl DeltaWriter {
             Some(encoder) => encoder.end()?.pop(),
             None => self.target,
         };
-        let (path, bytes) = target.ok_or_else(|| failed("its encoder has ended"))?.finish()?;
+        let (path, bytes) = target.ok_or_else(|| failed("the encoder has stopped"))?.finish()?;
         Ok(WrittenFile { path, table: "delta".into(), rows: self.rows, bytes })
     }
 }

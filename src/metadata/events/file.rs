@@ -72,12 +72,12 @@ impl EventFile {
 }
 
 fn failed(error: impl std::fmt::Display) -> MetadataError {
-    MetadataError::Checkpoint(format!("an event file cannot be written: {error}"))
+    MetadataError::Checkpoint(format!("cannot write an event file: {error}"))
 }
 
 fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
-        "{} is damaged: {reason}; a backend may have it whole, in names volumes/*/events-*",
+        "{} is damaged: {reason}; a backend may have an intact copy under volumes/*/events-*",
         path.display()
     ))
 }
@@ -304,7 +304,7 @@ pub fn check_event_file(path: &Path) -> Result<EventFile, MetadataError> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let bytes = std::fs::metadata(path)?.len();
     let file = EventFile::from_name(name, bytes)
-        .ok_or_else(|| damaged(path, "its name is none of an event file"))?;
+        .ok_or_else(|| damaged(path, "invalid event file name"))?;
     check_events_of(path, &file)?;
     Ok(file)
 }
@@ -319,7 +319,7 @@ pub fn check_events_of(path: &Path, file: &EventFile) -> Result<(), MetadataErro
     let sorted = events.is_sorted_by(|a, b| a.number < b.number);
     let ends = (events.first().map(|e| e.number), events.last().map(|e| e.number));
     if !sorted || ends != (Some(file.first), Some(file.last)) {
-        return Err(damaged(path, "it has other events than its name says"));
+        return Err(damaged(path, "its events do not match its file name"));
     }
     Ok(())
 }

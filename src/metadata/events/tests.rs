@@ -156,7 +156,9 @@ fn a_damaged_file_hides_no_other_and_is_told_by_a_check() {
     assert_eq!(numbers(&all), (1..=10).chain(21..=30).collect::<Vec<u64>>());
     fs::write(dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9)), &bytes).unwrap();
     let other = dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9));
-    assert!(check_event_file(&other).unwrap_err().to_string().contains("than its name says"));
+    assert!(
+        check_event_file(&other).unwrap_err().to_string().contains("do not match its file name")
+    );
 }
 
 #[test]
@@ -306,6 +308,6 @@ fn an_event_file_reads_as_it_was_written() {
     assert_eq!(
         fs::read(written.path().join(name)).unwrap(),
         fs::read(dir.join(name)).unwrap(),
-        "it is written in another form"
+        "the encoding changed"
     );
 }

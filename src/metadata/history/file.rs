@@ -106,7 +106,7 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>, MetadataE
     let format = pairs.into_iter().flatten().find(|pair| pair.key == FORMAT_KEY);
     let format: u32 = format
         .and_then(|pair| pair.value.as_deref()?.parse().ok())
-        .ok_or_else(|| failed("it has no format"))?;
+        .ok_or_else(|| failed("the format version is missing"))?;
     if format > FORMAT {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }

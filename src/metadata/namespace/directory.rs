@@ -111,7 +111,7 @@ impl Namespace {
         let (mut at, mut parts, mut left) = (ino, Vec::new(), names);
         while at != Ino::ROOT {
             if parts.len() == MAX_DEPTH {
-                return Err(damaged(&keys::inode(ino), "its parents run in a circle"));
+                return Err(damaged(&keys::inode(ino), "its parents form a cycle"));
             }
             if at == Ino::SNAPSHOTS {
                 parts.push(super::limits::SNAPSHOTS_FOLDER.to_vec());

@@ -302,7 +302,7 @@ impl Namespace {
         self.run(|tx| {
             let mut inode = tx.inode(ino)?;
             if inode.kind == FileKind::Directory {
-                return Err(MetadataError::NotPermitted("a directory cannot be linked"));
+                return Err(MetadataError::NotPermitted("cannot hard-link a directory"));
             }
             let mut directory = tx.directory(parent)?;
             if directory.nlink == 0 {

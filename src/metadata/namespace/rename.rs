@@ -195,14 +195,14 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<(), MetadataError> 
     let mut at = into;
     for _ in 0..MAX_DEPTH {
         if at == moved {
-            return Err(MetadataError::Invalid("a directory cannot move into itself"));
+            return Err(MetadataError::Invalid("cannot move a directory into itself"));
         }
         if at == Ino::ROOT {
             return Ok(());
         }
         at = tx.inode(at)?.parent;
     }
-    Err(damaged(&keys::inode(into), "its parents run in a circle"))
+    Err(damaged(&keys::inode(into), "its parents form a cycle"))
 }
 
 /// Moves a file's quota charge when it is renamed into another directory.

@@ -67,7 +67,7 @@ impl SnapshotNote {
 
 fn hidden(name: &Name) -> Result<Name, MetadataError> {
     let bytes = [&b"."[..], name.as_bytes()].concat();
-    Name::new(bytes).map_err(|_| MetadataError::Invalid("the name of a snapshot is too long"))
+    Name::new(bytes).map_err(|_| MetadataError::Invalid("the snapshot name is too long"))
 }
 
 /// Renames an entry of the snapshots directory, keeping its cookie.
@@ -133,7 +133,7 @@ impl Namespace {
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
         if name.as_bytes().starts_with(b".") {
-            return Err(MetadataError::Invalid("the name of a snapshot begins with no dot"));
+            return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
         let _one = self.snapshots.lock();
         self.clear_unfinished()?;

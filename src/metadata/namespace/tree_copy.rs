@@ -133,7 +133,9 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     fn add(&mut self, ino: Ino, slot: EntrySlot) -> Result<Ino, MetadataError> {
         let key = keys::inode(ino);
         let row: Option<InodeRecord> = self.row(&key)?;
-        let row = row.ok_or_else(|| damaged(&key, "a name leads here, and nothing is here"))?;
+        let row = row.ok_or_else(|| {
+            damaged(&key, "a directory entry refers to this inode, but it is missing")
+        })?;
         let is_directory = row.kind == FileKind::Directory;
         let linked = !is_directory && row.nlink > 1;
         let new = self.number_of(ino, linked)?;

@@ -57,9 +57,7 @@ impl Namespace {
         now: Timestamp,
     ) -> Result<(), MetadataError> {
         if is_internal(name) {
-            return Err(MetadataError::NotPermitted(
-                "what Cairn keeps there is no attribute to set",
-            ));
+            return Err(MetadataError::NotPermitted("this attribute is reserved for internal use"));
         }
         self.run(|tx| {
             let mut inode = tx.inode(ino)?;

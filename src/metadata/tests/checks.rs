@@ -112,7 +112,7 @@ fn wrong_counts_are_set_right() {
 
 #[test]
 fn an_inode_without_a_name_is_found_again_with_its_content() {
-    repaired("has no name", |tree, sample| {
+    repaired("has no directory entry", |tree, sample| {
         set(tree, &dentry_of(sample.directory, "plain"), None);
     });
     on_both(|tree| {
@@ -126,7 +126,7 @@ fn an_inode_without_a_name_is_found_again_with_its_content() {
         }
         assert_eq!(tree.inode(sample.plain).unwrap().content, Some(sample.root));
         assert_eq!(tree.content(&sample.root).unwrap().unwrap().refs, 1);
-        assert!(tree.orphans().unwrap().is_empty(), "nothing waits to be thrown away");
+        assert!(tree.orphans().unwrap().is_empty(), "nothing is queued for deletion");
     });
 }
 
@@ -135,22 +135,22 @@ fn the_order_of_a_directory_is_made_again_from_its_names() {
     let order = |parent, cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
     repaired("missing", |tree, sample| set(tree, &order(sample.directory, 16), None));
     repaired("wrong", |tree, sample| set(tree, &order(sample.directory, 16), Some(b"\x01junk")));
-    repaired("left over", |tree, sample| {
+    repaired("stale", |tree, sample| {
         let row = tree.engine().get(&order(sample.directory, 16)).unwrap().unwrap();
         set(tree, &order(sample.directory, 99), Some(&row));
     });
-    repaired("next cookie", |tree, sample| {
+    repaired("next readdir cookie", |tree, sample| {
         change(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| row.next_cookie = 16);
     });
 }
 
 #[test]
 fn kinds_and_parents_follow_the_inodes_and_names() {
-    repaired("wrong kind", |tree, sample| {
+    repaired("wrong file type", |tree, sample| {
         let key = dentry_of(sample.directory, "plain");
         change(tree, &key, |row: &mut DentryRecord| row.kind = FileKind::Fifo);
     });
-    repaired("its row says", |tree, sample| {
+    repaired("its record says", |tree, sample| {
         change(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.parent = Ino::ROOT);
     });
     repaired("index row R", |tree, sample| {
@@ -171,11 +171,11 @@ fn rows_that_belong_to_nothing_go() {
         set(tree, &keys::number(keys::ORPHAN, sample.plain.0), Some(&[1]));
     });
     for table in [keys::ORPHAN, keys::STAGED, keys::XATTR] {
-        repaired("left over", move |tree, _| {
+        repaired("stale", move |tree, _| {
             set(tree, &keys::under(table, Ino(12_345), b""), Some(&[1]));
         });
     }
-    repaired("left over", |tree, _| {
+    repaired("stale", |tree, _| {
         let row = QueueRecord::new(at(1));
         set(tree, &keys::of_cid(keys::QUEUE, &cid::of_raw(b"none")), Some(&encode(&row)));
     });

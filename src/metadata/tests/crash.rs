@@ -118,7 +118,7 @@ fn a_tree_that_was_killed_is_sound_and_has_every_commit() {
             assert_eq!(entries, tree.inode(Ino::ROOT).unwrap().entries);
             assert_sound(&found);
             let made = found.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap();
-            assert!(made.ino > ino, "a number was given twice");
+            assert!(made.ino > ino, "an inode number was reused");
         }
     }
 }
@@ -220,7 +220,7 @@ fn damage_of_what_was_persisted_is_told_from_a_torn_tail() {
         fs::write(&path, &bytes).unwrap();
         let text = EmbeddedEngine::open(&damaged, 1 << 20).err().unwrap().to_string();
         assert!(text.contains("is damaged at byte"), "a flip at {at} of {known}: {text}");
-        assert_eq!(fs::read(&path).unwrap(), bytes, "what is damaged is left as it is");
+        assert_eq!(fs::read(&path).unwrap(), bytes, "the damaged file is unchanged");
         fs::remove_dir_all(&damaged).unwrap();
     }
 }

@@ -61,7 +61,7 @@ impl FailingEngine {
         if !plan.lasting {
             plan.fails = None;
         }
-        Err(MetadataError::Storage("told to fail".into()))
+        Err(MetadataError::Storage("injected failure".into()))
     }
 
     fn check_commit(&self) -> Result<(), MetadataError> {

@@ -99,7 +99,7 @@ impl Model {
             charged: Vec::new(),
         };
         assert!(self.nodes.insert(ino, new).is_none());
-        assert!(!self.known.contains(&ino), "number {ino} was given twice");
+        assert!(!self.known.contains(&ino), "inode number {ino} was reused");
         self.known.push(ino);
     }
 
@@ -730,7 +730,7 @@ fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
             assert!(dentry.cookie > after && dentry.cookie >= 16);
             after = dentry.cookie;
             assert_eq!(tree.lookup(ino, &name).unwrap(), dentry);
-            assert!(found.insert(name, dentry.ino).is_none(), "a name came twice");
+            assert!(found.insert(name, dentry.ino).is_none(), "duplicate directory entry");
         }
         if page.last {
             return found;

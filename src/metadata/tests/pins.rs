@@ -189,7 +189,10 @@ fn listed(
         assert!(page.pins.len() <= limit && page.examined <= most, "{page:?}");
         found.extend(page.pins.iter().map(|pin| pin.root));
         let Some(next) = page.next else { return found };
-        assert!(order.has(&next) && after.is_none_or(|after| next > after), "it does not move on");
+        assert!(
+            order.has(&next) && after.is_none_or(|after| next > after),
+            "the cursor did not advance"
+        );
         after = Some(next);
     }
 }

@@ -170,7 +170,7 @@ fn a_wrong_count_is_found_and_counted_again() {
         tx.commit().unwrap();
         let mut told = Vec::new();
         assert_eq!(tree.check(true, &mut |problem| told.push(problem.to_string())).unwrap(), 2);
-        assert!(told[0].contains("has 0 bytes and 1 inodes"), "{told:?}");
+        assert!(told[0].contains("is 0 bytes and 1 inodes"), "{told:?}");
         assert_eq!(used(tree, top), (0, 1));
         assert_sound(tree);
         make(tree, top, "second", FileKind::File);

@@ -27,7 +27,7 @@ fn pinned<T: Stored + PartialEq + Debug>(file: &str, record: &T) {
     }
     reads(T::VERSION, file, record);
     let stored = std::fs::read(&path).unwrap();
-    assert_eq!(encode(record), stored, "{file} is written in another form");
+    assert_eq!(encode(record), stored, "{file} has a different encoding");
 }
 
 fn reads<T: Stored + PartialEq + Debug>(version: u8, file: &str, record: &T) {

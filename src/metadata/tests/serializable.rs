@@ -140,8 +140,9 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
             continue;
         }
         let done = open.swap_remove(at);
-        replay(&mut done.base.clone(), &done.steps)
-            .unwrap_or_else(|e| panic!("seed {seed}: not what was there at its beginning: {e}"));
+        replay(&mut done.base.clone(), &done.steps).unwrap_or_else(|e| {
+            panic!("seed {seed}: reads differ from the starting snapshot: {e}")
+        });
         if random.u8(..8) == 0 {
             continue;
         }
@@ -301,7 +302,7 @@ fn transactions_of_many_threads_have_an_order_that_explains_what_each_read() {
                     |(id, seen): &(u32, Seen)| seen.appended.contains(key).then_some(*id);
                 let mut expected: Vec<u32> = done.iter().filter_map(appended).collect();
                 expected.sort_unstable();
-                assert_eq!(found, expected, "seed {seed}: who committed is there, once");
+                assert_eq!(found, expected, "seed {seed}: each commit appears exactly once");
             }
             assert!(done.len() > 100, "seed {seed}: {}", done.len());
             assert_eq!(on_cycles(&done, &order(&done, &last)), 0, "seed {seed}");

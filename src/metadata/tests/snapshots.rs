@@ -56,7 +56,7 @@ fn a_snapshot_keeps_what_files_had_and_gives_it_back_when_it_goes() {
             tree.create_snapshot(&name("s"), (Ino::ROOT, "/"), at(4), &mut { GO_ON }).unwrap();
         assert_eq!((made.files, made.directories, made.bytes), (3, 3, 30));
         assert_eq!((refs(tree, 1), refs(tree, 2)), (2, 4));
-        assert_eq!(tree.stats(), before, "it is no file of the living tree");
+        assert_eq!(tree.stats(), before, "snapshot files are not part of the live tree");
         assert_sound(tree);
 
         // The snapshot is unaffected by later deletions and changes.

@@ -106,7 +106,7 @@ impl Vfs {
     /// any negative dentry for the name has expired.
     #[expect(
         clippy::disallowed_methods,
-        reason = "a lease ends by the kernel's clock, without a word"
+        reason = "a lease expires on the kernel's clock, with no notification"
     )]
     pub fn begin_making(self: &Arc<Self>, parent: Ino, name: &Name) -> Making {
         let scope = CreateScope { parent, first_ino: self.namespace.numbers_from() };

@@ -387,7 +387,7 @@ impl Vfs {
             })?;
         }
         for name in &used {
-            tracing::warn!(name, "files use a policy that is not defined: what they inherit holds");
+            tracing::warn!(name, "files use an undefined policy; their inherited policy applies");
         }
         self.policy_walker.set_undefined(used);
         Ok(())

@@ -206,7 +206,7 @@ impl SyncRequest {
         let Some(root) = self.copied else { return Ok(None) };
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
-            let text = "others replace the content faster than it can be copied";
+            let text = "concurrent writers replace the file faster than it can be replicated";
             return match self.policy.on_degraded {
                 OnDegraded::Queue => Ok(None),
                 OnDegraded::Fail => Err(ReplicationError::Io(std::io::Error::other(text)).into()),

@@ -157,9 +157,9 @@ mod tests {
         assert_eq!(requested[0].start, LEAF);
         assert!(
             requested.windows(2).all(|two| two[0].end == two[1].start),
-            "none twice: {requested:?}"
+            "no range is requested twice: {requested:?}"
         );
-        assert_eq!(requested.last().unwrap().end, SIZE, "and none beyond the end");
+        assert_eq!(requested.last().unwrap().end, SIZE, "no range extends past EOF");
     }
 
     #[test]

@@ -77,7 +77,7 @@ fn very_many_contents_wait_in_bounded_memory() {
     }
     assert_eq!(waiting.next_batch().len(), 512);
     let now = |seconds| crate::types::Timestamp { seconds, nanoseconds: 0 };
-    assert!(waiting.is_due(now(1001)), "there is no room for more");
+    assert!(waiting.is_due(now(1001)), "the pending set is full");
     let mut pages = 0;
     while !waiting.next_batch().is_empty() {
         waiting.remove_written(&waiting.next_batch());

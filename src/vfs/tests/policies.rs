@@ -41,7 +41,7 @@ fn asked(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
 fn until_walked(vfs: &Vfs) {
     let (start, pace) = (Instant::now(), Shutdown::default());
     while !vfs.namespace().walks_due().unwrap().is_empty() {
-        assert!(start.elapsed() < TIMEOUT, "a walk does not end");
+        assert!(start.elapsed() < TIMEOUT, "the walk did not finish");
         assert!(!pace.wait(Duration::from_millis(1)));
     }
 }

@@ -53,7 +53,7 @@ fn what_is_written_and_not_committed_counts_at_each_call() {
     assert_eq!(errno(vfs.fallocate(id, 0..100_001, 0)), Errno::DQUOT);
     vfs.fallocate(id, 0..100_001, FALLOC_KEEP).unwrap();
     vfs.write(id, 0, &vec![2; 60_000]).unwrap();
-    assert_eq!(used(vfs, top), 60_000, "what is there already may be written");
+    assert_eq!(used(vfs, top), 60_000, "overwrites are allowed");
     vfs.commit_all().unwrap();
     assert_eq!(used(vfs, top), 60_000, "committed");
     vfs.write(id, 60_000, &vec![1; 40_000]).unwrap();

@@ -341,7 +341,7 @@ impl Run {
             Err(_) if self.world.is_off() => return,
             row => row.unwrap(),
         };
-        assert!(row.mtime > before && row.ctime > before, "the times of {ino} stand still");
+        assert!(row.mtime > before && row.ctime > before, "the timestamps of {ino} did not change");
     }
 
     fn read(&mut self) {

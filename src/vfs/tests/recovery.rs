@@ -156,7 +156,9 @@ impl Run {
         let Some(state) = state else {
             let last = possible.last().map(|state| difference(&found, &state.listing()));
             let first = possible.first().map(|state| difference(&found, &state.listing()));
-            panic!("the tree never was so; against the last:{last:?}\nthe durable:{first:?}");
+            panic!(
+                "the tree matches no past state; diff against the last:{last:?}\nthe durable:{first:?}"
+            );
         };
         self.model = state.clone();
         self.model.drop_orphans();

@@ -229,7 +229,7 @@ fn a_node_that_somebody_had_in_hand_goes_with_the_next_sweep() {
     vfs.release(id).unwrap();
     vfs.commit_all().unwrap();
     vfs.nodes.sweep();
-    assert_eq!(vfs.nodes.count(), 1, "it is in hand");
+    assert_eq!(vfs.nodes.count(), 1, "the node is in use");
     drop(node);
     // The committer may still hold a reference.
     let pause = Shutdown::default();

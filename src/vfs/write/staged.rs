@@ -168,7 +168,7 @@ impl Vfs {
                     let (subject, path) = (self.event_subject(ino), path.display());
                     tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
                     let detail = format!(
-                        "{path} is gone: put it back and mount again, or write the file anew"
+                        "{path} is missing; restore it and mount again, or rewrite the file"
                     );
                     self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
                     continue;

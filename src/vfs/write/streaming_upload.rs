@@ -37,10 +37,13 @@ struct LeafRun {
 impl Source for LeafRun {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {why}"));
-        let leaf = self.staged.get(id).ok_or_else(|| invalid("not of this run".into()))?;
+        let leaf = self
+            .staged
+            .get(id)
+            .ok_or_else(|| invalid("the block was not written during this mount".into()))?;
         let bytes = leaf.reader.read().map_err(|error| invalid(error.to_string()))?;
         let same = xxh3_64(&bytes) == leaf.checksum;
-        same.then_some(bytes).ok_or_else(|| invalid("changed since it was hashed".into()))
+        same.then_some(bytes).ok_or_else(|| invalid("the block changed after it was hashed".into()))
     }
 }
 

@@ -27,7 +27,7 @@ impl<'e> BulkTransaction<'e> {
 
     fn push(&mut self, row: Row<'_>) {
         if is_block_index_key(row.0) {
-            self.rows = Err(io::Error::other("the block index is not written in bulk"));
+            self.rows = Err(io::Error::other("the block index does not support bulk writes"));
         } else if let Ok(Err(error)) = self.rows.as_mut().map(|rows| rows.push(row)) {
             self.rows = Err(error);
         }

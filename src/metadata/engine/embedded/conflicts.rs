@@ -202,7 +202,7 @@ mod tests {
         assert!(!commit(two, &["b"], &["c"]));
         assert!(commit(three, &["c"], &["a"]), "blind writes do not conflict");
         let after = conflicts.begin(|| ()).0;
-        assert!(commit(after, &["a", "b"], &["a"]), "it saw them");
+        assert!(commit(after, &["a", "b"], &["a"]), "it started after those commits");
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         assert!(!commit(two, &["a"], &["b"]));
         let panics = || three.commit::<()>(&ReadSet::default(), rows(&["a"]), |_| panic!("torn"));
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).unwrap_err();
-        assert!(commit(conflicts.begin(|| ()).0, &["a"], &["a"]), "and nothing is locked");
+        assert!(commit(conflicts.begin(|| ()).0, &["a"], &["a"]), "no lock is left behind");
         assert!(conflicts.state.lock().written.is_empty());
     }
 
@@ -251,7 +251,7 @@ mod tests {
             assert!(conflicts.state.lock().bytes <= MAX_RETAINED_BYTES);
         }
         let young = conflicts.begin(|| ()).0;
-        assert!(!commit(old, &["a"], &["a"]), "nobody knows whether it was changed");
+        assert!(!commit(old, &["a"], &["a"]), "the write history was discarded");
         assert!(commit(young, &["a"], &["a"]));
         drop(idle);
         let state = conflicts.state.lock();

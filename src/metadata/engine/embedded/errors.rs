@@ -8,7 +8,7 @@ use crate::metadata::error::MetadataError;
 /// Returns the error for every commit and sync that follows a failed one.
 pub(super) fn poisoned_error(reason: &str) -> MetadataError {
     MetadataError::Storage(format!(
-        "{reason}, and nothing more is accepted: see the log, free the disk or mend it, then \
+        "{reason}; further writes are refused; check the log, free space or repair the disk, then \
          unmount and mount again"
     ))
 }
@@ -24,11 +24,9 @@ pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
         fjall::Error::Poisoned => return poisoned_error("a write or sync failed earlier"),
         fjall::Error::Io(io) => io.to_string(),
         fjall::Error::InvalidVersion(found) => {
-            format!(
-                "its files have another format ({found:?}) than this cairn's: use a newer cairn"
-            )
+            format!("unsupported file format ({found:?}); use a newer cairn")
         }
-        fjall::Error::JournalRecovery(reason) => format!("its journal is damaged ({reason})"),
+        fjall::Error::JournalRecovery(reason) => format!("the journal is damaged ({reason})"),
         other => other.to_string(),
     };
     MetadataError::Storage(text)
@@ -61,7 +59,7 @@ pub(super) fn io_error(error: io::Error) -> MetadataError {
 /// Returns the error for a file whose synced bytes are corrupt from offset `at` on.
 pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
     MetadataError::Unopenable(format!(
-        "{} is damaged at byte {at}: the bytes from there on were durable once, and are not what was written",
+        "{} is damaged at byte {at}: synced data from this offset on differs from what was written",
         path.display()
     ))
 }

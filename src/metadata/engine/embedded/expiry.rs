@@ -55,7 +55,10 @@ struct Filter {
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         if self.ended.load(Ordering::Relaxed) {
-            return Err(std::io::Error::other("no fault: left to the next opening").into());
+            return Err(std::io::Error::other(
+                "compaction cancelled; it runs again at the next open",
+            )
+            .into());
         }
         let expired = self.keys.as_ref().is_some_and(|keys| keys.contains(item.key()));
         Ok(if expired { Verdict::Destroy } else { Verdict::Keep })

@@ -122,7 +122,9 @@ impl Cursor {
             self.rows.0.resize(chunk.len, 0);
             file.read_exact_at(&mut self.rows.0, chunk.offset)?;
             if xxh3_64(&self.rows.0) != chunk.hash {
-                return Err(io::Error::other("the disk gave other bytes back than it was given"));
+                return Err(io::Error::other(
+                    "data read back from the disk differs from what was written",
+                ));
             }
             self.at = 0;
         }
@@ -145,6 +147,6 @@ mod tests {
         let mut sorter = ExternalSorter::new(&std::env::temp_dir()).unwrap();
         sorter.push((b"key", Some(&[1; RUN_BYTES]))).unwrap();
         sorter.file.write_all_at(&[0], 100).unwrap();
-        sorter.merge::<io::Error>(|_| panic!("it was taken")).unwrap_err();
+        sorter.merge::<io::Error>(|_| panic!("a corrupt row was accepted")).unwrap_err();
     }
 }

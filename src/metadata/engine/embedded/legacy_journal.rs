@@ -59,7 +59,8 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     let Some(path) = newest(dir).map_err(io_error)? else {
         // Without a journal fjall would restart its sequence numbers at 0, and snapshots would see
         // no tables.
-        let gone = MetadataError::Unopenable(format!("the journal in {} is gone", dir.display()));
+        let gone =
+            MetadataError::Unopenable(format!("the journal in {} is missing", dir.display()));
         return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
     };
     let mut file = File::open(&path).map_err(io_error)?;

@@ -164,7 +164,7 @@ impl LsmTree {
     /// Writes one commit atomically. Callers must serialize commits.
     pub fn commit(&self, writes: &VersionedRows) -> Result<(), MetadataError> {
         if writes.bytes() > MAX_COMMIT_BYTES {
-            return Err(MetadataError::Invalid("a transaction has more than 1 GiB"));
+            return Err(MetadataError::Invalid("the transaction exceeds 1 GiB"));
         }
         let bytes = self.memtables.read()[0].rows.read().bytes();
         if bytes as u64 >= self.memtable_bytes {
@@ -230,14 +230,14 @@ impl LsmTree {
                 self.log.sync()?;
                 self.ingest(&oldest).map_err(|error| storage_error(&error))
             }));
-            if let Err(error) =
-                written.unwrap_or(Err(MetadataError::Invalid("a bug in the engine")))
+            if let Err(error) = written
+                .unwrap_or(Err(MetadataError::Invalid("internal error in the metadata engine")))
             {
                 tracing::error!(
                     %error,
                     "cannot flush metadata tables; commits are refused, and the log keeps all data"
                 );
-                self.log.poison(format!("a table was not written: {error}"));
+                self.log.poison(format!("cannot write a table: {error}"));
                 return self.stop();
             }
             Arc::make_mut(&mut self.memtables.write()).pop_back();

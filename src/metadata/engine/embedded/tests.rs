@@ -96,7 +96,7 @@ fn a_long_log_is_written_as_tables_at_the_end_and_later_commits_still_win() {
         before = vec![life; 1000 - usize::from(life)];
         drop(engine);
         let bytes = logged_bytes(dir.path());
-        assert_eq!(bytes == 0, len > 1, "life {life} left {bytes} bytes");
+        assert_eq!(bytes == 0, len > 1, "session {life} left {bytes} bytes");
     }
 }
 
@@ -115,7 +115,7 @@ fn a_commit_that_is_written_as_a_table_has_its_place_among_the_others() {
     set(&engine, b'k', 2..3, Some(&[3]));
     set(&engine, b'k', 3..many + 3, None);
     assert_eq!(now(&engine), [1, 2, 3]);
-    assert!(logged_bytes(dir.path()) < many, "they passed the log by");
+    assert!(logged_bytes(dir.path()) < many, "the rows bypassed the log");
     drop(engine);
     let engine = open();
     set(&engine, b'k', 9..10, Some(&[4]));

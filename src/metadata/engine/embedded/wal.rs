@@ -177,7 +177,7 @@ impl Wal {
             File::create_new(path_of(dir, start)).map_err(io_error)?;
         } else if !starts.contains(&start) {
             let path = path_of(dir, start);
-            return Err(MetadataError::Unopenable(format!("{} is gone", path.display())));
+            return Err(MetadataError::Unopenable(format!("{} is missing", path.display())));
         }
         let first = start;
         let (file, end) = loop {

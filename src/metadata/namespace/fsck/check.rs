@@ -252,7 +252,7 @@ impl Checker<'_> {
                     None => Vec::new(),
                 };
                 if !wanted.iter().any(|wanted| wanted == key) {
-                    check.index(key, "left over");
+                    check.index(key, "stale");
                     check.fixes.remove(key);
                 }
                 Ok(())
@@ -265,7 +265,7 @@ impl Checker<'_> {
     fn order(&mut self, key: &[u8], value: &[u8]) -> Result<(), MetadataError> {
         let (Some(parent), Some(cookie)) = (keys::number_in(key), keys::second_number_in(key))
         else {
-            self.index(key, "left over");
+            self.index(key, "stale");
             self.fixes.remove(key);
             return Ok(());
         };
@@ -281,7 +281,7 @@ impl Checker<'_> {
             None => None,
         };
         if dentry.is_none_or(|dentry| dentry.cookie != cookie) {
-            self.index(key, "left over");
+            self.index(key, "stale");
             // If the entry exists, checking it recreates the order row.
             self.fixes.remove(key);
         }
@@ -384,7 +384,7 @@ impl Checker<'_> {
             right.nlink = links;
         }
         if orphan != (right.nlink == 0) {
-            self.index(&orphan_key, if orphan { "left over" } else { "missing" });
+            self.index(&orphan_key, if orphan { "stale" } else { "missing" });
             if orphan {
                 self.fixes.remove(&orphan_key);
             } else {
@@ -393,7 +393,10 @@ impl Checker<'_> {
         }
         if directory {
             if names > 1 {
-                self.report_problem(Problem::Directory { ino, reason: "it has several names" });
+                self.report_problem(Problem::Directory {
+                    ino,
+                    reason: "it has multiple directory entries",
+                });
             }
             if (named.entries, named.bytes) != (inode.entries, inode.size) {
                 let (found, said) = (named.entries, inode.entries);
@@ -401,7 +404,7 @@ impl Checker<'_> {
                 (right.entries, right.size) = (named.entries, named.bytes);
             }
             if inode.next_cookie < named.next_cookie.max(FIRST_COOKIE) {
-                self.index(&keys::inode(ino), "too low in its next cookie");
+                self.index(&keys::inode(ino), "wrong (the next readdir cookie is too low)");
                 right.next_cookie = named.next_cookie.max(FIRST_COOKIE);
             }
         }
@@ -412,7 +415,7 @@ impl Checker<'_> {
             self.index(&keys::number(keys::PARENT, ino.0), "wrong");
             self.fixes.relink(ino, &parents);
         } else if !several && !parents.is_empty() {
-            self.index(&keys::number(keys::PARENT, ino.0), "left over");
+            self.index(&keys::number(keys::PARENT, ino.0), "stale");
             self.fixes.relink(ino, &parents);
         }
         if (names == 1 || several && !listed) && !top && inode.parent.0 != named.parent {
@@ -427,7 +430,7 @@ impl Checker<'_> {
             ControlFlow::Break(())
         })?;
         if xattrs != inode.has_xattrs {
-            self.index(&keys::inode(ino), "wrong about extended attributes");
+            self.index(&keys::inode(ino), "inconsistent with the inode's extended attributes");
             right.has_xattrs = xattrs;
         }
         if right != *inode {
@@ -453,7 +456,7 @@ impl Checker<'_> {
             self.each(table, &mut |check, key, _| {
                 let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
                 if check.reader.get(&keys::inode(ino))?.is_none() {
-                    check.index(key, "left over");
+                    check.index(key, "stale");
                     check.fixes.remove(key);
                 }
                 Ok(())
@@ -467,7 +470,7 @@ impl Checker<'_> {
             let record = check.reader.get(&content)?;
             let record = record.and_then(|v| decode::<ContentRecord>(&content, &v).ok());
             if record.is_none_or(|record| record.refs == 0) {
-                check.index(key, "left over");
+                check.index(key, "stale");
                 check.fixes.remove(key);
             }
             Ok(())
@@ -496,9 +499,9 @@ impl Checker<'_> {
     /// Checks the recorded quota usage. A repair recounts it along with the counters.
     fn quotas(&mut self) -> Result<(), MetadataError> {
         let text = |usage: Option<UsageRecord>| match usage {
-            Some(UsageRecord { counted: false, .. }) => "no count yet".to_owned(),
+            Some(UsageRecord { counted: false, .. }) => "not counted yet".to_owned(),
             Some(usage) => format!("{} bytes and {} inodes", usage.bytes, usage.inodes),
-            None => "nothing".to_owned(),
+            None => "none".to_owned(),
         };
         for (ino, (found, said)) in manage::compare(self.reader)? {
             if found != said {

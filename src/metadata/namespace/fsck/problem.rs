@@ -6,7 +6,7 @@ use crate::types::{Cid, Ino};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
     /// A directory entry refers to a missing inode.
-    #[error("name {name} in directory {parent} leads to inode {ino}, which does not exist")]
+    #[error("entry {name} in directory {parent} refers to inode {ino}, which does not exist")]
     DanglingName {
         /// The directory that contains the entry.
         parent: Ino,
@@ -16,7 +16,7 @@ pub enum Problem {
         ino: Ino,
     },
     /// An inode's link count does not match its directory entries.
-    #[error("inode {ino} has {found} links, its row says {said}")]
+    #[error("inode {ino} has {found} links, but its record says {said}")]
     LinkCount {
         /// The affected inode.
         ino: Ino,
@@ -26,7 +26,7 @@ pub enum Problem {
         said: u32,
     },
     /// A directory's recorded entry count is wrong.
-    #[error("directory {ino} has {found} entries, its row says {said}")]
+    #[error("directory {ino} has {found} entries, but its record says {said}")]
     EntryCount {
         /// The affected directory.
         ino: Ino,
@@ -36,7 +36,7 @@ pub enum Problem {
         said: u64,
     },
     /// An inode has no directory entry but is not an orphan.
-    #[error("inode {ino} has no name; its row says {said} links")]
+    #[error("inode {ino} has no directory entry, but its record says {said} links")]
     Nameless {
         /// The affected inode.
         ino: Ino,
@@ -44,7 +44,7 @@ pub enum Problem {
         said: u32,
     },
     /// A directory entry's file type differs from its inode's.
-    #[error("name {name} in directory {parent} has the wrong kind for inode {ino}")]
+    #[error("entry {name} in directory {parent} has the wrong file type for inode {ino}")]
     Kind {
         /// The directory that contains the entry.
         parent: Ino,
@@ -54,7 +54,7 @@ pub enum Problem {
         ino: Ino,
     },
     /// An inode's recorded parent is not the directory that links to it.
-    #[error("inode {ino} has a name in directory {found}, its row says {said}")]
+    #[error("inode {ino} is linked from directory {found}, but its record says {said}")]
     Parent {
         /// The affected inode.
         ino: Ino,
@@ -64,7 +64,7 @@ pub enum Problem {
         said: Ino,
     },
     /// A directory has several names, or is its own ancestor.
-    #[error("directory {ino} does not hang in the tree once: {reason}")]
+    #[error("directory {ino} is not linked into the tree exactly once: {reason}")]
     Directory {
         /// The affected directory.
         ino: Ino,
@@ -76,7 +76,7 @@ pub enum Problem {
     Index {
         /// The row's key, escaped.
         key: String,
-        /// Description of the problem, such as "missing", "left over" or "wrong".
+        /// Description of the problem, such as "missing", "stale" or "wrong".
         what: &'static str,
     },
     /// Inode numbers could be allocated twice.
@@ -88,7 +88,7 @@ pub enum Problem {
         said: u64,
     },
     /// A content record's reference count is wrong.
-    #[error("content {root} is used by {found} files, its row says {said}")]
+    #[error("content {root} is used by {found} files, but its record says {said}")]
     ReferenceCount {
         /// Root CID of the record.
         root: Cid,
@@ -98,7 +98,7 @@ pub enum Problem {
         said: u64,
     },
     /// A file refers to a root that has no content record.
-    #[error("inode {ino} refers to content {root}, which has no row")]
+    #[error("inode {ino} refers to content {root}, which has no record")]
     UnknownContent {
         /// The affected file.
         ino: Ino,
@@ -106,7 +106,7 @@ pub enum Problem {
         root: Cid,
     },
     /// A quota's recorded usage is wrong.
-    #[error("the quota of directory {ino} has {found}, its row says {said}")]
+    #[error("quota usage of directory {ino} is {found}, but its record says {said}")]
     Quota {
         /// The quota's directory.
         ino: Ino,

@@ -177,7 +177,10 @@ impl Quotas {
 
 /// Returns the error for a directory that is not connected to the root.
 pub(crate) fn detached_directory_error(directory: Ino) -> MetadataError {
-    damaged(&keys::inode(directory), "a file is in it, and it or a directory above it is gone")
+    damaged(
+        &keys::inode(directory),
+        "the directory contains a file, but it or an ancestor is missing",
+    )
 }
 
 /// Reads the latest value of a key.
@@ -202,7 +205,7 @@ pub(super) fn find_quota_chain(
         let Some(row) = get(&key)? else { return Ok(None) };
         at = decode::<InodeRecord>(&key, &row)?.parent;
     }
-    Err(damaged(&keys::inode(directory), "its parents run in a circle"))
+    Err(damaged(&keys::inode(directory), "its parents form a cycle"))
 }
 
 /// One transaction's changes to quota usage.

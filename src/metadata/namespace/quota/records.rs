@@ -35,7 +35,7 @@ impl FromStr for QuotaLimits {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut limits = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
-            let bad = || format!("`{part}` is no limit");
+            let bad = || format!("invalid quota limit `{part}`");
             let (name, number) = part.split_once('=').ok_or_else(bad)?;
             let number = Some(number.parse().map_err(|_| bad())?);
             match name {

@@ -317,7 +317,7 @@ impl TestVolume {
         let own = matches!(&self.disk, Disk::Simulated(..));
         let (start, pace) = (Instant::now(), Shutdown::default());
         while engine.strong_count() > usize::from(own) {
-            assert!(start.elapsed() < TIMEOUT, "a thread does not end");
+            assert!(start.elapsed() < TIMEOUT, "a thread did not exit");
             assert!(!pace.wait(Duration::from_millis(1)));
         }
     }

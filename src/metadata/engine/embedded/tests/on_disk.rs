@@ -116,7 +116,7 @@ fn a_crash_at_each_step_from_a_file_to_its_tables_loses_nothing() {
             copy_folder(&after.path().join(&folder), &crashed.path().join(&folder));
         }
         assert_eq!(last_commit(crashed.path()), 14, "{written:?}");
-        assert_eq!(logs(crashed.path()).len(), 1, "what tables have is removed");
+        assert_eq!(logs(crashed.path()).len(), 1, "flushed log files are removed");
     }
 }
 
@@ -128,7 +128,7 @@ fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before(
     let (tables, away) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
     fs::rename(&tables, &away).unwrap();
     for refused in [engine.tree.flush_all(), engine.persist(), put(&engine, b"x").map(drop)] {
-        assert!(refused.unwrap_err().to_string().contains("a table was not written"));
+        assert!(refused.unwrap_err().to_string().contains("cannot write a table"));
     }
     drop(engine);
     fs::rename(&away, &tables).unwrap();
