@@ -485,11 +485,11 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
     let rest = if version == T::VERSION {
         rest
     } else {
-        let lacks = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
-        let lacks = lacks.filter(|lacks| !lacks.is_empty());
-        let lacks =
-            lacks.ok_or_else(|| damaged(key, format!("unknown record version {version}")))?;
-        completed = [rest, &lacks.concat()].concat();
+        let missing_fields = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
+        let missing_fields = missing_fields.filter(|missing_fields| !missing_fields.is_empty());
+        let missing_fields = missing_fields
+            .ok_or_else(|| damaged(key, format!("unknown record version {version}")))?;
+        completed = [rest, &missing_fields.concat()].concat();
         &completed
     };
     match postcard::take_from_bytes(rest) {

@@ -29,11 +29,11 @@ fn failed(error: impl std::fmt::Display) -> StoreError {
     StoreError::Index(error.to_string())
 }
 
-fn encode(place: &Location) -> Vec<u8> {
+fn encode(location: &Location) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(20);
-    bytes.extend_from_slice(&place.segment.0.to_be_bytes());
-    bytes.extend_from_slice(&place.offset.to_be_bytes());
-    bytes.extend_from_slice(&place.len.to_be_bytes());
+    bytes.extend_from_slice(&location.segment.0.to_be_bytes());
+    bytes.extend_from_slice(&location.offset.to_be_bytes());
+    bytes.extend_from_slice(&location.len.to_be_bytes());
     bytes
 }
 
@@ -61,8 +61,8 @@ impl BlockIndex for EngineIndex {
             transact(self.engine.as_ref(), |tx| {
                 for change in page {
                     match change {
-                        IndexChange::Put(cid, place) => {
-                            tx.put(&keys::of_cid(keys::BLOCK, cid), &encode(place));
+                        IndexChange::Put(cid, location) => {
+                            tx.put(&keys::of_cid(keys::BLOCK, cid), &encode(location));
                         }
                         IndexChange::Remove(cid) => tx.delete(&keys::of_cid(keys::BLOCK, cid)),
                         IndexChange::Mark(segment, 0) => {

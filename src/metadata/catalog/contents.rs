@@ -182,13 +182,13 @@ impl Tx<'_> {
         };
         let short = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
         // Writing a file requeues a cancelled replication.
-        let asks = row.as_ref().is_none_or(|row| row.cancelled);
+        let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
         // Prefer the commit time, because users can set a file's mtime to anything.
         let since = match commit.record.created_s {
             0 => commit.mtime,
             seconds => Timestamp { seconds, nanoseconds: 0 },
         };
-        let new = (commit.enqueue && short && asks).then(|| QueueRecord::new(since));
+        let new = (commit.enqueue && short && needs_enqueue).then(|| QueueRecord::new(since));
         let new = new.or_else(|| row.clone());
         self.set_queue(root, row.as_ref(), new.as_ref());
         self.index_pin(root, (before.as_ref(), row.as_ref()), (Some(&after), new.as_ref()));

@@ -145,22 +145,22 @@ impl Namespace {
             }
         }
         let snapshot = self.engine.snapshot()?;
-        let mut goes_on = true;
+        let mut proceed = true;
         for kind in kinds {
             let mut outcome = Ok(());
             snapshot.scan(&[kind], &[kind + 1], &mut |key, value| {
                 match change_of(key, Some(value)) {
-                    Ok(change) => goes_on = change.is_none_or(|change| visit(change).is_continue()),
+                    Ok(change) => proceed = change.is_none_or(|change| visit(change).is_continue()),
                     Err(error) => outcome = Err(error),
                 }
-                if goes_on && outcome.is_ok() {
+                if proceed && outcome.is_ok() {
                     ControlFlow::Continue(())
                 } else {
                     ControlFlow::Break(())
                 }
             })?;
             outcome?;
-            if !goes_on {
+            if !proceed {
                 break;
             }
         }

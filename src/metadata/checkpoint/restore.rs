@@ -94,10 +94,11 @@ impl Namespace {
         let mut commit_state = self.commit_state.lock();
         let (mut begun, mut count) = (self.begin_bulk()?, 0);
         let ((), changes) = self.attempt(&mut begun, &mut |tx| {
-            let any_waits = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
+            let has_queued = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
             scan_in_batches(self.engine.as_ref(), &[keys::CONTENT], &mut |key, value| {
                 let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
-                let row = if any_waits { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
+                let row =
+                    if has_queued { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
                 tx.update_content(&root, (&decode(key, value)?, row.as_ref()), change)?;
                 tx.marked.clear();
                 count += 1;

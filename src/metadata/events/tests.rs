@@ -165,8 +165,8 @@ fn a_damaged_file_hides_no_other_and_is_told_by_a_check() {
 fn a_kind_and_a_severity_of_a_newer_version_are_shown() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
-    let strange = EventRecord { kind: "copy_teleported".into(), ..event(1) };
-    namespace.append_event(&strange).unwrap();
+    let unknown_kind = EventRecord { kind: "copy_teleported".into(), ..event(1) };
+    namespace.append_event(&unknown_kind).unwrap();
     let query =
         EventQuery { kinds: vec!["copy_teleported".into()], limit: 9, ..Default::default() };
     let before = log.query(&query).unwrap();
@@ -175,7 +175,7 @@ fn a_kind_and_a_severity_of_a_newer_version_are_shown() {
 }
 
 /// Reference implementation of a query: filters all events, then applies the limit.
-fn by_hand(all: &[NumberedEvent], query: &EventQuery) -> Vec<u64> {
+fn naive_query(all: &[NumberedEvent], query: &EventQuery) -> Vec<u64> {
     let wanted: Vec<u64> = all
         .iter()
         .filter(|e| query.after.is_none_or(|after| e.number > after) && query.wants(&e.event))
@@ -235,10 +235,10 @@ proptest! {
             (0..next).map(|n| NumberedEvent { number: n + 1, event: event(n) }).collect();
         for query in &queries {
             let page = log.query(query).unwrap();
-            prop_assert_eq!(numbers(&page), by_hand(&all, query), "{:?}", query);
+            prop_assert_eq!(numbers(&page), naive_query(&all, query), "{:?}", query);
             // Following the cursor from page to page skips no event.
             let mut query = EventQuery { after: Some(query.after.unwrap_or(0)), ..query.clone() };
-            let wanted = by_hand(&all, &EventQuery { limit: usize::MAX, ..query.clone() });
+            let wanted = naive_query(&all, &EventQuery { limit: usize::MAX, ..query.clone() });
             let mut seen = Vec::new();
             loop {
                 let page = log.query(&query).unwrap();

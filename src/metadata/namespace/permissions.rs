@@ -74,9 +74,9 @@ impl TreeCheck {
     pub fn step(
         &mut self,
         namespace: &Namespace,
-        who: &Principal,
+        principal: &Principal,
     ) -> Result<Option<bool>, MetadataError> {
-        if matches!(who, Principal::Owner) {
+        if matches!(principal, Principal::Owner) {
             return Ok(Some(true));
         }
         for ino in self.unchecked.drain(..) {
@@ -91,7 +91,7 @@ impl TreeCheck {
                 // Whoever can search a directory can read the symlinks in it.
                 _ => continue,
             };
-            if !who.may(namespace, (ino, &record), wanted)? {
+            if !principal.may(namespace, (ino, &record), wanted)? {
                 return Ok(Some(false));
             }
             if record.kind == FileKind::Directory {

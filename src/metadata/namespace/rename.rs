@@ -83,7 +83,7 @@ impl Namespace {
                 (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
                 (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
                 // Both names refer to the same inode, so POSIX requires a no-op.
-                (Some(there), _) if there.ino == source.ino => return Ok(None),
+                (Some(existing), _) if existing.ino == source.ino => return Ok(None),
                 _ => {}
             }
             if from.0 != to.0 {
@@ -92,17 +92,17 @@ impl Namespace {
                     refuse_loop(tx, source.ino, to.0)?;
                 }
                 if mode == RenameMode::Exchange
-                    && let Some(there) = target.filter(|t| directory(t.kind))
+                    && let Some(existing) = target.filter(|t| directory(t.kind))
                 {
-                    refuse_loop(tx, there.ino, from.0)?;
+                    refuse_loop(tx, existing.ino, from.0)?;
                 }
             }
-            if let Some(there) = target.filter(|_| mode.replaces()) {
-                match (source.kind == FileKind::Directory, there.kind == FileKind::Directory) {
-                    (true, false) => return Err(MetadataError::NotADirectory(there.ino)),
-                    (false, true) => return Err(MetadataError::IsADirectory(there.ino)),
-                    (true, true) if tx.directory(there.ino)?.entries > 0 => {
-                        return Err(MetadataError::NotEmpty(there.ino));
+            if let Some(existing) = target.filter(|_| mode.replaces()) {
+                match (source.kind == FileKind::Directory, existing.kind == FileKind::Directory) {
+                    (true, false) => return Err(MetadataError::NotADirectory(existing.ino)),
+                    (false, true) => return Err(MetadataError::IsADirectory(existing.ino)),
+                    (true, true) if tx.directory(existing.ino)?.entries > 0 => {
+                        return Err(MetadataError::NotEmpty(existing.ino));
                     }
                     _ => {}
                 }
@@ -110,8 +110,8 @@ impl Namespace {
             let same = from.0 == to.0;
             if !same && tx.tree.has_quotas() {
                 charge_rename(tx, (from.0, source.ino), to.0)?;
-                if let (Some(there), RenameMode::Exchange) = (&target, mode) {
-                    charge_rename(tx, (to.0, there.ino), from.0)?;
+                if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
+                    charge_rename(tx, (to.0, existing.ino), from.0)?;
                 }
             }
             let more = |kind, replaced: Option<FileKind>| {
@@ -121,7 +121,7 @@ impl Namespace {
                 return Err(MetadataError::TooManyLinks(to.0));
             }
             if mode == RenameMode::Exchange
-                && target.is_some_and(|there| more(there.kind, Some(source.kind)))
+                && target.is_some_and(|existing| more(existing.kind, Some(source.kind)))
                 && old.nlink >= MAX_LINKS
             {
                 return Err(MetadataError::TooManyLinks(from.0));
@@ -130,14 +130,14 @@ impl Namespace {
             if same {
                 new = old.clone();
             }
-            if let Some(there) = &target {
-                remove_entry(tx, (to.0, &mut new), to.1, there, now);
+            if let Some(existing) = &target {
+                remove_entry(tx, (to.0, &mut new), to.1, existing, now);
             }
             // A replaced name, or an inode that stays in its directory, keeps its cookie. A
             // concurrent readdir then sees each once, and a loop that renames the entries it reads
             // terminates.
             let entry = (source.ino, source.kind);
-            match target.map(|there| there.cookie).or(same.then_some(source.cookie)) {
+            match target.map(|existing| existing.cookie).or(same.then_some(source.cookie)) {
                 Some(cookie) => add_entry_at(tx, (to.0, &mut new), to.1, entry, cookie, now),
                 None => add_entry(tx, (to.0, &mut new), to.1, entry, now),
             }
@@ -146,15 +146,15 @@ impl Namespace {
             }
             let mut removed = None;
             match (&target, mode) {
-                (Some(there), RenameMode::Exchange) => {
-                    let (entry, cookie) = ((there.ino, there.kind), source.cookie);
+                (Some(existing), RenameMode::Exchange) => {
+                    let (entry, cookie) = ((existing.ino, existing.kind), source.cookie);
                     add_entry_at(tx, (from.0, &mut old), from.1, entry, cookie, now);
                     if same {
                         new = old.clone();
                     }
-                    move_inode(tx, there.ino, to.0, from.0, now, None)?;
+                    move_inode(tx, existing.ino, to.0, from.0, now, None)?;
                 }
-                (Some(there), _) => removed = Some(unlink_inode(tx, there.ino, to.0, now)?),
+                (Some(existing), _) => removed = Some(unlink_inode(tx, existing.ino, to.0, now)?),
                 (None, _) => {}
             }
             if let Some((ino, node)) = &whiteout {
@@ -176,8 +176,8 @@ impl Namespace {
             move_inode(tx, source.ino, from.0, to.0, now, former)?;
             if walk {
                 tx.request_walk(source.ino);
-                if let (Some(there), RenameMode::Exchange) = (&target, mode) {
-                    tx.request_walk(there.ino);
+                if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
+                    tx.request_walk(existing.ino);
                 }
             }
             Ok(removed)

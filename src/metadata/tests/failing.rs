@@ -20,7 +20,7 @@ pub(super) enum Fails {
 struct Plan {
     fails: Option<Fails>,
     /// Whether the failure persists until healed, instead of occurring once.
-    lasting: bool,
+    permanent: bool,
     behind: bool,
     waiting: u32,
 }
@@ -33,9 +33,9 @@ pub(super) struct FailingEngine {
 }
 
 impl FailingEngine {
-    pub fn fail(&self, fails: Fails, lasting: bool) {
+    pub fn fail(&self, fails: Fails, permanent: bool) {
         let mut plan = self.plan.lock();
-        (plan.fails, plan.lasting) = (Some(fails), lasting);
+        (plan.fails, plan.permanent) = (Some(fails), permanent);
     }
 
     pub fn heal(&self) {
@@ -58,7 +58,7 @@ impl FailingEngine {
         if plan.fails.as_ref() != Some(now) {
             return Ok(());
         }
-        if !plan.lasting {
+        if !plan.permanent {
             plan.fails = None;
         }
         Err(MetadataError::Storage("injected failure".into()))

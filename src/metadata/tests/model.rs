@@ -77,7 +77,7 @@ struct Model {
     quotas: BTreeMap<Ino, QuotaLimits>,
 }
 
-type Said<T> = Result<T, MetadataError>;
+type ModelResult<T> = Result<T, MetadataError>;
 
 impl Model {
     fn new() -> Self {
@@ -108,15 +108,15 @@ impl Model {
     }
 
     /// Returns the parent directory of each link to `ino`.
-    fn namers(&self, ino: Ino) -> Vec<Ino> {
+    fn linking_directories(&self, ino: Ino) -> Vec<Ino> {
         let named = |(parent, node): (&Ino, &Node)| {
-            vec![*parent; node.entries.values().filter(|there| **there == ino).count()]
+            vec![*parent; node.entries.values().filter(|existing| **existing == ino).count()]
         };
         self.nodes.iter().flat_map(named).collect()
     }
 
     fn is_gone(&self, ino: Ino) -> bool {
-        ino != Ino::ROOT && self.namers(ino).is_empty()
+        ino != Ino::ROOT && self.linking_directories(ino).is_empty()
     }
 
     fn links(&self, ino: Ino) -> u32 {
@@ -126,7 +126,7 @@ impl Model {
                 let entries = &self.nodes[&ino].entries;
                 2 + entries.values().filter(|child| self.is_directory(**child)).count() as u32
             }
-            false => self.namers(ino).len() as u32,
+            false => self.linking_directories(ino).len() as u32,
         }
     }
 
@@ -134,7 +134,7 @@ impl Model {
         self.nodes.get(&parent)?.entries.get(name).copied()
     }
 
-    fn folder(&self, ino: Ino) -> Said<()> {
+    fn folder(&self, ino: Ino) -> ModelResult<()> {
         match self.nodes.get(&ino) {
             None => Err(MetadataError::NotFound),
             Some(node) if node.kind != FileKind::Directory => {
@@ -144,7 +144,7 @@ impl Model {
         }
     }
 
-    fn open_folder(&self, ino: Ino) -> Said<()> {
+    fn open_folder(&self, ino: Ino) -> ModelResult<()> {
         self.folder(ino)?;
         if self.is_gone(ino) { Err(MetadataError::NotFound) } else { Ok(()) }
     }
@@ -154,35 +154,40 @@ impl Model {
             if at == above {
                 return true;
             }
-            match self.namers(at).first() {
+            match self.linking_directories(at).first() {
                 Some(parent) if at != Ino::ROOT => at = *parent,
                 _ => return false,
             }
         }
     }
 
-    fn may_rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Said<bool> {
+    fn may_rename(
+        &self,
+        from: (Ino, &Name),
+        to: (Ino, &Name),
+        mode: RenameMode,
+    ) -> ModelResult<bool> {
         let source = self.find(from.0, from.1).ok_or(MetadataError::NotFound)?;
         self.open_folder(to.0)?;
         let target = self.find(to.0, to.1);
         match (target, mode) {
             (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
             (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
-            (Some(there), _) if there == source => return Ok(false),
+            (Some(existing), _) if existing == source => return Ok(false),
             _ => {}
         }
         let swallowed = mode == RenameMode::Exchange
-            && target.is_some_and(|there| self.is_below(from.0, there));
+            && target.is_some_and(|existing| self.is_below(from.0, existing));
         if self.is_below(to.0, source) || swallowed {
             return Err(MetadataError::Invalid(""));
         }
         let replaces = matches!(mode, RenameMode::Replace | RenameMode::Whiteout { .. });
-        if let Some(there) = target.filter(|_| replaces) {
-            match (self.is_directory(source), self.is_directory(there)) {
-                (true, false) => return Err(MetadataError::NotADirectory(there)),
-                (false, true) => return Err(MetadataError::IsADirectory(there)),
-                (true, true) if !self.nodes[&there].entries.is_empty() => {
-                    return Err(MetadataError::NotEmpty(there));
+        if let Some(existing) = target.filter(|_| replaces) {
+            match (self.is_directory(source), self.is_directory(existing)) {
+                (true, false) => return Err(MetadataError::NotADirectory(existing)),
+                (false, true) => return Err(MetadataError::IsADirectory(existing)),
+                (true, true) if !self.nodes[&existing].entries.is_empty() => {
+                    return Err(MetadataError::NotEmpty(existing));
                 }
                 _ => {}
             }
@@ -197,7 +202,7 @@ impl Model {
             if self.quotas.contains_key(&at) {
                 chain.push(at);
             }
-            match self.namers(at).first() {
+            match self.linking_directories(at).first() {
                 Some(parent) if at != Ino::ROOT => at = *parent,
                 _ => return chain,
             }
@@ -227,7 +232,7 @@ impl Model {
     }
 
     /// Checks the amounts added to each quota against its limits.
-    fn allows(&self, tree: &Namespace, added: &[(Vec<Ino>, i64, i64)]) -> Said<()> {
+    fn allows(&self, tree: &Namespace, added: &[(Vec<Ino>, i64, i64)]) -> ModelResult<()> {
         let mut sums: BTreeMap<Ino, (i64, i64)> = BTreeMap::new();
         for (chain, bytes, inodes) in added {
             for quota in chain {
@@ -255,7 +260,7 @@ impl Model {
         tree: &Namespace,
         moves: &[(Ino, Ino, Ino)],
         left: Option<Ino>,
-    ) -> Said<()> {
+    ) -> ModelResult<()> {
         let mut added: Vec<_> = left.map(|dir| (self.chain(dir), 0, 1)).into_iter().collect();
         for (ino, from, to) in moves {
             let (old, new) = (self.chain(*from), self.chain(*to));
@@ -277,7 +282,7 @@ impl Model {
 }
 
 #[track_caller]
-fn same<T, U>(got: Said<T>, said: Said<U>, what: &Op) -> Option<(T, U)> {
+fn same<T, U>(got: ModelResult<T>, said: ModelResult<U>, what: &Op) -> Option<(T, U)> {
     match (got, said) {
         (Ok(got), Ok(said)) => Some((got, said)),
         (Err(got), Err(said)) => {
@@ -450,33 +455,35 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             let (dir, text) = (pick(dir), text(text_of));
             let said = model.folder(dir).and_then(|()| match model.find(dir, &text) {
                 None => Err(MetadataError::NotFound),
-                Some(there) if model.is_directory(there) => Err(MetadataError::IsADirectory(there)),
-                Some(there) => Ok(there),
+                Some(existing) if model.is_directory(existing) => {
+                    Err(MetadataError::IsADirectory(existing))
+                }
+                Some(existing) => Ok(existing),
             });
-            let charged = model.find(dir, &text).map(|there| model.counted_by(tree, there));
-            if let Some((removed, there)) = same(tree.unlink(dir, &text, now), said, op) {
+            let charged = model.find(dir, &text).map(|existing| model.counted_by(tree, existing));
+            if let Some((removed, existing)) = same(tree.unlink(dir, &text, now), said, op) {
                 model.entries(dir).remove(&text);
-                model.nodes.get_mut(&there).unwrap().charged = charged.unwrap();
-                assert_eq!((removed.ino, removed.inode.nlink), (there, model.links(there)));
+                model.nodes.get_mut(&existing).unwrap().charged = charged.unwrap();
+                assert_eq!((removed.ino, removed.inode.nlink), (existing, model.links(existing)));
             }
         }
         Op::Rmdir(dir, text_of) => {
             let (dir, text) = (pick(dir), text(text_of));
             let said = model.folder(dir).and_then(|()| match model.find(dir, &text) {
                 None => Err(MetadataError::NotFound),
-                Some(there) if !model.is_directory(there) => {
-                    Err(MetadataError::NotADirectory(there))
+                Some(existing) if !model.is_directory(existing) => {
+                    Err(MetadataError::NotADirectory(existing))
                 }
-                Some(there) if !model.nodes[&there].entries.is_empty() => {
-                    Err(MetadataError::NotEmpty(there))
+                Some(existing) if !model.nodes[&existing].entries.is_empty() => {
+                    Err(MetadataError::NotEmpty(existing))
                 }
-                Some(there) => Ok(there),
+                Some(existing) => Ok(existing),
             });
-            let charged = model.find(dir, &text).map(|there| model.counted_by(tree, there));
-            if let Some((removed, there)) = same(tree.rmdir(dir, &text, now), said, op) {
+            let charged = model.find(dir, &text).map(|existing| model.counted_by(tree, existing));
+            if let Some((removed, existing)) = same(tree.rmdir(dir, &text, now), said, op) {
                 model.entries(dir).remove(&text);
-                model.nodes.get_mut(&there).unwrap().charged = charged.unwrap();
-                assert_eq!((removed.ino, removed.inode.nlink), (there, 0));
+                model.nodes.get_mut(&existing).unwrap().charged = charged.unwrap();
+                assert_eq!((removed.ino, removed.inode.nlink), (existing, 0));
             }
         }
         Op::Rename((from, old), (to, new), mode) => {
@@ -490,18 +497,18 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 if moves {
                     let mut all = vec![(model.find(from, &old).unwrap(), from, to)];
                     let back = target.filter(|_| mode == RenameMode::Exchange);
-                    all.extend(back.map(|there| (there, to, from)));
+                    all.extend(back.map(|existing| (existing, to, from)));
                     model.may_cross(tree, &all, (mode == whiteout).then_some(from))?;
                 }
                 Ok(moves)
             });
-            let charged = target.map(|there| model.counted_by(tree, there));
+            let charged = target.map(|existing| model.counted_by(tree, existing));
             let got = tree.rename((from, &old), (to, &new), mode, now);
             if let Some((removed, true)) = same(got, said, op) {
                 let source = model.entries(from).remove(&old).unwrap();
                 let target = model.entries(to).insert(new, source);
-                if let (Some(there), Some(charged)) = (target, charged) {
-                    model.nodes.get_mut(&there).unwrap().charged = charged;
+                if let (Some(existing), Some(charged)) = (target, charged) {
+                    model.nodes.get_mut(&existing).unwrap().charged = charged;
                 }
                 if mode == RenameMode::Exchange {
                     model.entries(from).insert(old.clone(), target.unwrap());
@@ -509,7 +516,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 } else {
                     assert_eq!(removed.as_ref().map(|r| r.ino), target);
                     let links = removed.map(|r| r.inode.nlink);
-                    assert_eq!(links, target.map(|there| model.links(there)));
+                    assert_eq!(links, target.map(|existing| model.links(existing)));
                 }
                 if mode == whiteout {
                     let left = tree.lookup(from, &old).unwrap().ino;
@@ -670,7 +677,11 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
         }
         if row.nlink > 0 && *ino != Ino::ROOT {
             let parents: BTreeSet<Ino> = tree.parents(*ino).unwrap().into_iter().collect();
-            assert_eq!(parents, model.namers(*ino).into_iter().collect(), "parents of {ino}");
+            assert_eq!(
+                parents,
+                model.linking_directories(*ino).into_iter().collect(),
+                "parents of {ino}"
+            );
         }
     }
     let orphans: Vec<Ino> = model.nodes.keys().copied().filter(|i| model.is_gone(*i)).collect();

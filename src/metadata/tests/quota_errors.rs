@@ -30,7 +30,7 @@ fn delete_row(tree: &Namespace, key: &[u8]) {
 #[test]
 fn a_quota_that_could_not_be_counted_is_taken_back_or_counted_when_it_is_set_again() {
     for which in 0..4 {
-        for lasting in [false, true] {
+        for permanent in [false, true] {
             let engine = Arc::new(FailingEngine::default());
             let tree = tree_over(engine.clone());
             let (top, inner, file) = small_tree(&tree);
@@ -45,18 +45,18 @@ fn a_quota_that_could_not_be_counted_is_taken_back_or_counted_when_it_is_set_aga
                 let mut stage = || tree.stage_growth(file, 5, true);
                 tree.set_quota(top, inodes(limit), at(1), &mut stage)
             };
-            engine.fail(fails.clone(), lasting);
+            engine.fail(fails.clone(), permanent);
             let failed = set(3).unwrap_err();
             assert!(matches!(failed, MetadataError::Storage(_)), "{fails:?}: {failed}");
             engine.heal();
             let left = tree.quotas_below(Ino::ROOT).unwrap().len();
-            let stuck = lasting && fails == Fails::Commit(1);
-            assert_eq!(left, usize::from(stuck), "{fails:?}, lasting: {lasting}");
+            let stuck = permanent && fails == Fails::Commit(1);
+            assert_eq!(left, usize::from(stuck), "{fails:?}, lasting: {permanent}");
             for n in 0..2 {
                 make(&tree, inner, &format!("between{n}"), FileKind::File);
             }
             set(3).unwrap();
-            assert_eq!(used(&tree, top), (5, 4), "{fails:?}, lasting: {lasting}");
+            assert_eq!(used(&tree, top), (5, 4), "{fails:?}, lasting: {permanent}");
             let refused = tree.create(inner, &name("more"), &node(FileKind::File)).unwrap_err();
             assert!(matches!(refused, MetadataError::QuotaExceeded(full) if full == top));
             tree.stage_growth(file, 0, true).unwrap();

@@ -168,9 +168,9 @@ fn a_wrong_count_is_found_and_counted_again() {
         tx.put(&key, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));
         tx.put(&lone, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));
         tx.commit().unwrap();
-        let mut told = Vec::new();
-        assert_eq!(tree.check(true, &mut |problem| told.push(problem.to_string())).unwrap(), 2);
-        assert!(told[0].contains("is 0 bytes and 1 inodes"), "{told:?}");
+        let mut messages = Vec::new();
+        assert_eq!(tree.check(true, &mut |problem| messages.push(problem.to_string())).unwrap(), 2);
+        assert!(messages[0].contains("is 0 bytes and 1 inodes"), "{messages:?}");
         assert_eq!(used(tree, top), (0, 1));
         assert_sound(tree);
         make(tree, top, "second", FileKind::File);

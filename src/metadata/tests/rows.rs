@@ -134,8 +134,8 @@ fn a_change_of_a_content_cannot_change_its_references() {
     on_both(|tree| {
         let a = file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
-        let meddle = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| record.refs = 7;
-        tree.update_contents(&[cid::of_raw(&[1])], meddle).unwrap();
+        let tamper = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| record.refs = 7;
+        tree.update_contents(&[cid::of_raw(&[1])], tamper).unwrap();
         assert_sound(tree);
     });
 }
@@ -230,11 +230,11 @@ fn marks_stay_over_a_restart_whatever_the_clock_says() {
 fn events_are_taken_once_and_never_get_a_number_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut seen = Vec::new();
-    for life in 0..3 {
+    for session in 0..3 {
         let tree = tree_over(embedded(dir.path()));
-        tree.append_event(&event(life)).unwrap();
+        tree.append_event(&event(session)).unwrap();
         let (_, events, token) = delta(&tree);
-        tree.append_event(&event(100 + life)).unwrap();
+        tree.append_event(&event(100 + session)).unwrap();
         tree.clear_marks(&token).unwrap();
         let (_, later, token) = delta(&tree);
         assert_eq!((events.len(), later.len()), (1, 1));

@@ -188,9 +188,9 @@ fn sizes_of_files_count_and_attributes_that_are_none_stay() {
 fn inode_numbers_are_not_reused_by_the_next_life() {
     let dir = tempfile::tempdir().unwrap();
     let mut last = Ino::ROOT;
-    for life in 0..3 {
+    for session in 0..3 {
         let tree = tree_over(embedded(dir.path()));
-        let text = format!("f{life}");
+        let text = format!("f{session}");
         let ino = make(&tree, Ino::ROOT, &text, FILE);
         assert!(ino > last, "{ino} after {last}");
         tree.unlink(Ino::ROOT, &name(&text), at(2)).unwrap();
@@ -200,7 +200,7 @@ fn inode_numbers_are_not_reused_by_the_next_life() {
 }
 
 /// Modifies one directory from several threads, all of which must succeed.
-fn crowd(tree: &Namespace) {
+fn run_concurrently(tree: &Namespace) {
     thread::scope(|scope| {
         for me in 0..4 {
             scope.spawn(move || {
@@ -221,7 +221,7 @@ fn crowd(tree: &Namespace) {
 
 #[test]
 fn many_threads_in_one_directory_all_succeed_and_the_counters_are_right() {
-    on_both(crowd);
+    on_both(run_concurrently);
 }
 
 #[test]

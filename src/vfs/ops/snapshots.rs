@@ -44,13 +44,13 @@ impl Vfs {
     pub fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError> {
         self.refuse_read_only(&[])?;
         let top = self.namespace.lookup(Ino::SNAPSHOTS, name)?.ino;
-        let is_of_it = |ino: &Ino| ino.is_same_snapshot(top);
-        if self.handles.read().values().any(|handle| is_of_it(&handle.node.ino)) {
+        let in_snapshot = |ino: &Ino| ino.is_same_snapshot(top);
+        if self.handles.read().values().any(|handle| in_snapshot(&handle.node.ino)) {
             return Err(Errno::BUSY.into());
         }
         let removed = self.namespace.remove_snapshot(name, self.now());
-        self.inodes.remove_matching(is_of_it);
-        self.directory_cids.remove_matching(is_of_it);
+        self.inodes.remove_matching(in_snapshot);
+        self.directory_cids.remove_matching(in_snapshot);
         self.snapshots_changed();
         removed?;
         Ok(self.namespace.engine().persist()?)

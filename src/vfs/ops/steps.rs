@@ -70,10 +70,10 @@ impl Vfs {
         (to, to_offset): (HandleId, u64),
         len: u64,
     ) -> impl FnMut() -> Result<Step<u64, VfsError>, VfsError> + Send + use<> {
-        let (vfs, brought) = (Arc::clone(self), Brought::default());
+        let (vfs, fetched) = (Arc::clone(self), Brought::default());
         move || {
             let (from, to) = ((from, from_offset), (to, to_offset));
-            vfs.near(&brought, || vfs.copy_part(from, to, len))
+            vfs.near(&fetched, || vfs.copy_part(from, to, len))
         }
     }
 }

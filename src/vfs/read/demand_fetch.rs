@@ -253,11 +253,11 @@ impl Vfs {
     }
 
     /// Starts fetching the scope's missing blocks from the given replica locations.
-    pub(crate) fn fetch_missing(&self, whereabouts: &Whereabouts) {
+    pub(crate) fn fetch_missing(&self, replica_locations: &Whereabouts) {
         let missing_blocks = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
             Some(Scope { missing: Some(Missing::Blocks(missing_blocks)), .. }) => {
                 for wanted in missing_blocks.iter_mut() {
-                    wanted.whereabouts = whereabouts.clone();
+                    wanted.whereabouts = replica_locations.clone();
                 }
                 missing_blocks.clone()
             }

@@ -28,8 +28,9 @@ impl Vfs {
     ) {
         let leaf = u64::from(self.options.profile.chunk_size);
         let Some(batch) = readahead.next_batch(at, source.size, leaf, missed) else { return };
-        let whereabouts = readahead.locations(source.root, || self.locations_of(&source.root));
-        let (until, sent) = self.prefetch_batch(source, &batch, &whereabouts);
+        let replica_locations =
+            readahead.locations(source.root, || self.locations_of(&source.root));
+        let (until, sent) = self.prefetch_batch(source, &batch, &replica_locations);
         readahead.record_prefetch(&batch, until, sent);
     }
 
@@ -47,7 +48,7 @@ impl Vfs {
         &self,
         source: &PrefetchSource<'_>,
         batch: &Range<u64>,
-        whereabouts: &Whereabouts,
+        replica_locations: &Whereabouts,
     ) -> (u64, bool) {
         let mut sent = false;
         let mut send = |wanted: Wanted| {
@@ -58,7 +59,8 @@ impl Vfs {
             sent = true;
             self.replicator.ahead(&wanted, false)
         };
-        let wanted = |cid: Cid| Wanted { whereabouts: whereabouts.clone(), ..Wanted::new(cid) };
+        let wanted =
+            |cid: Cid| Wanted { whereabouts: replica_locations.clone(), ..Wanted::new(cid) };
         let mut until = batch.end;
         let mut span = |span: &LeafSpan| {
             let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };

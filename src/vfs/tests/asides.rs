@@ -10,8 +10,8 @@ const WRITE: OpenOptions =
 const SIZE: usize = 100_000;
 
 /// Returns a volume in which each test file gets its own staging file, and a sync only records it.
-fn world(ground: Storage) -> TestVolume {
-    TestVolume::new(ground, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
+fn world(storage: Storage) -> TestVolume {
+    TestVolume::new(storage, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
 }
 
 fn make(world: &TestVolume, name: &str) -> (Ino, HandleId) {
@@ -111,8 +111,8 @@ fn a_staging_file_that_is_gone_costs_its_file_the_last_writes_and_no_other_anyth
     let mut world = world(Storage::Embedded);
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
-    let (staging, away) = (world.path("store/staging"), world.path("away"));
-    std::fs::rename(&staging, &away).unwrap();
+    let (staging, moved) = (world.path("store/staging"), world.path("away"));
+    std::fs::rename(&staging, &moved).unwrap();
     std::fs::create_dir(&staging).unwrap();
     let (other, id) = make(&world, "other");
     write_synced(&world, id, 8);
@@ -122,7 +122,7 @@ fn a_staging_file_that_is_gone_costs_its_file_the_last_writes_and_no_other_anyth
     let id = world.vfs().open_file(other, WRITE).unwrap();
     assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
     // Once the staging file is restored, the next mount adopts it.
-    for file in std::fs::read_dir(&away).unwrap() {
+    for file in std::fs::read_dir(&moved).unwrap() {
         let file = file.unwrap();
         std::fs::rename(file.path(), staging.join(file.file_name())).unwrap();
     }

@@ -171,9 +171,9 @@ fn what_a_change_has_said_no_later_look_takes_back() {
     const ROUNDS: i64 = 20_000;
     let world = world();
     let ino = make(&world, "file");
-    let said = AtomicI64::new(0);
-    let look = || {
-        let before = said.load(Ordering::SeqCst);
+    let last_reported = AtomicI64::new(0);
+    let observe = || {
+        let before = last_reported.load(Ordering::SeqCst);
         let seen = world.vfs().attributes(ino).unwrap().mtime.seconds;
         assert!(seen >= before || before == 0, "{seen} after {before}");
         before < ROUNDS
@@ -184,13 +184,13 @@ fn what_a_change_has_said_no_later_look_takes_back() {
                 let mtime = Some(Some(Timestamp { seconds: n, nanoseconds: 0 }));
                 let set = SetAttr { mtime, ..SetAttr::default() };
                 world.vfs().set_attributes(ino, &set).unwrap();
-                said.store(n, Ordering::SeqCst);
+                last_reported.store(n, Ordering::SeqCst);
             }
         });
-        let (look, world) = (&look, &world);
+        let (observe, world) = (&observe, &world);
         for opens in [false, false, true] {
             scope.spawn(move || {
-                while look() {
+                while observe() {
                     if opens {
                         read(world, ino, true);
                     }

@@ -45,8 +45,8 @@ fn each_handle_that_was_open_at_a_failure_is_told_of_it_once() {
     // A handle opened after the failure was reported does not see it.
     let third = open(&world, ino);
     vfs.fsync(third).unwrap();
-    let told = vfs.fsync(second).unwrap_err();
-    assert!(told.to_string().contains("an earlier write failed"), "{told}");
+    let reported = vfs.fsync(second).unwrap_err();
+    assert!(reported.to_string().contains("an earlier write failed"), "{reported}");
     for handle in [first, second, third] {
         vfs.fsync(handle).unwrap();
     }

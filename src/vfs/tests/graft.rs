@@ -15,7 +15,7 @@ fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards(
     };
     let before = made(&name("before"));
     assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 2);
-    let asked = vfs.seen();
+    let seen_before = vfs.seen();
     let (first, second) =
         (vfs.begin_making(Ino::ROOT, &name("new")), vfs.begin_making(before, &name("new")));
     let node = directory(world.clock.now());
@@ -30,7 +30,7 @@ fn nothing_of_what_is_being_made_is_kept_by_the_kernel_and_all_of_it_afterwards(
     assert!(!vfs.may_keep(ino, seen) && vfs.may_keep(before, seen));
     drop(first);
     assert!(!vfs.may_keep(ino, seen), "asked before the end");
-    assert!(!vfs.may_keep(before, asked), "asked before both, answered after");
+    assert!(!vfs.may_keep(before, seen_before), "asked before both, answered after");
     let seen = vfs.seen();
     assert!(vfs.may_keep(ino, seen) && vfs.may_keep(Ino::ROOT, seen));
 }
@@ -41,10 +41,10 @@ fn no_absence_is_leased_across_a_making_in_its_directory() {
     let vfs = world.vfs();
     let is_leased = |seen| (0..3).any(|_| vfs.lease_absence(Ino::ROOT, b"new", seen).is_some());
     let before = vfs.seen();
-    let making = vfs.begin_making(Ino::ROOT, &Name::new("new").unwrap());
-    let meanwhile = vfs.seen();
-    assert!(!is_leased(meanwhile));
-    drop(making);
-    assert!(!is_leased(before) && !is_leased(meanwhile), "missed before the end, answered after");
+    let creation = vfs.begin_making(Ino::ROOT, &Name::new("new").unwrap());
+    let seen_during = vfs.seen();
+    assert!(!is_leased(seen_during));
+    drop(creation);
+    assert!(!is_leased(before) && !is_leased(seen_during), "missed before the end, answered after");
     assert!(is_leased(vfs.seen()));
 }

@@ -28,12 +28,12 @@ fn write(vfs: &Vfs, ino: Ino, data: &[u8]) {
 }
 
 /// Returns the replica target of a file's pin, and the rules behind its policy numbers.
-fn asked(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
+fn requested_policy(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
     let root = vfs.namespace().inode(ino).unwrap().content.unwrap();
     let record = vfs.namespace().content(&root).unwrap().unwrap();
-    let book = vfs.replicator.policies();
-    let rules = record.policies.iter().map(|n| book.expression_of(*n).unwrap()).collect();
-    assert_eq!(record.target, book.of(&record.policies).target);
+    let policy_table = vfs.replicator.policies();
+    let rules = record.policies.iter().map(|n| policy_table.expression_of(*n).unwrap()).collect();
+    assert_eq!(record.target, policy_table.of(&record.policies).target);
     (record.target, rules)
 }
 
@@ -57,7 +57,7 @@ fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
         write(vfs, *file, &[u8::try_from(n).unwrap(); 100]);
     }
     vfs.commit_all().unwrap();
-    assert_eq!(asked(vfs, files[0]), (1, vec![]));
+    assert_eq!(requested_policy(vfs, files[0]), (1, vec![]));
     // Simulate a crash right after the transaction.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.namespace().engine().persist().unwrap();
@@ -65,7 +65,7 @@ fn a_walk_that_a_crash_cut_off_is_taken_up_at_the_next_start() {
     let vfs = world.vfs();
     until_walked(vfs);
     for file in files {
-        assert_eq!(asked(vfs, file), (3, vec!["target=3".to_owned()]));
+        assert_eq!(requested_policy(vfs, file), (3, vec!["target=3".to_owned()]));
     }
 }
 
@@ -83,9 +83,13 @@ fn a_walk_amid_the_setting_of_a_rule_goes_by_what_is_stored() {
     // The state right after the transaction, before the caches are invalidated.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
-    assert_eq!(asked(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a file alone");
+    assert_eq!(requested_policy(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a file alone");
     vfs.converge(dir, &mut |_| {}).unwrap();
-    assert_eq!(asked(vfs, files[1]), (3, vec!["target=3".to_owned()]), "all of a directory");
+    assert_eq!(
+        requested_policy(vfs, files[1]),
+        (3, vec!["target=3".to_owned()]),
+        "all of a directory"
+    );
 }
 
 #[test]
@@ -126,7 +130,7 @@ fn who_commits_amid_changes_of_policy_has_the_last_one_in_the_end() {
         let inside = vfs.namespace().inode(file).unwrap().parent == dir;
         let wanted =
             if inside { (5, vec![expression("", &["target=5".into()])]) } else { (1, vec![]) };
-        assert_eq!(asked(vfs, file), wanted, "{file}");
+        assert_eq!(requested_policy(vfs, file), wanted, "{file}");
     }
 }
 
@@ -146,13 +150,13 @@ fn a_content_of_several_files_is_lowered_by_a_walk_from_the_root_only() {
     }
     vfs.commit_all().unwrap();
     let both = vec!["target=4".to_owned(), "min=2,target=2".to_owned()];
-    assert_eq!(asked(vfs, one), (4, both.clone()));
+    assert_eq!(requested_policy(vfs, one), (4, both.clone()));
     vfs.set_policy_now(a, "", &mut |_| {}).unwrap();
-    assert_eq!(asked(vfs, one).0, 4, "it is used in b, too: nothing is taken from it");
+    assert_eq!(requested_policy(vfs, one).0, 4, "it is used in b, too: nothing is taken from it");
     vfs.converge(Ino::ROOT, &mut |_| {}).unwrap();
-    assert_eq!(asked(vfs, one), (2, vec![String::new(), both[1].clone()]));
+    assert_eq!(requested_policy(vfs, one), (2, vec![String::new(), both[1].clone()]));
     // A pin used by a single file gets its exact policy immediately.
     vfs.unlink(a, &name("f")).unwrap();
     vfs.set_policy_now(b, "target=3", &mut |_| {}).unwrap();
-    assert_eq!(asked(vfs, two), (3, vec!["target=3".to_owned()]));
+    assert_eq!(requested_policy(vfs, two), (3, vec!["target=3".to_owned()]));
 }

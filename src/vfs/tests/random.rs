@@ -62,17 +62,17 @@ impl Drop for Run {
 }
 
 impl Run {
-    fn new(seed: u64, ground: Storage) -> Self {
+    fn new(seed: u64, storage: Storage) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
         let (local, wait_on_close) = (random.bool(), random.bool());
         let level = if local { "LOCAL_DURABILITY" } else { "QUORUM" };
         let wait = if wait_on_close { "close" } else { "fsync" };
         let memory = [0, 6000, 16_384, 1 << 20][random.usize(0..4)];
         let dirty = [1, 40_000, 1 << 30][random.usize(0..3)];
-        let power = ground == Storage::Simulated && random.u8(0..4) > 0;
+        let power = storage == Storage::Simulated && random.u8(0..4) > 0;
         let policy = format!("level={level},wait_on={wait}");
         let mut run = Self {
-            world: TestVolume::new(ground, &policy, memory, dirty),
+            world: TestVolume::new(storage, &policy, memory, dirty),
             random,
             model: Model::new(),
             states: vec![Model::new()],
@@ -82,7 +82,7 @@ impl Run {
             power,
             local,
             wait_on_close,
-            trace: vec![format!("{policy} memory={memory} dirty={dirty} {ground:?}")],
+            trace: vec![format!("{policy} memory={memory} dirty={dirty} {storage:?}")],
             seed,
         };
         run.arm();
@@ -316,14 +316,15 @@ impl Run {
         let Some(at) = self.open_handle(true) else { return self.open() };
         let Handle { id, ino, options, .. } = self.handles[at];
         let size = self.model.of(ino).data.len() as u64;
-        let asked = if self.random.u8(0..3) == 0 { size } else { self.number(LONGEST - 20_000) };
-        let offset = if options.append { size } else { asked };
+        let requested =
+            if self.random.u8(0..3) == 0 { size } else { self.number(LONGEST - 20_000) };
+        let offset = if options.append { size } else { requested };
         let bytes = self.bytes();
         if offset + bytes.len() as u64 > LONGEST {
             return;
         }
         let before = self.world.clock.now();
-        let got = self.world.vfs().write(id, asked, &bytes);
+        let got = self.world.vfs().write(id, requested, &bytes);
         self.model.write(ino, offset, &bytes);
         self.changed(ino);
         self.handles[at].wrote = true;
@@ -580,8 +581,8 @@ impl Run {
             node.mtime = at.or(node.mtime).filter(|_| kind == FileKind::File);
         }
         if let Some(row) = self.agree(format!("setattr {ino} {set:?}"), got, expected) {
-            let asked = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
-            assert!(!asked || row.ctime > now);
+            let requested = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
+            assert!(!requested || row.ctime > now);
         }
     }
 
@@ -697,7 +698,7 @@ impl Run {
     }
 }
 
-fn cases(ground: Storage, cases: u64, steps: usize) {
+fn cases(storage: Storage, cases: u64, steps: usize) {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let given = number("CAIRN_MODEL_SEED");
     let count = given.map_or(cases * number("CAIRN_MODEL_CASES").unwrap_or(1), |_| 1);
@@ -705,7 +706,7 @@ fn cases(ground: Storage, cases: u64, steps: usize) {
     let seeds = (0..count).map(|_| given.unwrap_or_else(|| random.u64(..)));
     for seed in seeds {
         println!("seed {seed}");
-        let mut run = Run::new(seed, ground);
+        let mut run = Run::new(seed, storage);
         for step in 0..steps {
             run.step();
             if step % 30 == 29 {

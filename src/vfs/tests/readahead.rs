@@ -92,9 +92,9 @@ impl Cold {
     }
 
     fn try_read(&self, id: HandleId, at: usize, len: usize) -> (Result<Vec<u8>, VfsError>, usize) {
-        let (vfs, brought, mut waits) = (self.world.vfs(), Brought::default(), 0);
+        let (vfs, fetched, mut waits) = (self.world.vfs(), Brought::default(), 0);
         loop {
-            let stepped = vfs.near(&brought, || {
+            let stepped = vfs.near(&fetched, || {
                 let mut buffer = vec![0; len];
                 let n = vfs.read(id, at as u64, &mut buffer)?;
                 buffer.truncate(n);
@@ -195,18 +195,18 @@ fn a_jump_and_a_close_end_the_reading_ahead() {
     }
     cold.world.vfs().release(id).unwrap();
     let pace = Shutdown::default();
-    let until_landed = || {
+    let wait_for_prefetch = || {
         while cold.world.vfs().replicator.is_bringing() {
             assert!(!pace.wait(Duration::from_millis(1)));
         }
     };
-    until_landed();
+    wait_for_prefetch();
     let before = cold.gets();
     assert!(before < 40, "{before} of 96 leaves");
     // A new handle starts without readahead.
     let other = cold.open();
     cold.read(other, 80 * LEAF, 100);
-    until_landed();
+    wait_for_prefetch();
     assert_eq!(cold.gets(), before + 1);
 }
 

@@ -20,7 +20,7 @@ const BOTH: &str = "min=2,target=2,level=ALL";
 /// Blocks leaf uploads while it is closed, and counts their bytes.
 struct Gate {
     open: watch::Sender<bool>,
-    came: AtomicU64,
+    received: AtomicU64,
     ended: AtomicU64,
 }
 
@@ -35,7 +35,7 @@ impl Around for Gate {
         if operation != Operation::PutMany || !bytes.is_multiple_of(LEAF) {
             return attempt().await;
         }
-        self.came.fetch_add(bytes, Ordering::SeqCst);
+        self.received.fetch_add(bytes, Ordering::SeqCst);
         self.open.subscribe().wait_for(|open| *open).await.unwrap();
         let result = attempt().await;
         self.ended.fetch_add(bytes, Ordering::SeqCst);
@@ -43,9 +43,9 @@ impl Around for Gate {
     }
 }
 
-struct Scene {
+struct Fixture {
     world: TestVolume,
-    there: Arc<MemoryBackend>,
+    inner_backend: Arc<MemoryBackend>,
     backend: Arc<Wrapped<Gate>>,
 }
 
@@ -57,15 +57,15 @@ fn cid_of(n: u64) -> Cid {
     cid::of_raw(&leaf(n))
 }
 
-impl Scene {
+impl Fixture {
     fn new(policy: &str) -> Self {
-        let there = Arc::new(MemoryBackend::new("b"));
-        there.set_durable(true);
-        there.set_leaves_from(Some(LEAF));
-        let (came, ended) = Default::default();
-        let gate = Gate { open: watch::Sender::new(true), came, ended };
-        let backend = Arc::new(Wrapped::new(there.clone(), gate));
-        Self { world: TestVolume::with_backend(backend.clone(), policy), there, backend }
+        let inner_backend = Arc::new(MemoryBackend::new("b"));
+        inner_backend.set_durable(true);
+        inner_backend.set_leaves_from(Some(LEAF));
+        let (received, ended) = Default::default();
+        let gate = Gate { open: watch::Sender::new(true), received, ended };
+        let backend = Arc::new(Wrapped::new(inner_backend.clone(), gate));
+        Self { world: TestVolume::with_backend(backend.clone(), policy), inner_backend, backend }
     }
 
     fn make(&self, name: &str) -> (Ino, HandleId) {
@@ -86,11 +86,11 @@ impl Scene {
     }
 
     /// Returns the number of leaves submitted to the backend.
-    fn came(&self) -> u64 {
-        self.backend.around().came.load(Ordering::SeqCst) / LEAF
+    fn received(&self) -> u64 {
+        self.backend.around().received.load(Ordering::SeqCst) / LEAF
     }
 
-    fn wait_for_ends(&self, leaves: u64) {
+    fn wait_for_uploads(&self, leaves: u64) {
         wait_until(|| self.backend.around().ended.load(Ordering::SeqCst) >= leaves * LEAF);
     }
 
@@ -101,13 +101,14 @@ impl Scene {
         wait_until(|| {
             // The retry backoff of a failed upload runs on the test clock.
             self.world.clock.advance(std::time::Duration::from_millis(100));
-            self.there.contains(&root)
+            self.inner_backend.contains(&root)
         });
     }
 
     fn assert_nothing_is_wrong_there(&self) {
-        for id in self.there.stored() {
-            let data = self.world.vfs().bridge().block_on(self.there.get(&id, None)).unwrap();
+        for id in self.inner_backend.stored() {
+            let data =
+                self.world.vfs().bridge().block_on(self.inner_backend.get(&id, None)).unwrap();
             assert_eq!(cid::verify(&id, &data), cid::Verdict::Match, "{id}");
         }
     }
@@ -115,79 +116,81 @@ impl Scene {
 
 #[test]
 fn a_stream_goes_to_its_backend_while_it_is_written_and_each_leaf_once() {
-    let scene = Scene::new(BOTH);
-    let file = scene.make("stream");
-    scene.stream(file.1, 0, 0..2 * ONE);
-    scene.wait_for_ends(2 * ONE);
-    assert!((0..2 * ONE).all(|n| scene.there.contains(&cid_of(n))));
-    scene.stream(file.1, 2 * ONE, 2 * ONE..2 * ONE + 5);
-    scene.close(file);
-    assert_eq!(scene.came(), 2 * ONE + 5);
-    let uncached = scene.world.disk().unwrap().uncached();
+    let fixture = Fixture::new(BOTH);
+    let file = fixture.make("stream");
+    fixture.stream(file.1, 0, 0..2 * ONE);
+    fixture.wait_for_uploads(2 * ONE);
+    assert!((0..2 * ONE).all(|n| fixture.inner_backend.contains(&cid_of(n))));
+    fixture.stream(file.1, 2 * ONE, 2 * ONE..2 * ONE + 5);
+    fixture.close(file);
+    assert_eq!(fixture.received(), 2 * ONE + 5);
+    let uncached = fixture.world.disk().unwrap().uncached();
     assert!((0..ONE).all(|n| uncached.contains(&(n * LEAF))), "{uncached:?}");
 
     // Leaves that the backend already has are not uploaded again.
-    let twin = scene.make("twin");
-    scene.stream(twin.1, 0, 1..2 * ONE + 1);
-    scene.close(twin);
-    assert_eq!(scene.came(), 2 * ONE + 5);
+    let twin = fixture.make("twin");
+    fixture.stream(twin.1, 0, 1..2 * ONE + 1);
+    fixture.close(twin);
+    assert_eq!(fixture.received(), 2 * ONE + 5);
 }
 
 #[test]
 fn a_leaf_that_changes_before_its_turn_does_not_arrive_under_its_old_cid() {
-    let scene = Scene::new(BOTH);
-    scene.backend.around().open.send_replace(false);
-    let file = scene.make("stream");
-    scene.stream(file.1, 0, 0..ONE);
-    wait_until(|| scene.came() == ONE);
-    scene.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
-    scene.backend.around().open.send_replace(true);
-    scene.wait_for_ends(ONE);
-    assert!(!scene.there.contains(&cid_of(20)));
-    scene.close(file);
-    assert!((21..ONE).all(|n| scene.there.contains(&cid_of(n))));
-    scene.assert_nothing_is_wrong_there();
+    let fixture = Fixture::new(BOTH);
+    fixture.backend.around().open.send_replace(false);
+    let file = fixture.make("stream");
+    fixture.stream(file.1, 0, 0..ONE);
+    wait_until(|| fixture.received() == ONE);
+    fixture.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
+    fixture.backend.around().open.send_replace(true);
+    fixture.wait_for_uploads(ONE);
+    assert!(!fixture.inner_backend.contains(&cid_of(20)));
+    fixture.close(file);
+    assert!((21..ONE).all(|n| fixture.inner_backend.contains(&cid_of(n))));
+    fixture.assert_nothing_is_wrong_there();
 }
 
 #[test]
 fn a_backend_that_is_stuck_or_refuses_holds_up_no_writer_and_gets_all_after_the_close() {
-    let scene = Scene::new(BOTH);
-    scene.backend.around().open.send_replace(false);
-    scene.there.fail_times(Operation::PutMany, ErrorKind::Other, 2);
-    let file = scene.make("stream");
-    scene.stream(file.1, 0, 0..5 * ONE);
-    wait_until(|| scene.came() == 2 * ONE);
-    scene.backend.around().open.send_replace(true);
-    scene.wait_for_ends(5 * ONE);
-    assert!((0..5 * ONE).any(|n| !scene.there.contains(&cid_of(n))));
-    scene.close(file);
-    assert!((0..5 * ONE).all(|n| scene.there.contains(&cid_of(n))));
-    scene.assert_nothing_is_wrong_there();
+    let fixture = Fixture::new(BOTH);
+    fixture.backend.around().open.send_replace(false);
+    fixture.inner_backend.fail_times(Operation::PutMany, ErrorKind::Other, 2);
+    let file = fixture.make("stream");
+    fixture.stream(file.1, 0, 0..5 * ONE);
+    wait_until(|| fixture.received() == 2 * ONE);
+    fixture.backend.around().open.send_replace(true);
+    fixture.wait_for_uploads(5 * ONE);
+    assert!((0..5 * ONE).any(|n| !fixture.inner_backend.contains(&cid_of(n))));
+    fixture.close(file);
+    assert!((0..5 * ONE).all(|n| fixture.inner_backend.contains(&cid_of(n))));
+    fixture.assert_nothing_is_wrong_there();
 }
 
 #[test]
 fn what_is_written_again_or_has_no_name_is_not_sent_before_a_close() {
-    let scene = Scene::new(BOTH);
-    let (_, again) = scene.make("again");
-    scene.stream(again, 0, 0..2 * ONE);
-    scene.wait_for_ends(2 * ONE);
+    let fixture = Fixture::new(BOTH);
+    let (_, again) = fixture.make("again");
+    fixture.stream(again, 0, 0..2 * ONE);
+    fixture.wait_for_uploads(2 * ONE);
     // A write that seeks backwards is not part of a stream yet.
-    scene.world.vfs().write(again, 0, &leaf(99)).unwrap();
-    scene.stream(again, 1, 100..100 + ONE);
-    let (_, scratch) = scene.make("scratch");
-    scene.world.vfs().unlink(Ino::ROOT, &Name::new("scratch").unwrap()).unwrap();
-    scene.stream(scratch, 0, 200..200 + ONE);
+    fixture.world.vfs().write(again, 0, &leaf(99)).unwrap();
+    fixture.stream(again, 1, 100..100 + ONE);
+    let (_, scratch) = fixture.make("scratch");
+    fixture.world.vfs().unlink(Ino::ROOT, &Name::new("scratch").unwrap()).unwrap();
+    fixture.stream(scratch, 0, 200..200 + ONE);
     // Runs are uploaded in order, so this one completes after any that might have been sent.
-    let last = scene.make("last");
-    scene.stream(last.1, 0, 300..300 + ONE);
-    scene.close(last);
-    assert!((100..100 + ONE).chain(200..200 + ONE).all(|n| !scene.there.contains(&cid_of(n))));
+    let last = fixture.make("last");
+    fixture.stream(last.1, 0, 300..300 + ONE);
+    fixture.close(last);
+    assert!(
+        (100..100 + ONE).chain(200..200 + ONE).all(|n| !fixture.inner_backend.contains(&cid_of(n)))
+    );
 }
 
 #[test]
 fn nothing_is_sent_before_a_close_that_waits_for_no_backend() {
-    let scene = Scene::new("min=2,target=2,level=LOCAL_DURABILITY");
-    let (_, id) = scene.make("stream");
-    scene.stream(id, 0, 0..4 * ONE);
-    assert_eq!(scene.came(), 0);
+    let fixture = Fixture::new("min=2,target=2,level=LOCAL_DURABILITY");
+    let (_, id) = fixture.make("stream");
+    fixture.stream(id, 0, 0..4 * ONE);
+    assert_eq!(fixture.received(), 0);
 }

@@ -33,7 +33,7 @@ fn make(world: &TestVolume) -> (Ino, HandleId) {
 }
 
 /// Returns whether a flush of the handle would wait.
-fn begins_to_wait(world: &TestVolume, id: HandleId) -> bool {
+fn starts_waiting(world: &TestVolume, id: HandleId) -> bool {
     match world.vfs().flush_steps(id)().unwrap() {
         Step::Done(()) => false,
         Step::Wait(_) => true,
@@ -57,7 +57,7 @@ fn what_is_written_while_a_close_waits_is_for_the_next_close() {
     world.vfs().write(id, 3, b"two").unwrap();
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
-    assert!(begins_to_wait(&world, id), "the second close has bytes of its own");
+    assert!(starts_waiting(&world, id), "the second close has bytes of its own");
 }
 
 #[test]
@@ -69,10 +69,10 @@ fn a_close_beside_another_of_the_same_descriptor_waits_too() {
     let mut first = world.vfs().flush_steps(id);
     let Step::Wait(wait) = first().unwrap() else { panic!("nothing to wait for") };
     assert!(world.vfs().flush_waits(id));
-    assert!(begins_to_wait(&world, id), "it would return before the bytes are durable");
+    assert!(starts_waiting(&world, id), "it would return before the bytes are durable");
     world.vfs().bridge().block_on(wait).unwrap();
     finish(&world, &mut first);
-    assert!(!begins_to_wait(&world, id));
+    assert!(!starts_waiting(&world, id));
 }
 
 #[test]
@@ -93,10 +93,10 @@ fn a_close_after_ftruncate_waits_as_after_a_write() {
     let (ino, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
     finish(&world, &mut world.vfs().flush_steps(id));
-    assert!(!begins_to_wait(&world, id));
+    assert!(!starts_waiting(&world, id));
     let set = SetAttr { size: Some(2), handle: Some(id), ..SetAttr::default() };
     world.vfs().set_attributes(ino, &set).unwrap();
-    assert!(begins_to_wait(&world, id));
+    assert!(starts_waiting(&world, id));
 }
 
 #[test]
@@ -127,10 +127,10 @@ fn a_file_that_is_being_committed_shows_its_row_and_holds_no_thread() {
     assert_eq!(vfs.attributes(ino).unwrap().size, 5);
     let (name, other) = (Name::new("file").unwrap(), Name::new("other").unwrap());
     assert_eq!(vfs.lookup(Ino::ROOT, &name).unwrap().1.size, 5);
-    let brought = Brought::default();
+    let fetched = Brought::default();
     let mut read = [0; 9];
     let wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
-        let Step::Wait(wait) = vfs.near(&brought, work).unwrap() else { panic!("it got in") };
+        let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else { panic!("it got in") };
         wait
     };
     let waits = [

@@ -244,9 +244,9 @@ impl Vfs {
     /// Invalidates the kernel's attributes if the hole count reported while the file was dirty
     /// differs from the committed one.
     fn correct_holes(&self, node: &Node) {
-        let told = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
-        let wrong = told != u64::MAX
-            && node.state.try_read().is_none_or(|state| state.record.holes != told);
+        let reported_holes = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
+        let wrong = reported_holes != u64::MAX
+            && node.state.try_read().is_none_or(|state| state.record.holes != reported_holes);
         if wrong {
             self.changed_behind(node.ino);
         }
@@ -267,8 +267,8 @@ impl Vfs {
     ) -> Result<Vec<Result<bool, VfsError>>, VfsError> {
         let blocks: Vec<Block> =
             hashed.values().flat_map(|result| result.blocks.iter().cloned()).collect();
-        let early = hashed.values().map(|result| result.appended).max().unwrap_or_default();
-        let ticket = self.store.append(&blocks)?.max(early);
+        let hashed_ahead = hashed.values().map(|result| result.appended).max().unwrap_or_default();
+        let ticket = self.store.append(&blocks)?.max(hashed_ahead);
         failpoint::reach("vfs.commit.appended");
         let mut sealed: Vec<(&mut Staging, Vec<SealedLeaf>)> = Vec::new();
         for (node, state) in locked.iter_mut() {

@@ -209,11 +209,11 @@ mod tests {
     fn a_range_conflicts_with_a_key_inside_only() {
         let conflicts = ConflictDetector::default();
         let reads = ReadSet { keys: rows(&[]), ranges: vec![("b".into(), "d".into())] };
-        for (written, met) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
+        for (written, overlaps) in [("a", false), ("b", true), ("cc", true), ("d", false)] {
             let (reader, writer) = (conflicts.begin(|| ()).0, conflicts.begin(|| ()).0);
             assert!(commit(writer, &[], &[written]));
             let done = reader.commit(&reads, rows(&["x"]), |_| Ok::<(), ()>(())).unwrap();
-            assert_eq!(done.is_none(), met, "{written}");
+            assert_eq!(done.is_none(), overlaps, "{written}");
         }
     }
 

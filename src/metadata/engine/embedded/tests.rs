@@ -86,17 +86,17 @@ fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
 fn a_long_log_is_written_as_tables_at_the_end_and_later_commits_still_win() {
     let dir = tempfile::tempdir().unwrap();
     let mut before = Vec::new();
-    for (life, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
+    for (session, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
         let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
         for table in [b'k', keys::BLOCK] {
             assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), table), before);
-            set(&engine, table, 0..1000, Some(&vec![life; len]));
-            set(&engine, table, 0..life.into(), None);
+            set(&engine, table, 0..1000, Some(&vec![session; len]));
+            set(&engine, table, 0..session.into(), None);
         }
-        before = vec![life; 1000 - usize::from(life)];
+        before = vec![session; 1000 - usize::from(session)];
         drop(engine);
         let bytes = logged_bytes(dir.path());
-        assert_eq!(bytes == 0, len > 1, "session {life} left {bytes} bytes");
+        assert_eq!(bytes == 0, len > 1, "session {session} left {bytes} bytes");
     }
 }
 

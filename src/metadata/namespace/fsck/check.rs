@@ -481,8 +481,8 @@ impl Checker<'_> {
     fn numbers(&mut self) -> Result<(), MetadataError> {
         let mut highest = 0;
         self.each(keys::INODE, &mut |_, key, _| {
-            let living = keys::number_in(key).filter(|ino| !Ino(*ino).is_frozen());
-            highest = living.unwrap_or(highest);
+            let live = keys::number_in(key).filter(|ino| !Ino(*ino).is_frozen());
+            highest = live.unwrap_or(highest);
             Ok(())
         })?;
         let said = match self.reader.get(keys::NEXT_INO)? {

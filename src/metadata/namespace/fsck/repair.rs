@@ -187,8 +187,8 @@ impl Namespace {
         };
         // Damaged rows are not counted; `check` reports them.
         count(keys::INODE, &mut |delta, key, value| {
-            let living = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
-            if living && let Ok(inode) = decode::<InodeRecord>(key, value) {
+            let live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
+            if live && let Ok(inode) = decode::<InodeRecord>(key, value) {
                 delta.inode(None, Some(&inode));
             }
         })?;

@@ -139,7 +139,7 @@ impl Model {
     }
 
     /// Returns whether `below` is `above` or one of its descendants.
-    fn lies_in(&self, mut below: Ino, above: Ino) -> bool {
+    fn is_within(&self, mut below: Ino, above: Ino) -> bool {
         while below != above && below != Ino::ROOT {
             below = self.of(below).parent;
         }
@@ -162,8 +162,8 @@ impl Model {
         }
         let is_directory = |ino: Ino| directory(self.of(ino).kind);
         let exchanged = target.filter(|_| mode == RenameMode::Exchange);
-        let inside = is_directory(source) && self.lies_in(to.0, source);
-        let outside = exchanged.is_some_and(|t| is_directory(t) && self.lies_in(from.0, t));
+        let inside = is_directory(source) && self.is_within(to.0, source);
+        let outside = exchanged.is_some_and(|t| is_directory(t) && self.is_within(from.0, t));
         if inside || outside {
             return Err(Errno::INVAL);
         }

@@ -105,8 +105,8 @@ pub struct TestVolume {
 }
 
 impl TestVolume {
-    pub fn new(ground: Storage, policy: &str, memory_file_bytes: u64, dirty_bytes: u64) -> Self {
-        let disk = match ground {
+    pub fn new(storage: Storage, policy: &str, memory_file_bytes: u64, dirty_bytes: u64) -> Self {
+        let disk = match storage {
             Storage::Simulated => {
                 let disk = SimDisk::default();
                 let engine = Arc::new(LogEngine::new(disk.clone()));

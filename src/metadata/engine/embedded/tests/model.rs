@@ -41,7 +41,7 @@ fn snapshots_of_any_age_see_their_moment_through_memtables_tables_and_openings()
     println!("seed {seed}");
     let random = &mut fastrand::Rng::with_seed(seed);
     let (dir, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-    for life in 0..6 {
+    for session in 0..6 {
         let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
         let mut moments = Vec::new();
         for step in 0..random.u32(100..700) {
@@ -54,7 +54,7 @@ fn snapshots_of_any_age_see_their_moment_through_memtables_tables_and_openings()
                     model.remove(&key);
                 } else {
                     let value =
-                        [life, step].map(u32::to_le_bytes).concat().repeat(random.usize(..90));
+                        [session, step].map(u32::to_le_bytes).concat().repeat(random.usize(..90));
                     tx.put(&key, &value);
                     model.insert(key, value);
                 }

@@ -89,10 +89,12 @@ fn files_behind_one_that_is_torn_count_for_nothing_and_never_come_back() {
 
 #[test]
 fn a_file_that_was_durable_and_is_short_or_gone_is_damage() {
-    let harms: [fn(&Path); 2] = [|path| cut(path, 1), |path| fs::remove_file(path).unwrap()];
-    for (harmed, harm) in [0, 1].into_iter().flat_map(|file| harms.map(|harm| (file, harm))) {
+    let corruptions: [fn(&Path); 2] = [|path| cut(path, 1), |path| fs::remove_file(path).unwrap()];
+    for (corrupted_file, corrupt) in
+        [0, 1].into_iter().flat_map(|file| corruptions.map(|corrupt| (file, corrupt)))
+    {
         let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        harm(&three_files(live.path(), crashed.path(), 13)[harmed]);
+        corrupt(&three_files(live.path(), crashed.path(), 13)[corrupted_file]);
         let before = logged_bytes(crashed.path());
         assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
         assert_eq!(logged_bytes(crashed.path()), before, "it is left as it is");
@@ -125,13 +127,13 @@ fn a_table_that_cannot_be_written_ends_all_commits_and_the_log_has_those_before(
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
-    let (tables, away) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
-    fs::rename(&tables, &away).unwrap();
+    let (tables, moved) = (engine.tree.rows.path().join("tables"), dir.path().join("away"));
+    fs::rename(&tables, &moved).unwrap();
     for refused in [engine.tree.flush_all(), engine.persist(), put(&engine, b"x").map(drop)] {
         assert!(refused.unwrap_err().to_string().contains("cannot write a table"));
     }
     drop(engine);
-    fs::rename(&away, &tables).unwrap();
+    fs::rename(&moved, &tables).unwrap();
     assert_eq!(last_commit(dir.path()), 1);
 }
 
