@@ -40,7 +40,7 @@ pub(super) async fn health(State(node): State<SharedNode>) -> HttpResult {
 
 /// Responds with 404 for an unknown path.
 pub(super) async fn not_found() -> HttpError {
-    let message = "there is nothing here: see docs/node.md for what can be asked";
+    let message = "no such endpoint; see docs/node.md for the API";
     HttpError::new(StatusCode::NOT_FOUND, ErrorKind::Unsupported, message)
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn about(
 /// Parses a CAR and verifies each block against its CID.
 fn blocks_of(car: &[u8]) -> Result<Vec<Block>, HttpError> {
     let bad = |error: CarError| -> HttpError {
-        BackendError::new(ErrorKind::Corrupt, format!("the CAR that was sent: {error}")).into()
+        BackendError::new(ErrorKind::Corrupt, format!("invalid CAR in the request: {error}")).into()
     };
     let mut reader = CarReader::new(car).map_err(bad)?;
     let mut blocks = Vec::new();
@@ -160,7 +160,9 @@ pub(super) async fn put_name(
     require_role(role, Role::Write)?;
     check::name(&name)?;
     let cids = cids_of(&node.body(body).await?)?;
-    let [cid] = &cids[..] else { return Err(invalid("a name has one CID".to_owned())) };
+    let [cid] = &cids[..] else {
+        return Err(invalid("the request body must contain exactly one CID".to_owned()));
+    };
     node.backend.put_name(&name, cid).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

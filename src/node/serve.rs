@@ -68,12 +68,14 @@ impl Serve {
             return Ok(());
         }
         let missing = match (&self.tls, &self.tokens) {
-            (_, None) => format!("everybody who reaches it could {may}: --tokens FILE"),
-            (None, _) => "tokens and bytes would go unencrypted: --cert FILE --key FILE".to_owned(),
+            (_, None) => format!("anyone who can connect could {may}; pass --tokens FILE"),
+            (None, _) => {
+                "tokens and data would be sent unencrypted; pass --cert FILE --key FILE".to_owned()
+            }
             (Some(_), Some(_)) => return Ok(()),
         };
         Err(invalid(format!(
-            "{} is not this machine alone. {missing} (or --insecure)",
+            "{} is not a loopback address: {missing} (or --insecure)",
             self.listen
         )))
     }
@@ -127,7 +129,7 @@ pub(crate) fn serve_gateway_with(
     ready: impl FnOnce(SocketAddr),
     keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
-    options.check("read all of it")?;
+    options.check("read all data")?;
     let app = Authenticator::for_gateway(options.read_tokens()?, policy)
         .protect(gateway::routes::router(gateway));
     serve_routes(app, options, ready, keep_running)
@@ -172,7 +174,7 @@ fn runtime() -> Result<Runtime, BackendError> {
         .max_blocking_threads(MAX_BLOCKING_THREADS)
         .enable_all()
         .build();
-    runtime.map_err(fail("no threads".to_owned()))
+    runtime.map_err(fail("cannot start the async runtime".to_owned()))
 }
 
 /// Binds the listener and serves `app` until the future from `end` completes.
@@ -183,12 +185,16 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     end: impl FnOnce(Option<RustlsConfig>) -> E,
 ) -> Result<(), BackendError> {
     let listener = TcpListener::bind(options.listen);
-    let listener = listener.map_err(fail(format!("cannot listen at {}", options.listen)))?;
+    let listener = listener.map_err(fail(format!("cannot listen on {}", options.listen)))?;
     let address = listener.local_addr().map_err(fail("cannot listen".to_owned()))?;
     let tls = match &options.tls {
         Some((cert, key)) => {
             let config = RustlsConfig::from_pem_file(cert, key).await;
-            let what = format!("certificates of {} and {}", cert.display(), key.display());
+            let what = format!(
+                "cannot load the certificates from {} and {}",
+                cert.display(),
+                key.display()
+            );
             Some(config.map_err(fail(what))?)
         }
         None => None,

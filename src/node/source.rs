@@ -71,7 +71,7 @@ impl Source for StoreSource {
         let (kind, message) = match self.0.presence(&[*id]).await?.first() {
             Some(Presence::Present(len)) => return Ok(*len),
             Some(Presence::Unknown) => {
-                (ErrorKind::Unavailable, format!("it is not known whether {id} is there"))
+                (ErrorKind::Unavailable, format!("cannot determine whether block {id} exists"))
             }
             Some(Presence::Absent) | None => {
                 (ErrorKind::NotFound, format!("{} has no block {id}", self.0.location()))

@@ -52,12 +52,13 @@ impl Node {
         match tokio::time::timeout(BODY_DEADLINE, to_bytes(body, BODY_MAX)).await {
             Ok(Ok(bytes)) => Ok(bytes),
             Ok(Err(error)) => {
-                let message =
-                    format!("the body is cut off, or longer than {BODY_MAX} bytes: {error}");
+                let message = format!(
+                    "the request body is truncated or longer than {BODY_MAX} bytes: {error}"
+                );
                 Err(HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorKind::Invalid, message))
             }
             Err(_) => {
-                let message = "the body does not come to its end";
+                let message = "timed out reading the request body";
                 Err(HttpError::new(StatusCode::REQUEST_TIMEOUT, ErrorKind::Timeout, message))
             }
         }

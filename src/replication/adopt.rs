@@ -183,7 +183,7 @@ impl Replicator {
         progress: &mut dyn FnMut(&Adopted),
     ) -> Result<Adopted, ReplicationError> {
         let shared = &self.shared;
-        let away = || BackendError::new(ErrorKind::Unavailable, "it is not in reach");
+        let away = || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
         let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(away)?;
         let calls = shared.calls.until(down);
         rescan(&*backend, &calls)?;

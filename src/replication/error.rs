@@ -32,7 +32,7 @@ pub enum ReplicationError {
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// The backend went down during a call, so the outcome of the call is unknown.
-    #[error("the backend went down, and the call was given up")]
+    #[error("the request was abandoned because the backend went down")]
     WentDown,
     /// A metadata operation failed.
     #[error(transparent)]
@@ -75,7 +75,7 @@ pub enum ReplicationError {
         epoch: u64,
     },
     /// Garbage collection cannot run on the backend at present (EAGAIN).
-    #[error("nothing is collected at {id}: {reason}")]
+    #[error("cannot collect garbage at {id}: {reason}")]
     NotCollected {
         /// The backend to be collected.
         id: BackendId,

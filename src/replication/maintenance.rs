@@ -25,7 +25,10 @@ impl Replicator {
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
         let opened = calls.bridge.wait(OPEN_DEADLINE, opening).unwrap_or_else(|late| {
-            Err(BackendError::new(ErrorKind::Timeout, format!("{late}: does its disk hang?")))
+            Err(BackendError::new(
+                ErrorKind::Timeout,
+                format!("{late}; check whether the backend's disk is hung"),
+            ))
         });
         let opened = self.shared.registry.admit(&spec.id, opened)?;
         let backend = wrap::standard(opened, calls.deadline, &spec.settings());

@@ -94,7 +94,7 @@ async fn guard(
             next.run(request).await
         }
         None => {
-            let message = "a token is needed, and this is none: `Authorization: Bearer TOKEN`";
+            let message = "missing or invalid token; send `Authorization: Bearer TOKEN`";
             HttpError::new(StatusCode::UNAUTHORIZED, ErrorKind::Denied, message).into_response()
         }
     };

@@ -9,6 +9,7 @@ pub(crate) fn require_role(role: Role, wanted: Role) -> Result<(), HttpError> {
     if role >= wanted {
         return Ok(());
     }
-    let message = format!("the token is for {}, and this needs {}", role.as_str(), wanted.as_str());
+    let message =
+        format!("the token has the {} role; this request needs {}", role.as_str(), wanted.as_str());
     Err(BackendError::new(ErrorKind::Denied, message).into())
 }

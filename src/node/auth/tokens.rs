@@ -25,21 +25,23 @@ impl Tokens {
             let role = [Role::Read, Role::Write, Role::Admin]
                 .into_iter()
                 .find(|known| known.as_str() == role)
-                .ok_or_else(|| format!("line {number}: write read, write or admin, and a token"))?;
+                .ok_or_else(|| {
+                    format!("line {number}: expected a role (read, write or admin) and a token")
+                })?;
             let (Some(token), None) = (words.next(), words.next()) else {
-                return Err(format!("line {number}: one token stands after the role"));
+                return Err(format!("line {number}: expected exactly one token after the role"));
             };
             if token.len() < MIN_TOKEN_CHARS {
                 return Err(format!(
-                    "line {number}: a token has {MIN_TOKEN_CHARS} characters at least; `openssl rand -hex 32` makes one"
+                    "line {number}: a token needs at least {MIN_TOKEN_CHARS} characters; generate one with `openssl rand -hex 32`"
                 ));
             }
             if tokens.insert(token_digest(token), role).is_some() {
-                return Err(format!("line {number}: the token stands twice"));
+                return Err(format!("line {number}: duplicate token"));
             }
         }
         if tokens.is_empty() {
-            return Err("there is no token in it: write `admin TOKEN`".to_owned());
+            return Err("the file contains no tokens; add a line `admin TOKEN`".to_owned());
         }
         Ok(Self(tokens))
     }

@@ -33,7 +33,10 @@ pub(super) fn car(
     wanted: (Scope, Option<Range<u64>>, bool),
 ) -> Result<Response, HttpError> {
     let failed = |error: &dyn std::fmt::Display| {
-        HttpError::from(BackendError::new(ErrorKind::Other, format!("no CAR: {error}")))
+        HttpError::from(BackendError::new(
+            ErrorKind::Other,
+            format!("cannot write the CAR: {error}"),
+        ))
     };
     let header = encode_header(&[root]).map_err(|error| failed(&error))?;
     let (send, receive) = mpsc::channel::<Result<Bytes, BackendError>>(BUFFERED_CHUNKS);
@@ -60,7 +63,7 @@ async fn write(
     (scope, bytes, dups): (Scope, Option<Range<u64>>, bool),
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
-    let gone = || BackendError::new(ErrorKind::Unavailable, "the reader went away");
+    let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let section = |id: &Cid, data: &Bytes| {
         let mut out = Vec::with_capacity(data.len() + 64);
         put_section(&mut out, id, data)

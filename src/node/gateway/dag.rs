@@ -16,7 +16,10 @@ pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, Backen
 
 pub(super) fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
     parse_node(id, data).map_err(|error| {
-        BackendError::new(ErrorKind::Unsupported, format!("block {id} is no node: {error}"))
+        BackendError::new(
+            ErrorKind::Unsupported,
+            format!("block {id} is not a valid DAG node: {error}"),
+        )
     })
 }
 
@@ -48,7 +51,7 @@ pub(super) async fn resolve(
 }
 
 fn not_found(name: &str) -> BackendError {
-    BackendError::new(ErrorKind::NotFound, format!("there is no `{}`", name.escape_debug()))
+    BackendError::new(ErrorKind::NotFound, format!("`{}` does not exist", name.escape_debug()))
 }
 
 /// Looks up `name` in a directory and returns its CID. If it is found, the HAMT shards traversed

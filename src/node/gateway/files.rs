@@ -86,7 +86,9 @@ pub(super) async fn get(
     uri: Uri,
 ) -> HttpResult {
     require_role(role, Role::Read)?;
-    let Some(tree) = gateway.tree.clone() else { return Err(invalid("there are no files here")) };
+    let Some(tree) = gateway.tree.clone() else {
+        return Err(invalid("this gateway does not serve a file tree"));
+    };
     let path = path_after(&uri, "/files/");
     let form = match query.get("format").map(String::as_str) {
         Some("json") => ResponseFormat::Plain,
@@ -119,7 +121,9 @@ pub(super) async fn get(
         let after = match query.get("after").map(|text| text.parse()) {
             None => 0,
             Some(Ok(after)) => after,
-            Some(Err(_)) => return Err(invalid("after= is what `next` of the page before says")),
+            Some(Err(_)) => {
+                return Err(invalid("invalid after=; use the `next` value of the previous page"));
+            }
         };
         return directory(tree, path, after, is_json).await;
     }
@@ -156,7 +160,8 @@ fn read_some(
         match file.read(at, CHUNK_BYTES.min((range.end - at) as usize)) {
             // The file was truncated concurrently, so abort the response.
             Ok(piece) if piece.is_empty() => {
-                let error = BackendError::new(ErrorKind::Other, "the file became shorter");
+                let error =
+                    BackendError::new(ErrorKind::Other, "the file was truncated during the read");
                 return (pieces, Some(error));
             }
             Ok(piece) => {

@@ -81,9 +81,8 @@ pub(super) fn form(
         None if is_plain_too => return Ok(ResponseFormat::Plain),
         Some(_) | None => {}
     }
-    let message = format!(
-        "ask for ?format=raw or ?format=car ({RAW}, {CAR}): this gateway has no other form"
-    );
+    let message =
+        format!("unsupported response format; request ?format=raw or ?format=car ({RAW}, {CAR})");
     Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
 }
 
@@ -92,15 +91,16 @@ pub(super) fn scope(
     query: &HashMap<String, String>,
 ) -> Result<(Scope, Option<EntityBytes>), HttpError> {
     if let Some(text) = query.get("entity-bytes") {
-        let part = EntityBytes::parse(text)
-            .ok_or_else(|| invalid("entity-bytes is FROM:TO, numbers or, for TO, *"))?;
+        let part = EntityBytes::parse(text).ok_or_else(|| {
+            invalid("entity-bytes must be FROM:TO, where both are numbers or TO is *")
+        })?;
         return Ok((Scope::Entity, Some(part)));
     }
     let scope = match query.get("dag-scope").map(String::as_str) {
         None | Some("all") => Scope::All,
         Some("entity") => Scope::Entity,
         Some("block") => Scope::Block,
-        Some(_) => return Err(invalid("dag-scope is block, entity or all")),
+        Some(_) => return Err(invalid("dag-scope must be block, entity or all")),
     };
     Ok((scope, None))
 }

@@ -41,7 +41,8 @@ pub(super) fn set_block_headers(
     (kind, tag): (&'static str, &str),
 ) -> Result<(), HttpError> {
     let value = |text: &str| {
-        HeaderValue::from_str(text).map_err(|error| invalid(format!("a header: {error}")))
+        HeaderValue::from_str(text)
+            .map_err(|error| invalid(format!("invalid header value: {error}")))
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -63,7 +64,7 @@ pub(super) fn requested_range(
         return Ok(None);
     }
     range_of(headers, len).map_err(|()| {
-        let message = format!("there are {len} bytes");
+        let message = format!("range not satisfiable: the size is {len} bytes");
         let status = StatusCode::RANGE_NOT_SATISFIABLE;
         let mut response = HttpError::new(status, ErrorKind::Invalid, message).into_response();
         if let Ok(value) = HeaderValue::from_str(&format!("bytes */{len}")) {

@@ -46,12 +46,12 @@ async fn by_cid(
 ) -> HttpResult {
     require_role(role, Role::Read)?;
     let path = String::from_utf8(path_after(&uri, "/ipfs/"))
-        .map_err(|_| invalid("names in a DAG are UTF-8"))?;
+        .map_err(|_| invalid("names in a DAG must be UTF-8"))?;
     let mut names = path.split('/').filter(|name| !name.is_empty());
     let text = names.next().unwrap_or_default();
-    let root: Cid = text
-        .parse()
-        .map_err(|error| invalid(format!("`{}` is no CID: {error}", text.escape_debug())))?;
+    let root: Cid = text.parse().map_err(|error| {
+        invalid(format!("`{}` is not a valid CID: {error}", text.escape_debug()))
+    })?;
     let names: Vec<&str> = names.collect();
     let form = form(&query, &headers, gateway.tree.is_some())?;
     let source = match policy {
@@ -66,7 +66,7 @@ async fn by_cid(
         dag(&source, root, &names, (form, scope(&query)?, dups), &headers).await?
     };
     let path = HeaderValue::from_str(&format!("/ipfs/{}", path_in_url(path.as_bytes())));
-    let path = path.map_err(|error| invalid(format!("a header: {error}")))?;
+    let path = path.map_err(|error| invalid(format!("invalid header value: {error}")))?;
     response.headers_mut().insert(HeaderName::from_static("x-ipfs-path"), path);
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)

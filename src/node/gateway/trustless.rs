@@ -79,7 +79,7 @@ fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u6
         Ok(Node::File { size, .. }) => size,
         _ => return Ok(None),
     };
-    let beyond = || invalid(format!("the file has {len} bytes: entity-bytes is beyond them"));
+    let beyond = || invalid(format!("entity-bytes is out of range: the file has {len} bytes"));
     part.of(len).map(Some).ok_or_else(beyond)
 }
 

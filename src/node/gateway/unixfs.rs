@@ -85,7 +85,7 @@ pub(super) async fn respond(
 }
 
 fn nothing() -> BackendError {
-    BackendError::new(ErrorKind::Unsupported, "that is neither a file nor a directory")
+    BackendError::new(ErrorKind::Unsupported, "the entry is neither a file nor a directory")
 }
 
 /// Converts a channel of chunks to a streaming body.
@@ -103,7 +103,7 @@ async fn read(
     range: Range<u64>,
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
-    let gone = || BackendError::new(ErrorKind::Unavailable, "the reader went away");
+    let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut left = range.end - range.start;
     // `at` is the file offset of the next node, which is on top of the `next` stack.
     let (mut at, mut next) = (0, Vec::new());
@@ -124,8 +124,9 @@ async fn read(
                 Node::Raw(data) if data.len() as u64 == size => part,
                 Node::File { size: found, .. } if *found == size => part,
                 _ => {
-                    let message =
-                        format!("block {id} is not the {size} bytes that its parent says");
+                    let message = format!(
+                        "block {id} does not have the {size} bytes that its parent declares"
+                    );
                     return Err(BackendError::new(ErrorKind::Corrupt, message));
                 }
             }
@@ -152,7 +153,7 @@ async fn read(
     if left == 0 {
         return Ok(());
     }
-    let message = format!("{left} bytes less than the file's node says");
+    let message = format!("the file is {left} bytes shorter than its node declares");
     Err(BackendError::new(ErrorKind::Corrupt, message))
 }
 
@@ -207,7 +208,7 @@ fn listing(
     });
     let mut lines: Vec<Line> = lines.collect();
     if more {
-        let name = b"(there is more: ask for a CAR)".to_vec();
+        let name = b"(listing truncated; request a CAR for all entries)".to_vec();
         lines.push(Line { name, is_directory: false, size: None, modified: None, cid: None });
     }
     let path = format!("/ipfs/{path}");

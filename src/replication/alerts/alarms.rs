@@ -62,17 +62,17 @@ impl AlarmKind {
     pub fn advice(self) -> &'static str {
         match self {
             Self::BelowMin => {
-                "`cairn status` shows which places are away; add one (`cairn backend add`) or bring one back"
+                "`cairn status` shows which backends are unreachable; restore one or add another (`cairn backend add`)"
             }
             Self::Corrupt => {
-                "attach a place that has had it, or write the file anew from where it came; `cairn events --kind content_at_risk` lists all"
+                "attach a backend that held a copy, or rewrite the file from its source; `cairn events --kind content_at_risk` lists all affected files"
             }
             Self::BackendDown => {
-                "`cairn backend show` has its last error; its copies count again when it is back"
+                "`cairn backend show` prints its last error; its copies count again once it is reachable"
             }
-            Self::Capacity => "make room there, or add a place (`cairn backend add`)",
-            Self::Cost => "raise the ceiling, or choose cheaper places (`cairn policy set`)",
-            Self::Test => "nothing: somebody tries the hooks (`cairn hooks test`)",
+            Self::Capacity => "free up space on the backend, or add another (`cairn backend add`)",
+            Self::Cost => "raise the ceiling, or choose cheaper backends (`cairn policy set`)",
+            Self::Test => "no action needed: this is a test alert (`cairn hooks test`)",
         }
     }
 }
@@ -150,7 +150,9 @@ impl Alarms {
             return None;
         }
         if self.count(kind) >= MAX_SUBJECTS && subject != OTHERS {
-            let detail = format!("and more than these {MAX_SUBJECTS}; the first of them: {detail}");
+            let detail = format!(
+                "more than {MAX_SUBJECTS} alarms of this kind; the first one not listed: {detail}"
+            );
             let known = self.active.contains_key(&(kind, OTHERS.to_owned()));
             return if known { None } else { self.raise(kind, OTHERS, &detail, now) };
         }

@@ -101,7 +101,7 @@ impl PendingEvents {
         events.sort_by_key(|event| event.at);
         if self.dropped > 0 {
             let mut said = EventRecord::new(now, EventKind::EventsDropped, "")
-                .detail("more happened in a second than is kept");
+                .detail("too many events in one second");
             said.count = std::mem::take(&mut self.dropped);
             events.push(said);
         }
@@ -473,7 +473,7 @@ impl Events {
     /// `backend`, was found to be bad.
     pub fn at_risk(&self, root: &Cid, backend: &BackendId) {
         let subject = root.to_string();
-        let detail = format!("the copy at {backend} is bad, and no good one is known");
+        let detail = format!("the copy at {backend} is bad and no good copy is known");
         self.emit_at(EventKind::ContentAtRisk, backend, &subject, &detail);
         self.raise(AlarmKind::Corrupt, &subject, &detail);
     }

@@ -54,7 +54,7 @@ impl LocalBackend {
     ) -> Result<T, BackendError> {
         let this = self.clone();
         tokio::task::spawn_blocking(move || work(&this)).await.unwrap_or_else(|error| {
-            let message = format!("the work on the local store was cut off: {error}");
+            let message = format!("the local store operation was interrupted: {error}");
             Err(BackendError::new(ErrorKind::Other, message))
         })
     }
@@ -90,7 +90,7 @@ impl LocalBackend {
             None => None,
             Some(Ok(cid)) => Some(cid),
             Some(Err(_)) => {
-                let message = "a listing goes on after a CID";
+                let message = "invalid listing cursor: expected a CID";
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
         };
@@ -157,13 +157,13 @@ fn of_store(error: StoreError) -> BackendError {
         StoreError::Poisoned => ErrorKind::ReadOnly,
         StoreError::Index(_) | StoreError::Io { .. } => ErrorKind::Other,
     };
-    BackendError::new(kind, format!("the local store: {error}"))
+    BackendError::new(kind, format!("local store: {error}"))
 }
 
 fn of_engine(error: MetadataError) -> BackendError {
     let full = matches!(error, MetadataError::NoSpace);
     let kind = if full { ErrorKind::Full } else { ErrorKind::Other };
-    BackendError::new(kind, format!("the metadata: {error}"))
+    BackendError::new(kind, format!("metadata store: {error}"))
 }
 
 fn of_io(path: &Path, error: std::io::Error) -> BackendError {

@@ -183,7 +183,7 @@ fn refuse_alias(
 /// Returns the error for a backend that is an alias of `other`.
 pub(crate) fn alias_error(other: &BackendId) -> BackendError {
     let text = format!(
-        "its URL leads to backend \"{other}\" (same marker id); check the path and what is mounted there"
+        "its URL points to backend \"{other}\" (same marker id); check the path and what is mounted there"
     );
     BackendError::new(ErrorKind::Unavailable, text)
 }

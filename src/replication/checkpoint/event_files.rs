@@ -222,7 +222,7 @@ pub fn repair_event_file(
 }
 
 fn missing(file: &EventFile) -> ReplicationError {
-    let text = format!("no backend in reach has {}", file.name());
+    let text = format!("no reachable backend has {}", file.name());
     BackendError::new(ErrorKind::NotFound, text).into()
 }
 

@@ -122,8 +122,11 @@ impl Source<'_> {
         if cid::verify(id, &data) == cid::Verdict::Match {
             Ok(data)
         } else {
-            Err(BackendError::new(ErrorKind::Corrupt, format!("block {id} has wrong bytes there"))
-                .into())
+            Err(BackendError::new(
+                ErrorKind::Corrupt,
+                format!("block {id} is corrupt on the backend"),
+            )
+            .into())
         }
     }
 
@@ -157,7 +160,7 @@ impl Source<'_> {
         } else {
             match parse_node(root, &data).map_err(|e| std::io::Error::other(e.to_string()))? {
                 Node::File { size, .. } => size,
-                _ => return Err(std::io::Error::other(format!("{root} is no file")).into()),
+                _ => return Err(std::io::Error::other(format!("{root} is not a file")).into()),
             }
         };
         self.file(*root, size, to)

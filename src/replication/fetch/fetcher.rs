@@ -181,7 +181,7 @@ impl Fetcher {
             landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),
             () = self.calls.stop.cancelled() => return Err(ReplicationError::ShuttingDown),
         };
-        let answer = answer.unwrap_or_else(|| Err("the read was cut off".to_owned()));
+        let answer = answer.unwrap_or_else(|| Err("the read was interrupted".to_owned()));
         answer.map_err(|tried| ReplicationError::NoGoodCopy { cid: id, tried })
     }
 
@@ -238,7 +238,7 @@ impl Fetcher {
                     fetcher: Arc::clone(self),
                     wanted,
                     landed: sender,
-                    answer: Err("the read was cut off".to_owned()),
+                    answer: Err("the read was interrupted".to_owned()),
                     _permits: permits,
                 };
                 let flight = none.insert(Flight { landed, urgent }).clone();

@@ -132,7 +132,7 @@ impl<'r> HedgedRead<'r> {
             }
         }
         if self.tried.is_empty() {
-            self.tried.push_str("no other backend is in reach");
+            self.tried.push_str("no other backend is reachable");
         }
         let tried = self.tried.trim_end_matches("; ").to_owned();
         ReadOutcome { answer: Err(tried), wrong: self.wrong }
@@ -177,7 +177,7 @@ impl<'r> HedgedRead<'r> {
                 telemetry::metrics().backend_read(source.id.as_str(), data.len() as u64);
                 return Some(data);
             }
-            Ok(_) => ("wrong bytes".to_owned(), true),
+            Ok(_) => ("hash mismatch".to_owned(), true),
             Err(error) => {
                 registry.failed(&source.id, &error);
                 if error.kind == ErrorKind::NotFound && source.should_have {
@@ -193,7 +193,7 @@ impl<'r> HedgedRead<'r> {
         write!(self.tried, "{}: {reason}; ", source.id).unwrap_or_default();
         if wrong {
             telemetry::metrics().replication_copies_corrupt.inc();
-            tracing::error!(backend = %source.id, cid = %id, "a copy has wrong bytes");
+            tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
             registry.misled(&source.id, Misled::WrongBytes);
             // A recorded replica is verified in full, marked corrupt and repaired through the
             // queue. A block without a replica record is repaired immediately.

@@ -136,8 +136,8 @@ impl BackendCollector {
             id: id.clone(),
             reason: reason.to_owned(),
         };
-        let backend = shared.registry.get(id).ok_or_else(|| no("it is not in reach"))?;
-        let tracker = shared.registry.tracker(id).ok_or_else(|| no("it is not in reach"))?;
+        let backend = shared.registry.get(id).ok_or_else(|| no("it is unreachable"))?;
+        let tracker = shared.registry.tracker(id).ok_or_else(|| no("it is unreachable"))?;
         let pass = Pass {
             shared,
             id,
@@ -149,7 +149,7 @@ impl BackendCollector {
         // A backend that was just added has to be reconciled first.
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
-        let _watch = tracker.watch().ok_or_else(|| no("another collection runs there"))?;
+        let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
         // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
         pass.wait_for_uploads()?;
@@ -243,7 +243,7 @@ impl Pass<'_> {
             fleet.get(self.id).is_some_and(|member| !member.settings.collect)
         };
         if others_write {
-            return Err(self.refusal("`collect=0` in its URL says so"));
+            return Err(self.refusal("its URL sets `collect=0`"));
         }
         if !can.list || !can.delete {
             return Err(self.refusal("it cannot list or delete blocks"));
@@ -270,8 +270,7 @@ impl Pass<'_> {
         match other {
             None => Ok(()),
             Some(other) => Err(self.refusal(format!(
-                "volume {other} has its data there, too, and what that one needs is not known \
-                 here: give each volume a folder or bucket of its own to get space back"
+                "volume {other} also stores data there, and its live blocks are unknown; give each volume its own folder or bucket to reclaim space"
             ))),
         }
     }
@@ -296,7 +295,7 @@ impl Pass<'_> {
             self.check_running()?;
             if start.elapsed() >= UPLOAD_DEADLINE {
                 return Err(
-                    self.refusal("the metadata is on its way there all the time; try again")
+                    self.refusal("timed out waiting for metadata uploads to finish; try again")
                 );
             }
             self.shared.calls.pause(POLL_INTERVAL);
@@ -315,7 +314,9 @@ impl Pass<'_> {
                 return Err(self.refusal(why));
             }
             if start.elapsed() >= CHECKPOINT_DEADLINE {
-                return Err(self.refusal("its newest checkpoint still leads to what would go"));
+                return Err(self.refusal(
+                    "its newest checkpoint still references blocks that would be deleted",
+                ));
             }
             self.shared.calls.pause(POLL_INTERVAL);
         }
@@ -459,7 +460,7 @@ impl Pass<'_> {
     fn mark_names(&self, mark: &mut Mark) -> Result<(), ReplicationError> {
         let source = self.source();
         let lost = |what: &str, error: &dyn std::fmt::Display| {
-            self.refusal(format!("{what} there does not lead to what it should: {error}"))
+            self.refusal(format!("cannot resolve the blocks that {what} references: {error}"))
         };
         let mut files: HashMap<Cid, String> = HashMap::new();
         let (claims, names) =
@@ -559,7 +560,7 @@ impl Pass<'_> {
             match page.next {
                 None => return Ok((due, keep)),
                 Some(next) if from.as_ref() == Some(&next) => {
-                    return Err(self.refusal("its listing does not go on"));
+                    return Err(self.refusal("its block listing does not advance"));
                 }
                 Some(next) => from = Some(next),
             }

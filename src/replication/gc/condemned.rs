@@ -67,7 +67,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     let head = lines.next().ok_or_else(|| invalid("it is empty"))??;
     let head: Head = serde_json::from_str(&head)?;
     if head.format != FORMAT {
-        return Err(invalid(format!("format {} is not known", head.format)));
+        return Err(invalid(format!("unknown format {}", head.format)));
     }
     let mut all = Vec::new();
     for line in lines {
@@ -81,7 +81,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
         }
         all.push(parse(&line).ok_or_else(|| invalid(format!("`{}`", line.escape_debug())))?);
     }
-    Err(invalid("its end is missing"))
+    Err(invalid("it is truncated"))
 }
 
 /// Returns when a backend's list was written, in seconds since the Unix epoch, or `None` if there

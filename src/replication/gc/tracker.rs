@@ -152,8 +152,7 @@ impl Tracker {
             None => Ok(()),
             Some(cid) => {
                 let message = format!(
-                    "block {cid} was to be deleted there, and no answer came: it is sent again \
-                     when that cannot happen any more"
+                    "a request to delete block {cid} got no response; the block will be uploaded again once that request can no longer take effect"
                 );
                 Err(BackendError::new(ErrorKind::Throttled, message))
             }

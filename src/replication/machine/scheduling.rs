@@ -431,10 +431,10 @@ impl Machine {
                 }
                 let error = match outcome {
                     Outcome::Failed(reason) => Some(format!("{id}: {reason}")),
-                    Outcome::Bad(_) => Some(format!("{id}: the copy read back wrong")),
-                    Outcome::Released(_) if refused => {
-                        Some(format!("{id}: the copy stays, too few others could be confirmed"))
-                    }
+                    Outcome::Bad(_) => Some(format!("{id}: the copy failed verification")),
+                    Outcome::Released(_) if refused => Some(format!(
+                        "{id}: the copy was kept because too few others could be confirmed"
+                    )),
                     Outcome::Stored(..)
                     | Outcome::Verified(_)
                     | Outcome::Audited

@@ -77,11 +77,11 @@ impl Ailing {
                 if verdict.copies > 0 {
                     return;
                 }
-                "no good copy is known: attach a place that has had it, or write the file anew"
+                "no good copy is known: attach a backend that held one, or rewrite the file"
             }
             Plan::Stuck(reason) => reason,
             Plan::Satisfied if short => {
-                "every place that counts has a copy: add a backend (`cairn backend add`), or set a lower target"
+                "every eligible location has a copy: add a backend (`cairn backend add`), or set a lower target"
             }
             Plan::Satisfied => return,
         };

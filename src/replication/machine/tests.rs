@@ -453,7 +453,7 @@ fn a_place_that_is_drained_is_emptied_after_others_have_what_it_held() {
     all.truncate(2);
     let last = record(&[("local", Verified), ("a", Verified)]);
     let Plan::Stuck(reason) = planned(&last, &policy(2, 3, 5), all).plan else { panic!() };
-    assert!(reason.contains("at a is not wanted any more and stays: 1 of 2"), "{reason}");
+    assert!(reason.contains("cannot release the surplus copy at a: 1 of 2"), "{reason}");
 }
 
 #[test]
@@ -586,7 +586,7 @@ fn what_a_tier_does_not_want_yet_or_any_more_is_not_made_for_the_target() {
         let wanted: Vec<&str> = wanted.into_iter().filter(|step| !step.is_empty()).collect();
         assert_eq!(steps, wanted, "{days} days old");
         let Plan::Stuck(reason) = coming.end.plan else { panic!("{:?}", coming.end) };
-        assert!(reason.contains("r: its tier wants none of this age"), "{reason}");
+        assert!(reason.contains("r: its tier does not hold files of this age"), "{reason}");
     }
 }
 
@@ -609,7 +609,7 @@ fn copies_of_tiers_that_max_leaves_no_room_for_are_not_made_to_be_trimmed_again(
     assert_eq!(jobs(&planned(&new, &wishes, tiered())), ["Send s"]);
     let full = record(&[("local", Verified), ("s", Verified)]);
     let Plan::Stuck(reason) = planned(&full, &wishes, tiered()).plan else { panic!() };
-    assert!(reason.contains("tier disk has 0 of 1 copies: max=2 leaves no room"), "{reason}");
+    assert!(reason.contains("tier disk has 0 of 1 copies: max=2 allows no more"), "{reason}");
     // A replica that no tier needs does not block a tier's replica.
     let other = record(&[("local", Verified), ("r", Verified)]);
     assert_eq!(jobs(&planned(&other, &wishes, tiered())), ["Send s"]);
@@ -690,17 +690,20 @@ fn the_policy_stands_above_a_move_and_a_place_that_is_away_is_waited_for() {
     let plain = policy(2, 3, 5);
     assert_eq!(stage(&plain, &|_| {}), Stage::Send);
     let excluding = Policy { exclude: ["c".parse().unwrap()].into(), ..plain.clone() };
-    assert_eq!(stage(&excluding, &|_| {}), Stage::Stays("its policy wants no copy there"));
-    let both = Stage::Stays("without both it would have fewer copies than its target");
+    assert_eq!(
+        stage(&excluding, &|_| {}),
+        Stage::Stays("its policy does not allow a copy on the destination")
+    );
+    let both = Stage::Stays("without both backends it would have fewer copies than its target");
     assert_eq!(stage(&plain, &|all| all[3].domains[0] = "b".into()), both);
     assert_eq!(stage(&policy(2, 4, 5), &|_| {}), both);
     let waits = stage(&plain, &|all| {
         all[3].state = BackendState::Down;
         (all[3].readable, all[3].available) = (false, false);
     });
-    assert_eq!(waits, Stage::Waits("the place it goes to is down"));
+    assert_eq!(waits, Stage::Waits("the destination is down"));
     let small = stage(&plain, &|all| all[3].space = Some((1000, 5)));
-    assert_eq!(small, Stage::Waits("the place it goes to has too little space"));
+    assert_eq!(small, Stage::Waits("the destination has too little space"));
 }
 
 #[test]

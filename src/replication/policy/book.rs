@@ -47,7 +47,7 @@ pub struct Definition {
 /// Error returned when the volume cannot store another distinct policy expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the volume has too many different policies ({MAX_EXPRESSIONS}); define one by name (`cairn policy define`) and use it in several places"
+    "the volume has too many different policies ({MAX_EXPRESSIONS}); define one by name (`cairn policy define`) and reuse it"
 )]
 pub struct TooManyPolicies;
 
@@ -113,7 +113,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     Err(InvalidPolicy {
         text: printable(name),
         reason: format!(
-            "a name has 1 to {MAX_NAME_BYTES} of a-z, 0-9, `-`, `_` and `.`, and begins with a letter"
+            "a name must have 1 to {MAX_NAME_BYTES} characters from a-z, 0-9, `-`, `_` and `.`, and begin with a letter"
         ),
     })
 }
@@ -127,7 +127,7 @@ pub fn check_definition(base: &Policy, name: &str, text: &str) -> Result<Policy,
     check_name(name)?;
     if let (Some(other), _) = split_rule(text) {
         let reason =
-            format!("`{other}` is not key=value; a definition is made of parts, not of names");
+            format!("`{other}` is not key=value; a definition cannot refer to another policy");
         return Err(InvalidPolicy { text: printable(text), reason });
     }
     base.overridden_by(text)
@@ -187,7 +187,7 @@ impl Inner {
         let (start, problem) = match name.map(|name| (name, self.definitions.get(name))) {
             None => (inherited.clone(), None),
             Some((name, None)) => {
-                let text = format!("policy `{name}` is not defined: what is inherited holds");
+                let text = format!("policy `{name}` is not defined; the inherited policy applies");
                 (inherited.clone(), Some(text))
             }
             Some((_, Some(definition))) => match base.overridden_by(&definition.text) {
@@ -198,7 +198,7 @@ impl Inner {
         match start.overridden_by(parts) {
             Ok(policy) => (policy, problem),
             Err(error) => {
-                let error = format!("passed over: {error}");
+                let error = format!("ignored: {error}");
                 (start, Some(problem.map_or(error.clone(), |first| format!("{first}; {error}"))))
             }
         }
@@ -445,7 +445,7 @@ impl PolicyBook {
         let all = self.inner.read().by_strictness(numbers);
         *numbers = all.into_iter().take(MAX_NUMBERS).map(|(number, _)| number).collect();
         numbers.sort_unstable();
-        self.log_once("", "a content has too many policies: the strictest are kept");
+        self.log_once("", "too many policies apply to the same content; keeping the strictest");
         true
     }
 
@@ -495,7 +495,7 @@ impl PolicyBook {
             let known =
                 if known.is_empty() { "none is".to_owned() } else { known.join(", ") + " are" };
             let reason = format!(
-                "`{name}` is neither key=value (as in min=2,target=3) nor the name of a policy ({known} defined; `cairn policy define` makes one)"
+                "`{name}` is neither key=value (as in min=2,target=3) nor the name of a policy ({known} defined; create one with `cairn policy define`)"
             );
             return Err(InvalidPolicy { text: text(), reason });
         }

@@ -70,7 +70,7 @@ fn word_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'stat
 fn count(key: &str, value: &str) -> Result<u8, String> {
     match value.parse::<u8>() {
         Ok(n) if (1..=MAX_COPIES).contains(&n) => Ok(n),
-        _ => Err(format!("{key}={value}: write a number from 1 to {MAX_COPIES}")),
+        _ => Err(format!("{key}={value}: expected a number from 1 to {MAX_COPIES}")),
     }
 }
 
@@ -99,7 +99,7 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
         let (id, weight) = part.split_once(':').ok_or_else(bad)?;
         let weight = weight.parse().ok().filter(|n| *n <= MAX_WEIGHT).ok_or_else(bad)?;
         if weights.insert(backend("weights", id)?, weight).is_some() {
-            return Err(format!("weights: `{id}` has two"));
+            return Err(format!("weights: `{id}` is listed twice"));
         }
     }
     match weights.len() {
@@ -109,10 +109,11 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>, String> {
 }
 
 fn age_of(text: &str) -> Result<Duration, String> {
-    let age = humantime::parse_duration(text)
-        .map_err(|e| format!("`{text}` is no time ({e}): write 30d, 12h or 1d12h"))?;
+    let age = humantime::parse_duration(text).map_err(|e| {
+        format!("`{text}` is not a duration ({e}): use a form such as 30d, 12h or 1d12h")
+    })?;
     if age.subsec_nanos() > 0 {
-        return Err(format!("`{text}`: write whole seconds"));
+        return Err(format!("`{text}`: use whole seconds"));
     }
     Ok(age)
 }
@@ -167,7 +168,7 @@ fn tiers(value: &str) -> Result<Vec<TierRule>, String> {
     let rules: Vec<TierRule> =
         value.split('/').filter(|part| !part.is_empty()).map(tier).collect::<Result<_, _>>()?;
     match rules.len() {
-        n if n > MAX_TIERS => Err(format!("tiers: {n} of them; at most {MAX_TIERS}")),
+        n if n > MAX_TIERS => Err(format!("tiers: {n} tiers; at most {MAX_TIERS}")),
         _ => Ok(rules),
     }
 }
@@ -238,7 +239,7 @@ impl Policy {
             "prefer" => self.prefer = backends(key, value)?,
             "exclude" => self.exclude = backends(key, value)?,
             "tiers" => self.tiers = tiers(value)?,
-            _ => return Err(format!("`{key}` is not a part of a policy: use {KEYS}")),
+            _ => return Err(format!("`{key}` is not a policy key: use {KEYS}")),
         }
         Ok(())
     }
@@ -256,7 +257,7 @@ impl Policy {
             return Some("exclude=local: every write lands in the local store first".into());
         }
         if !self.weights.is_empty() && self.strategy != Strategy::Custom {
-            return Some("weights hold with strategy=custom only; weights= clears them".into());
+            return Some("weights require strategy=custom; weights= clears them".into());
         }
         if self.level == Level::Tiered && self.tiers.is_empty() {
             return Some(
@@ -269,13 +270,13 @@ impl Policy {
     fn inconsistent_tiers(&self) -> Option<String> {
         for rule in &self.tiers {
             if rule.until.is_some_and(|until| until <= rule.after) {
-                return Some(format!("tiers: {rule}: it ends before it begins"));
+                return Some(format!("tiers: {rule}: until= must be later than after="));
             }
         }
         let first = self.tiers.first()?;
         if self.level == Level::Tiered && !first.after.is_zero() {
             return Some(format!(
-                "level=TIERED waits for the first tier, and {first} is not wanted at first"
+                "level=TIERED waits for the first tier, and {first} does not apply to new files"
             ));
         }
         let times: BTreeSet<Duration> =
@@ -290,7 +291,7 @@ impl Policy {
                 let copies: u32 = wanted.map(|rule| u32::from(rule.copies)).sum();
                 let at = || {
                     format!(
-                        "tiers: {copies} copies are wanted of what is {} old and was read {} ago",
+                        "tiers: {copies} copies are required for a file that is {} old and was read {} ago",
                         age_text(*age),
                         age_text(*access)
                     )

@@ -57,7 +57,7 @@ impl std::fmt::Display for Recovered {
         write!(f, "checkpoint {}", self.manifest.sequence)?;
         let Unsent { earlier, missing } = &self.unsent;
         for (count, what) in
-            [(earlier.count, "with the content before"), (missing.count, "missing")]
+            [(earlier.count, "rolled back to their previous content"), (missing.count, "missing")]
         {
             if count > 0 {
                 write!(f, ", {count} files {what}")?;
@@ -171,7 +171,7 @@ pub(crate) fn load_newest(
         }
     }
     let reason = match describe(&failures, 0) {
-        none if none.is_empty() => format!("none of volume {}", survey.volume),
+        none if none.is_empty() => format!("none found for volume {}", survey.volume),
         all => all.join("; "),
     };
     Err(ReplicationError::NoCheckpoint { location: location.to_owned(), reason })

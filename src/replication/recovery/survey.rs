@@ -57,7 +57,7 @@ impl Survey {
             let error = match within(deadline, read) {
                 Ok(Some(Ok(surveyed))) => return Some(surveyed),
                 Ok(Some(Err(error))) => error.to_string(),
-                Ok(None) => format!("no answer within {deadline:?}"),
+                Ok(None) => format!("no response within {deadline:?}"),
                 Err(error) => error.to_string(),
             };
             tracing::warn!(backend = %name, error, "cannot read the volume's checkpoints");

@@ -133,10 +133,10 @@ impl Replicator {
             let released = steps.last().is_some_and(|step| step.job == Job::Release.as_str());
             let passed = coming.passed_over.iter().find(|(passed, _)| *passed == number);
             let why_not = match passed {
-                _ if place.cache => "a cache: what lies there is no copy".to_owned(),
+                _ if place.cache => "a cache does not count as a copy".to_owned(),
                 _ if there => String::new(),
-                Some((_, why)) if released => format!("its copy is to be given up: {why}"),
-                None if released => "its copy is to be given up".to_owned(),
+                Some((_, why)) if released => format!("its copy will be released: {why}"),
+                None if released => "its copy will be released".to_owned(),
                 Some((_, why)) => (*why).to_owned(),
                 None if place.id.is_local() => "no good copy can be read now".to_owned(),
                 None => String::new(),
@@ -230,7 +230,7 @@ pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> 
     let lacks = format!("{} of {target} copies", have.min(target));
     match row {
         None if have >= target => String::new(),
-        None => format!("{lacks}; every place that counts has one: add a backend"),
+        None => format!("{lacks}; every eligible location has one: add a backend"),
         // The reason stored for a stuck content already starts with the count.
         Some(row) if row.last_error.starts_with(&lacks) => row.last_error.clone(),
         Some(row) if !row.last_error.is_empty() => format!("{lacks}: {}", row.last_error),
@@ -250,7 +250,7 @@ fn wait(
     let wait = match policy.level {
         crate::replication::policy::Level::LocalDurability => "the local disk".to_owned(),
         _ if cache => format!("{want} distinct {copies}{of} at backends"),
-        _ => format!("{want} distinct {copies}{of}, the local one counted"),
+        _ => format!("{want} distinct {copies}{of}, including the local one"),
     };
     let short = if progress.reachable < *want {
         format!("; only {} can be reached now", progress.reachable)

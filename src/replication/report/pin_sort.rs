@@ -28,7 +28,7 @@ impl FromStr for PinSort {
         match text {
             "size" => Ok(Self::Size),
             "age" => Ok(Self::Age),
-            _ => Err(format!("`{text}` is nothing that pins are sorted by: write size or age")),
+            _ => Err(format!("`{text}` is not a sort key: use size or age")),
         }
     }
 }

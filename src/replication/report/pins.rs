@@ -102,7 +102,7 @@ impl FromStr for PinFilter {
         pin.or_else(copy).ok_or_else(|| {
             let pins = PIN_STATES.into_iter().map(PinState::as_str);
             let names: Vec<&str> = pins.chain(COPY_STATES.iter().map(|(name, _)| *name)).collect();
-            format!("`{text}` is no state: there are {}", names.join(", "))
+            format!("`{text}` is not a state: use one of {}", names.join(", "))
         })
     }
 }
@@ -251,7 +251,7 @@ pub(crate) fn copy_statuses(
     let missing = if jobs.is_empty() { target.saturating_sub(verdict.copies) } else { 0 };
     for _ in 0..missing {
         let reason = match stuck {
-            "" => "every place that counts has one: add a backend",
+            "" => "every eligible location has one: add a backend",
             reason => reason,
         };
         let reason = reason.to_owned();
@@ -303,19 +303,19 @@ fn recorded_status(
     stuck: &str,
 ) -> (CopyStatus, String) {
     let doing = match job {
-        Some(Job::Verify) => "it is to be read back",
-        Some(Job::Audit) => "it is to be audited",
-        Some(Job::Send | Job::Repair) => "it is to be made again",
-        Some(Job::Release) => "it is to be given up",
+        Some(Job::Verify) => "verification pending",
+        Some(Job::Audit) => "audit pending",
+        Some(Job::Send | Job::Repair) => "repair pending",
+        Some(Job::Release) => "release pending",
         None => "",
     };
     match (standing, copy.state) {
         (Standing::Stale, _) => {
-            let text = "its place was away for too long: it counts again when it was read back";
+            let text = "its backend was unreachable for too long; it counts again once verified";
             (CopyStatus::Stale, text.into())
         }
         (Standing::Uncounted, _) => {
-            let text = "its place is away for too long, or does not survive a crash";
+            let text = "its backend has been unreachable for too long, or is not durable";
             (CopyStatus::Stale, text.into())
         }
         (_, CopyState::Corrupt) => (CopyStatus::Corrupt, doing.into()),

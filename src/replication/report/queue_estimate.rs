@@ -39,7 +39,7 @@ fn noun(job: Job) -> &'static str {
     match job {
         Job::Send => "the copy",
         Job::Repair => "the repair",
-        Job::Verify => "the proof",
+        Job::Verify => "the verification",
         Job::Audit => "the audit",
         Job::Release => "the release",
     }
@@ -86,7 +86,7 @@ impl EstimateInput<'_> {
         let text = match (work.in_hand, work.eta) {
             (true, _) => format!("{what} at {place} is under way"),
             (false, Some(_)) => format!("{what} at {place} is queued"),
-            (false, None) => format!("{what} at {place} is queued, nothing was measured there yet"),
+            (false, None) => format!("{what} at {place} is queued, no throughput measured yet"),
         };
         (work.eta, text)
     }
@@ -96,7 +96,7 @@ impl EstimateInput<'_> {
         let eta = self.behind(&one.backend).map(|behind| behind + pause);
         let (what, at, seconds) = (noun(job), &one.backend, pause.as_secs() + 1);
         let times = if one.attempts == 1 { "once" } else { "repeatedly" };
-        (eta, format!("{what} at {at} failed {times}, the next try is in {seconds} s"))
+        (eta, format!("{what} at {at} failed {times}; retrying in {seconds} s"))
     }
 
     /// Estimates a job that is planned but not yet queued.
@@ -110,8 +110,8 @@ impl EstimateInput<'_> {
         }
         let pause = time_until(now, self.row.not_before);
         let eta = self.behind(id).map(|behind| behind + pause);
-        let measured = if eta.is_none() { ", nothing was measured there yet" } else { "" };
-        (eta, format!("{} at {id} waits for its turn{measured}", noun(job)))
+        let measured = if eta.is_none() { ", no throughput measured yet" } else { "" };
+        (eta, format!("{} at {id} is waiting to be queued{measured}", noun(job)))
     }
 
     /// Returns the unavailable backends that could hold the replicas for which no job is planned.
@@ -167,7 +167,7 @@ impl EstimateInput<'_> {
         if pieces.is_empty() {
             // The next scan will remove the row.
             let eta = Some(time_until(self.moment.now, self.row.not_before));
-            let waits = "nothing is missing any more".to_owned();
+            let waits = "no work remains".to_owned();
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
         let known = pieces.iter().all(|(eta, _)| eta.is_some());

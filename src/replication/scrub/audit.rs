@@ -80,7 +80,7 @@ pub(crate) fn audit(
                             Presence::Present(_) => return Err(ContentError::Mismatch(*leaf)),
                             Presence::Absent => return Err(ContentError::Missing(*leaf)),
                             Presence::Unknown => {
-                                let unknown = "it does not say whether a block is there";
+                                let unknown = "the backend cannot report whether a block exists";
                                 let error = BackendError::new(ErrorKind::Unavailable, unknown);
                                 return Err(fail(error.into()));
                             }

@@ -82,7 +82,7 @@ fn degraded(
         OnDegraded::Fail => {
             let reason = if no_place {
                 let why = describe_unavailable(shared, places);
-                format!("too few backends in distinct failure domains are in reach ({why})")
+                format!("too few backends in distinct failure domains are reachable ({why})")
             } else {
                 "the backends are too slow".to_owned()
             };
@@ -94,7 +94,8 @@ fn degraded(
 /// Describes why each location cannot provide another replica.
 fn describe_unavailable(shared: &Shared, places: &Places) -> String {
     let domain = places.domain_of(&BackendId::local());
-    let mut reasons = vec![format!("local: {}", domain.unwrap_or("a cache, which is no copy"))];
+    let mut reasons =
+        vec![format!("local: {}", domain.unwrap_or("a cache, not counted as a copy"))];
     for status in shared.registry.statuses() {
         reasons.push(match status.last_error.as_str() {
             _ if places.get(&status.id).is_some_and(|place| place.paused) => {

@@ -213,7 +213,7 @@ fn release(shared: &Shared, id: &BackendId, tasks: &[Task]) -> Vec<(Cid, Outcome
         Ok(confirmed) => confirmed,
         Err(ReplicationError::ShuttingDown) => return Vec::new(),
         Err(error) => {
-            let failed = |root| (root, Outcome::Failed(format!("the copy stays: {error}")));
+            let failed = |root| (root, Outcome::Failed(format!("the copy was kept: {error}")));
             return roots.into_iter().map(failed).collect();
         }
     };

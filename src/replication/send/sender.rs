@@ -78,7 +78,7 @@ struct LocalLeaves {
 impl Source for LocalLeaves {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
         self.fetcher.block(id).map_err(|error| {
-            let message = format!("a block cannot be read here: {error}");
+            let message = format!("a block cannot be read for upload: {error}");
             self.failure.lock().get_or_insert(error);
             BackendError::new(ErrorKind::Invalid, message)
         })
@@ -464,7 +464,7 @@ fn finish_put(put: Option<Put>, in_flight_batches: &mut BTreeSet<u64>) -> Result
             Ok(())
         }
         Some(Err(cut)) => {
-            Err(BackendError::new(ErrorKind::Other, format!("a put was cut off: {cut}")))
+            Err(BackendError::new(ErrorKind::Other, format!("an upload was interrupted: {cut}")))
         }
     }
 }

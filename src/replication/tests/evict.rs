@@ -69,10 +69,10 @@ fn what_lies_in_a_cache_is_no_copy() {
     assert_eq!(waited, WriteResult::BelowQuorum);
     let fails = policy("min=2,target=2,level=QUORUM,on_degraded=fail");
     let error = world.replicator().wait(&root, &fails).unwrap_err().to_string();
-    assert!(error.contains("local: a cache, which is no copy"), "{error}");
+    assert!(error.contains("local: a cache, not counted as a copy"), "{error}");
     let explained = world.replicator().explain(Some((&root, &record)), &two).unwrap();
     assert_eq!(explained.copies, Some((1, 2)));
-    assert_eq!(explained.places[0].why_not, "a cache: what lies there is no copy");
+    assert_eq!(explained.places[0].why_not, "a cache does not count as a copy");
     assert!(explained.wait.text.contains("2 distinct copies at backends"), "{explained:?}");
     // Fetching the content into the cache does not add a replica.
     world.replicator().fetch_all(&[root]).unwrap();

@@ -392,7 +392,7 @@ fn nothing_is_collected_where_another_volume_or_another_life_of_it_writes() {
     let (other, id) = (format!("volumes/{}/manifest-1", VolumeId::random()), dead[0]);
     bridge.block_on(places[0].put_name(&other, &id)).unwrap();
     let refused = volume.pass("a", Duration::ZERO).unwrap_err();
-    assert!(refused.to_string().contains("has its data there, too"), "{refused}");
+    assert!(refused.to_string().contains("also stores data there"), "{refused}");
     bridge.block_on(places[0].delete_name(&other)).unwrap();
     let life = format!("volumes/{}/life-{:020}-ffff", volume.id, 99);
     bridge.block_on(places[0].put_name(&life, &id)).unwrap();

@@ -375,7 +375,7 @@ fn every_item_of_the_queue_says_when_or_what_it_waits_for() {
     });
     let (eta, waits, waits_for) = item(&world, &failed);
     assert!(eta.is_some_and(|eta| (300..=601).contains(&eta)), "{eta:?}");
-    assert!(waits.contains("the copy at a failed once, the next try is in"), "{waits}");
+    assert!(waits.contains("the copy at a failed once; retrying in"), "{waits}");
     assert_eq!(waits_for, []);
     // With a paused backend, no estimate is possible.
     world.registry.fleet().write().set_paused(Some(&id("b")), true);
@@ -546,14 +546,14 @@ fn copies_are_queued_sending_draining_and_stale_as_their_work_and_places_are() {
     world.replicator().wake();
     eventually("it leaves", || {
         let found = first(&world, "draining");
-        found.is_some_and(|pin| reason(&pin).contains("another place is needed"))
+        found.is_some_and(|pin| reason(&pin).contains("add a backend or lower the target"))
     });
     world.registry.fleet().write().set_draining(&id("a"), false);
     // The grace period expires as soon as the outage is detected.
     place.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);
     eventually("it is away", || {
-        first(&world, "stale").is_some_and(|pin| reason(&pin).contains("away for too long"))
+        first(&world, "stale").is_some_and(|pin| reason(&pin).contains("unreachable for too long"))
     });
     assert_eq!(world.record(&roots[0]).copies.len(), 2);
 }

@@ -79,7 +79,8 @@ impl Checkpointer {
                         OnDegraded::Queue if have > here => Ok(WriteResult::BelowQuorum),
                         OnDegraded::Queue => Ok(WriteResult::NoReplication),
                         OnDegraded::Fail => {
-                            let (want, reason) = (want.max(least), "the names wait for backends");
+                            let (want, reason) =
+                                (want.max(least), "the metadata has not reached enough backends");
                             let reason = reason.to_owned();
                             Err(ReplicationError::BelowLevel { have, want, reason })
                         }

@@ -27,7 +27,7 @@ impl Checkpointer {
         for _ in 0..ROUNDS {
             self.wait_until_complete(id)?;
             let Some((manifest, cid)) = self.newest() else { return Ok(mended) };
-            let away = || BackendError::new(ErrorKind::Unavailable, "it is not in reach");
+            let away = || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
             let backend = self.registry.get(id).ok_or_else(away)?;
             let source = Source { backend: &backend, bridge: &self.bridge };
             let bad = read_back(&source, &manifest, &cid)?;
@@ -39,7 +39,7 @@ impl Checkpointer {
             state.complete.remove(id);
             self.notify();
         }
-        let text = "blocks of the metadata that were brought again are bad again";
+        let text = "metadata blocks are still corrupt after being uploaded again";
         Err(BackendError::new(ErrorKind::Corrupt, text).into())
     }
 
@@ -50,7 +50,7 @@ impl Checkpointer {
                 return Err(BackendError::new(ErrorKind::Denied, why).into());
             }
             if start.elapsed() >= self.options.level_deadline {
-                let text = "the newest metadata does not get there";
+                let text = "timed out uploading the newest checkpoint";
                 return Err(BackendError::new(ErrorKind::Timeout, text).into());
             }
             if self.shutdown.wait(POLL_INTERVAL) {

@@ -228,8 +228,10 @@ pub fn choose(
             _ if place.space.is_some_and(|(_, free)| free < wanted.bytes) => {
                 Some("too little space")
             }
-            _ if wanted.tier.is_some_and(|tier| !in_tier(place, tier)) => Some("of another tier"),
-            _ if wanted.untimely.contains(&number) => Some("its tier wants none of this age"),
+            _ if wanted.tier.is_some_and(|tier| !in_tier(place, tier)) => Some("in another tier"),
+            _ if wanted.untimely.contains(&number) => {
+                Some("its tier does not hold files of this age")
+            }
             _ if covered.contains(places.domain(number, policy.distinct)) => Some(DOMAIN_TAKEN),
             _ if covered.len() >= wanted.copies => Some(NOT_NEEDED),
             _ => None,

@@ -614,7 +614,7 @@ impl<'w> PlanBuilder<'w> {
             let full = lacks > room && self.sorted.kept.len() <= max;
             if full || (found < lacks.min(room) && self.tier_has_candidate(&rule.tier, &have)) {
                 let have = usize::from(rule.copies) - lacks;
-                let why = if full { format!(": max={max} leaves no room") } else { String::new() };
+                let why = if full { format!(": max={max} allows no more") } else { String::new() };
                 let short = format!("tier {} has {have} of {} copies{why}", rule.tier, rule.copies);
                 self.short_tier = Some(short);
                 self.tier_to_come |= !full;
@@ -755,8 +755,7 @@ fn plan_releases(
     }
     let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
     Plan::Stuck(format!(
-        "the copy at {} is not wanted any more and stays: {} of {required_verified} others are proven; \
-         another place is needed, or a lower target",
+        "cannot release the surplus copy at {}: {} of {required_verified} other copies are verified; add a backend or lower the target",
         names.join(", "),
         proven.len(),
     ))
