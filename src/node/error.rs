@@ -41,8 +41,8 @@ impl IntoResponse for HttpError {
         if status.is_server_error() {
             tracing::warn!(%error, kind = error.kind.as_str(), "a request failed");
         }
-        let said = Said { kind: error.kind.as_str().to_owned(), message: error.message };
-        let mut response = (status, Json(said)).into_response();
+        let body = Said { kind: error.kind.as_str().to_owned(), message: error.message };
+        let mut response = (status, Json(body)).into_response();
         let headers = response.headers_mut();
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

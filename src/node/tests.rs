@@ -155,15 +155,15 @@ async fn what_does_not_match_its_cid_is_not_stored_and_another_store_says_nothin
     let server = axum_server::from_tcp(listener).unwrap().http1_only();
     let serving = tokio::spawn(async move { server.serve(other.into_make_service()).await });
     // Retry until the connections to the old server have closed.
-    let mut said = String::new();
+    let mut last_error = String::new();
     for _ in 0..100 {
         let error = admin.presence(&[block("one").cid]).await.unwrap_err();
-        said = error.message;
-        if error.kind == ErrorKind::Unavailable && said.contains("not the store") {
+        last_error = error.message;
+        if error.kind == ErrorKind::Unavailable && last_error.contains("not the store") {
             break;
         }
     }
-    assert!(said.contains("not the store"), "{said}");
+    assert!(last_error.contains("not the store"), "{last_error}");
     serving.abort();
 }
 

@@ -183,8 +183,9 @@ impl Replicator {
         progress: &mut dyn FnMut(&Adopted),
     ) -> Result<Adopted, ReplicationError> {
         let shared = &self.shared;
-        let away = || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
-        let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(away)?;
+        let unreachable =
+            || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
+        let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(unreachable)?;
         let calls = shared.calls.until(down);
         rescan(&*backend, &calls)?;
         let (mut found, mut after) = (Adopted::default(), None);

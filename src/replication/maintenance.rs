@@ -27,7 +27,7 @@ impl Replicator {
         let opened = calls.bridge.wait(OPEN_DEADLINE, opening).unwrap_or_else(|late| {
             Err(BackendError::new(
                 ErrorKind::Timeout,
-                format!("{late}; check whether the backend's disk is hung"),
+                format!("{late}; check whether the backend's disk is hanging"),
             ))
         });
         let opened = self.shared.registry.admit(&spec.id, opened)?;
@@ -100,8 +100,8 @@ impl Replicator {
     /// Probes all unreachable backends in parallel. Returns when each has responded or timed out.
     pub fn ask_those_away(&self) {
         let statuses = self.shared.registry.statuses();
-        let away = statuses.into_iter().filter(|one| one.state == BackendState::Down);
-        let ids: Vec<BackendId> = away.map(|one| one.id).collect();
+        let unreachable = statuses.into_iter().filter(|one| one.state == BackendState::Down);
+        let ids: Vec<BackendId> = unreachable.map(|one| one.id).collect();
         std::thread::scope(|scope| {
             for id in &ids {
                 scope.spawn(move || self.probe_now(id));

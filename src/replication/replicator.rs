@@ -318,18 +318,18 @@ impl Replicator {
     /// Returns `NoGoodCopy` for the first pin that cannot be downloaded. The other pins are still
     /// downloaded.
     pub fn fetch_all(&self, roots: &[Cid]) -> Result<u64, ReplicationError> {
-        let (mut count, mut first, mut brought) = (0, Ok(()), Vec::new());
+        let (mut count, mut first, mut downloaded) = (0, Ok(()), Vec::new());
         for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots)) {
             match result {
                 Ok(blocks) => {
                     let here = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
-                    brought.push((*root, here));
+                    downloaded.push((*root, here));
                     count += blocks;
                 }
                 Err(error) => first = first.and(Err(error)),
             }
         }
-        self.shared.record(&BackendId::local(), &brought)?;
+        self.shared.record(&BackendId::local(), &downloaded)?;
         first.map(|()| count)
     }
 

@@ -73,8 +73,8 @@ mod tests {
             ("read 0123456789abcdef more", "one token"),
             ("read 0123456789abcdef\nadmin 0123456789abcdef", "line 2"),
         ] {
-            let said = Tokens::parse(bad).unwrap_err();
-            assert!(said.contains(hint) && !said.contains("0123456789"), "{bad}: {said}");
+            let error = Tokens::parse(bad).unwrap_err();
+            assert!(error.contains(hint) && !error.contains("0123456789"), "{bad}: {error}");
         }
     }
 }

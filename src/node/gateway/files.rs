@@ -182,14 +182,14 @@ fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Byt
         while at < range.end {
             // A thread handoff costs as much as reading a chunk, so reads are batched. The first
             // batch is one chunk to keep latency low.
-            let Ok(room) = send.reserve_many(many).await else { break };
+            let Ok(permits) = send.reserve_many(many).await else { break };
             let (file, end) = (Arc::clone(&file), range.end);
             let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
             at += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
             let is_last = failed.is_some();
-            let said = read.into_iter().map(Ok).chain(failed.map(Err));
-            room.zip(said).for_each(|(room, piece)| room.send(piece));
+            let results = read.into_iter().map(Ok).chain(failed.map(Err));
+            permits.zip(results).for_each(|(permits, piece)| permits.send(piece));
             if is_last {
                 break;
             }

@@ -109,9 +109,9 @@ pub(super) fn scope(
 pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -> bool {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = accept.split(',').find(|kind| kind.trim_start().starts_with(CAR));
-    let said =
+    let requested =
         kind.into_iter().flat_map(|kind| kind.split(';')).any(|word| word.trim() == "dups=y");
-    query.get("car-dups").map_or(said, |said| said == "y")
+    query.get("car-dups").map_or(requested, |requested| requested == "y")
 }
 
 /// Returns the percent-decoded request path after the prefix `folder`.

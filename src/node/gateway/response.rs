@@ -89,13 +89,13 @@ pub(super) fn ranged_response(
     let of = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
     let many = range.end - range.start;
     let mut response = (status, body(range)).into_response();
-    let said = response.headers_mut();
-    said.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    said.insert(CONTENT_LENGTH, HeaderValue::from(many));
+    let response_headers = response.headers_mut();
+    response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    response_headers.insert(CONTENT_LENGTH, HeaderValue::from(many));
     if status == StatusCode::PARTIAL_CONTENT
         && let Ok(of) = HeaderValue::from_str(&of)
     {
-        said.insert(CONTENT_RANGE, of);
+        response_headers.insert(CONTENT_RANGE, of);
     }
     response
 }

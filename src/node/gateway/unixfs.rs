@@ -162,15 +162,15 @@ async fn entries_of(
     source: &dyn Source,
     top: Node,
 ) -> Result<(Vec<DirectoryEntry>, bool), BackendError> {
-    let (mut all, mut next, mut looked) = (Vec::new(), Vec::new(), 0);
+    let (mut all, mut next, mut shards_read) = (Vec::new(), Vec::new(), 0);
     let mut first = Some(top);
     loop {
         let here = if let Some(top) = first.take() {
             top
         } else {
             let Some(id): Option<Cid> = next.pop() else { break };
-            looked += 1;
-            if looked > SHARDS_MAX || all.len() >= MAX_LISTED_ENTRIES {
+            shards_read += 1;
+            if shards_read > SHARDS_MAX || all.len() >= MAX_LISTED_ENTRIES {
                 return Ok((all, true));
             }
             node(&id, &block(source, &id).await?)?

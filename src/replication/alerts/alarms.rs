@@ -487,7 +487,7 @@ mod tests {
         ) {
             let mut limit = RateLimit::new(HOUR);
             let (mut now, mut holds, mut raised, mut accounted) = (0, false, 0u64, 0u64);
-            let mut last_told = None;
+            let mut last_notified = None;
             let mut known = false;
             for (pause, raise) in steps {
                 now += pause;
@@ -500,8 +500,8 @@ mod tests {
                 for notice in notices {
                     known = !notice.fire.cleared;
                     if known {
-                        prop_assert!(last_told.is_none_or(|last| now - last >= 3600));
-                        last_told = Some(now);
+                        prop_assert!(last_notified.is_none_or(|last| now - last >= 3600));
+                        last_notified = Some(now);
                         accounted += 1 + notice.held_back;
                     }
                 }

@@ -100,10 +100,10 @@ impl PendingEvents {
         }
         events.sort_by_key(|event| event.at);
         if self.dropped > 0 {
-            let mut said = EventRecord::new(now, EventKind::EventsDropped, "")
+            let mut overflow = EventRecord::new(now, EventKind::EventsDropped, "")
                 .detail("too many events in one second");
-            said.count = std::mem::take(&mut self.dropped);
-            events.push(said);
+            overflow.count = std::mem::take(&mut self.dropped);
+            events.push(overflow);
         }
         self.urgent = false;
         events

@@ -28,15 +28,15 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
     let run = move || {
         // At most one probe per backend is in flight, even if the backend hangs.
         let under_way: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
-        let mut asked: Option<Instant> = None;
+        let mut last_probe: Option<Instant> = None;
         let mut fully_probed = shared.clock.now();
         loop {
             let all =
-                asked.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
+                last_probe.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
             let resting = shared.registry.activity().is_idle()
                 && apart(fully_probed, shared.clock.now()) < IDLE_FULL_PROBE;
             if all {
-                asked = Some(Instant::now());
+                last_probe = Some(Instant::now());
                 if !resting {
                     fully_probed = shared.clock.now();
                 }

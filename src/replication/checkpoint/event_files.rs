@@ -209,11 +209,11 @@ pub fn repair_event_file(
         let Some(backend) = registry.get(&id) else { continue };
         let source = Source { backend: &backend, bridge };
         let found = source.call(backend.names(&name_of(volume, file)));
-        let brought = found.and_then(|names| match names.first() {
+        let downloaded = found.and_then(|names| match names.first() {
             Some((_, root)) => download(&source, root, (dir, file)),
             None => Err(missing(file)),
         });
-        match brought {
+        match downloaded {
             Ok(()) => return Ok(id),
             Err(error) => last = Some(error),
         }

@@ -31,7 +31,7 @@ const READ_BACK_RETRY: Duration = Duration::from_mins(1);
 #[derive(Debug, Clone, Copy)]
 struct CheckTimes {
     /// Time of the last check, or `None` to check as soon as the backend is reachable.
-    asked: Option<Timestamp>,
+    last_check: Option<Timestamp>,
     /// When the next full read-back is due.
     read: Timestamp,
 }
@@ -43,17 +43,17 @@ pub(crate) struct RemoteChecks(Mutex<BTreeMap<BackendId, CheckTimes>>);
 impl RemoteChecks {
     /// Schedules an immediate check of a backend that was unreachable or has been recovered.
     pub fn doubt(&self, id: &BackendId) {
-        let first = CheckTimes { asked: None, read: Timestamp::default() };
-        self.0.lock().entry(id.clone()).or_insert(first).asked = None;
+        let first = CheckTimes { last_check: None, read: Timestamp::default() };
+        self.0.lock().entry(id.clone()).or_insert(first).last_check = None;
     }
 
     /// Returns whether a check is due, and whether it must be a full read-back. For a backend seen
     /// for the first time, the upload counts as its last check.
     fn due(&self, id: &BackendId, now: Timestamp) -> (bool, bool) {
-        let first = || CheckTimes { asked: Some(now), read: plus(now, CHECK_INTERVAL) };
+        let first = || CheckTimes { last_check: Some(now), read: plus(now, CHECK_INTERVAL) };
         let times = *self.0.lock().entry(id.clone()).or_insert_with(first);
         let reads = now >= times.read || apart(now, times.read) > READ_BACK_INTERVAL;
-        (reads || times.asked.is_none_or(|at| apart(at, now) >= CHECK_INTERVAL), reads)
+        (reads || times.last_check.is_none_or(|at| apart(at, now) >= CHECK_INTERVAL), reads)
     }
 
     /// Checks the backend if a check is due. Returns true if part of the checkpoint is missing or
@@ -80,7 +80,7 @@ impl RemoteChecks {
         match whole {
             Ok(whole) => {
                 if let Some(times) = self.0.lock().get_mut(id) {
-                    times.asked = Some(now);
+                    times.last_check = Some(now);
                     if reads {
                         times.read =
                             plus(now, if whole { READ_BACK_INTERVAL } else { READ_BACK_RETRY });

@@ -338,8 +338,8 @@ impl Fetcher {
         }
         let block = Block { cid: wanted.cid, data: data.clone() };
         for place in wrong {
-            let mend = self.repair(place, block.clone());
-            self.calls.bridge.spawn(mend);
+            let repairing = self.repair(place, block.clone());
+            self.calls.bridge.spawn(repairing);
         }
         Ok(data)
     }

@@ -75,19 +75,19 @@ impl<'r> HedgedRead<'r> {
     pub async fn run(mut self, sources: Vec<ReadSource>) -> ReadOutcome {
         let metrics = telemetry::metrics();
         let mut waiting = sources.into_iter();
-        let mut asked = FuturesUnordered::new();
+        let mut outstanding = FuturesUnordered::new();
         let (mut may_hedge, mut hedges, mut permit) = (true, 0u32, None);
         let mut urgent = self.urgent.clone();
         self.fetcher.hedges.earn();
         loop {
-            if asked.is_empty() {
+            if outstanding.is_empty() {
                 let Some(source) = waiting.next() else { break };
                 if self.tried.is_empty() {
                     permit = self.permit(&source).await;
                 } else {
                     metrics.replication_read_failovers.inc();
                 }
-                asked.push(request(self.note_request(source), self.wanted));
+                outstanding.push(request(self.note_request(source), self.wanted));
             }
             let Some(last) = self.pending.last() else { break };
             let (late_at, hangs_at) =
@@ -95,7 +95,7 @@ impl<'r> HedgedRead<'r> {
             let (more, is_urgent) = (waiting.len() > 0, *urgent.borrow());
             let answered = tokio::select! {
                 biased;
-                Some(answered) = asked.next() => answered,
+                Some(answered) = outstanding.next() => answered,
                 () = wait_until_urgent(&mut urgent), if !is_urgent => {
                     // The prefetch has become a demand fetch, so free its permit.
                     drop(permit.take());
@@ -106,14 +106,14 @@ impl<'r> HedgedRead<'r> {
                     if may_hedge && let Some(source) = waiting.next() {
                         metrics.replication_hedges_sent.inc();
                         hedges += 1;
-                        asked.push(request(self.note_request(source), self.wanted));
+                        outstanding.push(request(self.note_request(source), self.wanted));
                     }
                     continue;
                 }
                 () = sleep_until(hangs_at), if more => {
                     if let Some(source) = waiting.next() {
                         metrics.replication_read_failovers.inc();
-                        asked.push(request(self.note_request(source), self.wanted));
+                        outstanding.push(request(self.note_request(source), self.wanted));
                     }
                     continue;
                 }
@@ -124,9 +124,9 @@ impl<'r> HedgedRead<'r> {
                 if hedges > 0 && earlier {
                     metrics.replication_hedges_won.inc();
                 }
-                for asked in &self.pending {
-                    let waited = asked.since.elapsed();
-                    self.fetcher.registry.late(&asked.source.id, self.wanted.bytes, waited);
+                for outstanding in &self.pending {
+                    let waited = outstanding.since.elapsed();
+                    self.fetcher.registry.late(&outstanding.source.id, self.wanted.bytes, waited);
                 }
                 return ReadOutcome { answer: Ok(data), wrong: self.wrong };
             }
@@ -155,7 +155,9 @@ impl<'r> HedgedRead<'r> {
 
     /// Removes a completed request. Returns true if an earlier request is still pending.
     fn answered(&mut self, source: &ReadSource) -> bool {
-        let Some(at) = self.pending.iter().position(|asked| asked.source.id == source.id) else {
+        let Some(at) =
+            self.pending.iter().position(|outstanding| outstanding.source.id == source.id)
+        else {
             return false;
         };
         self.pending.remove(at);

@@ -194,8 +194,9 @@ impl Sweep<'_> {
         // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
         // confirmed.
         let of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
-        let asked: HashSet<Cid> = batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
-        let proven = pass.collectable(&asked.into_iter().collect::<Vec<_>>())?;
+        let candidates: HashSet<Cid> =
+            batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
+        let proven = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
         let (mut due, mut changed) = (Vec::new(), false);
         for block in batch {
             let of = of(&block.cid);

@@ -191,14 +191,14 @@ mod tests {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
         let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
-        let [asked, put, known, dead] = [1, 2, 3, 4].map(block);
-        let all = [asked.clone(), put.clone(), known.clone(), dead.clone()];
+        let [queried, put, known, dead] = [1, 2, 3, 4].map(block);
+        let all = [queried.clone(), put.clone(), known.clone(), dead.clone()];
         place.put_many(&all).await.unwrap();
         let cids = all.each_ref().map(|block| block.cid);
         assert_eq!(tracker.delete(&*place, &cids).await.unwrap(), [], "nobody watches");
         let watch = tracker.watch().unwrap();
         assert!(tracker.watch().is_none(), "one at a time");
-        place.presence(&[asked.cid]).await.unwrap();
+        place.presence(&[queried.cid]).await.unwrap();
         place.put(&put).await.unwrap();
         place.put_many(std::slice::from_ref(&known)).await.unwrap();
         assert_eq!(tracker.delete(&*place, &cids).await.unwrap(), [dead.cid]);

@@ -347,13 +347,13 @@ impl Machine {
             self.namespace.stats().backends.get(&from).copied().unwrap_or_default();
         let mut report = MoveReport { contents: copies, bytes, ..MoveReport::default() };
         report.finished = copies == 0;
-        let away = places.get(&from).is_none_or(|place| place.given_up);
+        let source_lost = places.get(&from).is_none_or(|place| place.given_up);
         let now = self.clock.now();
         let rests = one.rested.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
-        if copies > 0 && away && rests {
+        if copies > 0 && source_lost && rests {
             return Ok(());
         }
-        if copies > 0 && away {
+        if copies > 0 && source_lost {
             one.rested = Some(now);
             (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
             report.finished = report.contents == 0;

@@ -391,10 +391,10 @@ fn more_than_max_are_trimmed_to_max_the_worst_placed_first() {
         ("c", Verified),
         ("d", Verified),
     ]);
-    let mut wishes = policy(1, 2, 3);
-    wishes.prefer = BTreeSet::from(["b".parse().unwrap()]);
+    let mut rules = policy(1, 2, 3);
+    rules.prefer = BTreeSet::from(["b".parse().unwrap()]);
     all[4].state = BackendState::Degraded;
-    let verdict = planned(&full, &wishes, all);
+    let verdict = planned(&full, &rules, all);
     assert_eq!(verdict.pin, PinState::OverMax);
     let jobs = jobs(&verdict);
     assert_eq!(jobs.len(), 2, "{jobs:?}");
@@ -406,17 +406,17 @@ fn more_than_max_are_trimmed_to_max_the_worst_placed_first() {
 fn a_copy_goes_only_when_enough_others_are_proven_and_not_long_ago() {
     let all = || places(&["a", "b", "c"]);
     let claimed = record(&[("local", Verified), ("a", Claimed), ("b", Verified), ("c", Verified)]);
-    let mut wishes = policy(2, 2, 2);
-    wishes.prefer = ["a", "b"].map(|id| id.parse().unwrap()).into();
+    let mut rules = policy(2, 2, 2);
+    rules.prefer = ["a", "b"].map(|id| id.parse().unwrap()).into();
     let mut trimmed = claimed.clone();
     trimmed.copies.retain(|copy| copy.backend.as_str() != "b");
     // `c` is surplus. `local` and `a` remain, but `a` is unverified.
-    assert_eq!(jobs(&planned(&trimmed, &wishes, all())), ["Verify a"]);
+    assert_eq!(jobs(&planned(&trimmed, &rules, all())), ["Verify a"]);
     let mut old = trimmed.clone();
     old.copies[1].state = Verified;
-    assert_eq!(jobs(&planned(&old, &wishes, all())), ["Release c"]);
+    assert_eq!(jobs(&planned(&old, &rules, all())), ["Release c"]);
     old.copies[1].at = Timestamp { seconds: NOW.seconds - 90_000, nanoseconds: 0 };
-    assert_eq!(jobs(&planned(&old, &wishes, all())), ["Verify a"], "its proof is a day old");
+    assert_eq!(jobs(&planned(&old, &rules, all())), ["Verify a"], "its proof is a day old");
 }
 
 #[test]
@@ -462,22 +462,22 @@ fn hosts_sites_and_providers_can_be_what_must_differ() {
     for (n, host) in ["h1", "h1", "h2"].into_iter().enumerate() {
         all[n + 1].domains[1] = host.into();
     }
-    let wishes = Policy { distinct: Domain::Host, ..policy(2, 3, 5) };
-    let verdict = planned(&record(&[("local", Verified)]), &wishes, all.clone());
+    let rules = Policy { distinct: Domain::Host, ..policy(2, 3, 5) };
+    let verdict = planned(&record(&[("local", Verified)]), &rules, all.clone());
     let sent = jobs(&verdict);
     assert!(sent.len() == 2 && sent.contains(&"Send c".to_owned()), "{sent:?}");
     let two = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
-    assert_eq!(planned(&two, &wishes, all).copies, 2);
+    assert_eq!(planned(&two, &rules, all).copies, 2);
 }
 
 fn chosen(strategy: Strategy, bytes: u64, change: impl Fn(&mut [Candidate])) -> String {
     let mut all = places(&["a", "b", "c"]);
     all.iter_mut().for_each(|place| place.space = None);
     change(&mut all);
-    let mut wishes = Policy { strategy, ..policy(1, 2, 3) };
-    wishes.weights = [("c".parse().unwrap(), 1000), ("a".parse().unwrap(), 0)].into();
+    let mut rules = Policy { strategy, ..policy(1, 2, 3) };
+    rules.weights = [("c".parse().unwrap(), 1000), ("a".parse().unwrap(), 0)].into();
     let record = ContentRecord { size: bytes, tsize: bytes, ..record(&[("local", Verified)]) };
-    jobs(&planned(&record, &wishes, all)).concat()
+    jobs(&planned(&record, &rules, all)).concat()
 }
 
 #[test]
@@ -604,20 +604,20 @@ fn a_tier_whose_place_is_away_does_not_hold_the_next_one_up_and_says_so() {
 
 #[test]
 fn copies_of_tiers_that_max_leaves_no_room_for_are_not_made_to_be_trimmed_again() {
-    let wishes: Policy = "min=2,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
+    let rules: Policy = "min=2,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let new = record(&[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &wishes, tiered())), ["Send s"]);
+    assert_eq!(jobs(&planned(&new, &rules, tiered())), ["Send s"]);
     let full = record(&[("local", Verified), ("s", Verified)]);
-    let Plan::Stuck(reason) = planned(&full, &wishes, tiered()).plan else { panic!() };
+    let Plan::Stuck(reason) = planned(&full, &rules, tiered()).plan else { panic!() };
     assert!(reason.contains("tier disk has 0 of 1 copies: max=2 allows no more"), "{reason}");
     // A replica that no tier needs does not block a tier's replica.
     let other = record(&[("local", Verified), ("r", Verified)]);
-    assert_eq!(jobs(&planned(&other, &wishes, tiered())), ["Send s"]);
+    assert_eq!(jobs(&planned(&other, &rules, tiered())), ["Send s"]);
     // That replica is then released, whatever its rank.
     let three = record(&[("local", Verified), ("r", Verified), ("s", Verified)]);
     for prefer in ["r", "s"] {
-        let wishes = Policy { prefer: [prefer.parse().unwrap()].into(), ..wishes.clone() };
-        assert_eq!(jobs(&planned(&three, &wishes, tiered())), ["Release r"]);
+        let rules = Policy { prefer: [prefer.parse().unwrap()].into(), ..rules.clone() };
+        assert_eq!(jobs(&planned(&three, &rules, tiered())), ["Release r"]);
     }
 }
 
@@ -642,19 +642,19 @@ fn moving(
 #[test]
 fn a_copy_moves_by_a_new_copy_its_proof_and_then_a_release_and_nothing_undoes_it() {
     let all = || places(&["a", "b", "c"]);
-    let (wishes, way) = (policy(2, 3, 5), ("a", "c"));
+    let (rules, way) = (policy(2, 3, 5), ("a", "c"));
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
-    let (stage, verdict) = moving(&held, &wishes, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, jobs(&verdict)), (Stage::Send, vec!["Send c".to_owned()]));
     held.copies.push(copy("c", Claimed));
-    let (stage, verdict) = moving(&held, &wishes, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Verify c".to_owned()]));
     held.copies[3].state = Verified;
-    assert_eq!(jobs(&moving(&held, &wishes, all(), way).1), ["Release a"]);
+    assert_eq!(jobs(&moving(&held, &rules, all(), way).1), ["Release a"]);
     held.copies[1].state = Released;
-    let (stage, verdict) = moving(&held, &wishes, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, verdict.plan), (Stage::Done, Plan::Satisfied));
-    assert_eq!(planned(&held, &wishes, all()).plan, Plan::Satisfied);
+    assert_eq!(planned(&held, &rules, all()).plan, Plan::Satisfied);
 }
 
 #[test]
@@ -663,26 +663,26 @@ fn a_move_ends_although_max_leaves_no_room_for_a_tier() {
     for (n, tier) in ["ssd", "ssd", "disk"].into_iter().enumerate() {
         all[n + 1].settings.tier = Some(tier.into());
     }
-    let wishes: Policy = "min=1,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
+    let rules: Policy = "min=1,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let held = record(&[("local", Verified), ("s", Verified), ("t", Verified)]);
-    let (stage, verdict) = moving(&held, &wishes, all.clone(), ("s", "t"));
+    let (stage, verdict) = moving(&held, &rules, all.clone(), ("s", "t"));
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Release s".to_owned()]));
     // If the tier's backend is merely unreachable, releases wait for its replica.
-    let wishes: Policy = "min=1,target=2,max=3,tiers=ssd:1/disk:1".parse().unwrap();
+    let rules: Policy = "min=1,target=2,max=3,tiers=ssd:1/disk:1".parse().unwrap();
     all[3].state = BackendState::Down;
     (all[3].readable, all[3].available) = (false, false);
-    let Plan::Stuck(reason) = moving(&held, &wishes, all, ("s", "t")).1.plan else { panic!() };
+    let Plan::Stuck(reason) = moving(&held, &rules, all, ("s", "t")).1.plan else { panic!() };
     assert!(reason.contains("tier disk has 0 of 1 copies"), "{reason}");
 }
 
 #[test]
 fn the_policy_stands_above_a_move_and_a_place_that_is_away_is_waited_for() {
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
-    let stage = |wishes: &Policy, change: &dyn Fn(&mut [Candidate])| {
+    let stage = |rules: &Policy, change: &dyn Fn(&mut [Candidate])| {
         let mut all = places(&["a", "b", "c"]);
         change(&mut all);
-        let (stage, verdict) = moving(&held, wishes, all, ("a", "c"));
-        if stage != Stage::Send && wishes.target == 3 {
+        let (stage, verdict) = moving(&held, rules, all, ("a", "c"));
+        if stage != Stage::Send && rules.target == 3 {
             assert_eq!(verdict.plan, Plan::Satisfied, "{stage:?}");
         }
         stage
@@ -730,12 +730,12 @@ fn what_is_missing_goes_to_the_place_that_takes_the_place_of_another() {
 fn a_place_above_its_stop_takes_nothing_new_and_above_the_ceiling_the_cheaper_comes_first() {
     let mut all = places(&["a", "b", "c"]);
     all[1].stopped = true;
-    let wishes =
+    let rules =
         Policy { prefer: ["a", "b"].map(|id| id.parse().unwrap()).into(), ..policy(1, 2, 3) };
     let new = record(&[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &wishes, all.clone())), ["Send b"]);
+    assert_eq!(jobs(&planned(&new, &rules, all.clone())), ["Send b"]);
     let held = record(&[("local", Verified), ("a", Verified)]);
-    assert_eq!(planned(&held, &wishes, all.clone()).plan, Plan::Satisfied, "what is there stays");
+    assert_eq!(planned(&held, &rules, all.clone()).plan, Plan::Satisfied, "what is there stays");
     let only = policy(2, 4, 4);
     let Plan::Stuck(reason) = planned(
         &record(&[("local", Verified), ("b", Verified), ("c", Verified)]),
@@ -759,8 +759,8 @@ fn a_place_above_its_stop_takes_nothing_new_and_above_the_ceiling_the_cheaper_co
     ] {
         let mut places = Places::new(all.clone());
         places.thrifty = thrifty;
-        let wishes = Policy { prefer: ["a".parse().unwrap()].into(), ..policy(1, target, 5) };
-        let content = Content { root: &root, record: &new, policy: &wishes };
+        let rules = Policy { prefer: ["a".parse().unwrap()].into(), ..policy(1, target, 5) };
+        let content = Content { root: &root, record: &new, policy: &rules };
         let verdict = plan(&content, &Moment { places: &places, now: NOW, proof_age: DAY });
         assert_eq!(jobs(&verdict), wanted, "the policy's copies are made all the same");
     }
@@ -768,7 +768,7 @@ fn a_place_above_its_stop_takes_nothing_new_and_above_the_ceiling_the_cheaper_co
 
 #[test]
 fn a_content_that_is_read_stays_where_tiers_by_access_keep_it() {
-    let wishes: Policy =
+    let rules: Policy =
         "min=1,target=1,max=2,tiers=near:1:until=30d:by=access/far:1:after=30d:by=access"
             .parse()
             .unwrap();
@@ -781,8 +781,8 @@ fn a_content_that_is_read_stays_where_tiers_by_access_keep_it() {
     let mut content = record(&[("local", Verified), ("a", Verified)]);
     let days = |days: u64| i64::try_from(DAY.as_secs() * days).unwrap();
     (content.created_s, content.accessed_s) = (NOW.seconds - days(90), NOW.seconds - days(90));
-    assert_eq!(jobs(&planned(&content, &wishes, tiered())), ["Send b"], "nobody read it");
+    assert_eq!(jobs(&planned(&content, &rules, tiered())), ["Send b"], "nobody read it");
     content.accessed_s = NOW.seconds - days(2);
-    let verdict = planned(&content, &wishes, tiered());
+    let verdict = planned(&content, &rules, tiered());
     assert!(!matches!(&verdict.plan, Plan::Act(jobs) if !jobs.is_empty()), "{verdict:?}");
 }

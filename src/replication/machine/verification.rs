@@ -38,7 +38,7 @@ pub(crate) fn due<'r>(
         let due = match standing {
             Standing::Stale => true,
             Standing::Good => {
-                let only_said = match place.settings.scrub {
+                let unverified = match place.settings.scrub {
                     Scrub::Full => {
                         copy.state == CopyState::Claimed || copy.method == VerifyMethod::Audit
                     }
@@ -46,7 +46,7 @@ pub(crate) fn due<'r>(
                         copy.state == CopyState::Claimed && copy.method != VerifyMethod::Audit
                     }
                 };
-                only_said || apart(copy.at, moment.now) >= period
+                unverified || apart(copy.at, moment.now) >= period
             }
             Standing::Uncounted | Standing::Bad | Standing::Released => false,
         };

@@ -309,12 +309,12 @@ impl Ownership {
         waiting(&record, patience);
         let ping = ping_name(&self.volume, &self.session);
         source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
-        let answer = self.await_answer(source, claim, patience, shutdown);
+        let answer = self.await_response(source, claim, patience, shutdown);
         source.call(source.backend.delete_name(&ping))?;
         answer
     }
 
-    fn await_answer(
+    fn await_response(
         &self,
         source: &Source<'_>,
         pinged: &Claim,

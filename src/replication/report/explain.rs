@@ -159,7 +159,7 @@ impl Replicator {
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
         let unknown: BTreeSet<BackendId> =
             named.filter(|id| !id.is_local() && !shared.registry.contains(id)).cloned().collect();
-        let in_lane = shared.machine.lanes().lock().is_busy(&root);
+        let is_queued = shared.machine.lanes().lock().is_busy(&root);
         Ok(Explanation {
             places: explained,
             unknown: unknown.into_iter().collect(),
@@ -168,7 +168,7 @@ impl Replicator {
                 policy,
                 (record.is_some(), places.is_local_cache()),
             ),
-            status: record.map(|record| ReplicationStatus::of(record, row.as_ref(), in_lane)),
+            status: record.map(|record| ReplicationStatus::of(record, row.as_ref(), is_queued)),
             copies: distinct.map(|have| (have, target)),
             cost,
             missing: distinct.map_or_else(String::new, |have| missing(have, target, row.as_ref())),

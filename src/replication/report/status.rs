@@ -24,17 +24,17 @@ pub enum ReplicationStatus {
 }
 
 impl ReplicationStatus {
-    /// Derives the status from a content's record and queue row. `in_lane` is whether it has queued
+    /// Derives the status from a content's record and queue row. `is_queued` is whether it has queued
     /// or running tasks.
     #[must_use]
-    pub fn of(record: &ContentRecord, row: Option<&QueueRecord>, in_lane: bool) -> Self {
+    pub fn of(record: &ContentRecord, row: Option<&QueueRecord>, is_queued: bool) -> Self {
         if record.copies.iter().any(|copy| copy.state == CopyState::Corrupt) {
             return Self::Conflict;
         }
         let tried = row.is_none_or(|row| row.attempts > 0 || !row.last_error.is_empty());
         match record.pin {
             PinState::AtTarget | PinState::OverMax if row.is_none() => Self::Complete,
-            _ if in_lane => Self::InProgress,
+            _ if is_queued => Self::InProgress,
             _ if !tried => Self::Pending,
             PinState::BelowMin => Self::Failed,
             // In the last two states the count is met, but the placement violates the policy.
@@ -97,7 +97,7 @@ mod tests {
         use ReplicationStatus as S;
         let (fresh, failed, stuck) = (row(0, ""), row(2, "b: no route"), row(0, "b: down"));
         let good = [CopyState::Verified];
-        for (pin, row, in_lane, wanted) in [
+        for (pin, row, is_queued, wanted) in [
             (PinState::BelowMin, Some(&fresh), false, S::Pending),
             (PinState::BelowMin, Some(&fresh), true, S::InProgress),
             (PinState::BelowMin, Some(&failed), true, S::InProgress),
@@ -111,8 +111,8 @@ mod tests {
             (PinState::AtTarget, Some(&fresh), false, S::Pending),
             (PinState::AtTarget, Some(&failed), false, S::Partial),
         ] {
-            let status = S::of(&record(pin, &good), row, in_lane);
-            assert_eq!(status, wanted, "{pin:?} {row:?} {in_lane}");
+            let status = S::of(&record(pin, &good), row, is_queued);
+            assert_eq!(status, wanted, "{pin:?} {row:?} {is_queued}");
             let json = serde_json::to_string(&status).unwrap();
             assert_eq!(json, format!("\"{}\"", status.as_str()));
         }

@@ -21,7 +21,7 @@ pub(crate) async fn wait(
     let start = Instant::now();
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
-    let mut looks = 1u32;
+    let mut polls = 1u32;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -56,13 +56,13 @@ pub(crate) async fn wait(
                 return degraded(&shared, &policy, (have, want), (no_place, &places));
             }
         }
-        if looks.is_power_of_two() && (aged || looks == 1) {
+        if polls.is_power_of_two() && (aged || polls == 1) {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.lanes().lock().hurry(&root);
             shared.ask_for(&[root]);
             shared.wake_workers();
         }
-        looks += 1;
+        polls += 1;
         changes.changed(POLL_INTERVAL).await;
     }
 }

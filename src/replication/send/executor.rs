@@ -193,8 +193,8 @@ fn verify(
             && matches!(before.state, CopyState::Corrupt | CopyState::Lost)
             && takes()
         {
-            let mend = Task { job: Job::Repair, ..*task };
-            let mended = send(shared, (id, down.clone()), &[mend]);
+            let repair_task = Task { job: Job::Repair, ..*task };
+            let mended = send(shared, (id, down.clone()), &[repair_task]);
             if let Some((_, stored @ Outcome::Stored(..))) = mended.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
@@ -228,7 +228,7 @@ pub(crate) fn confirm(
     id: &BackendId,
     roots: &[Cid],
 ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
-    let mut asked: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
+    let mut to_confirm: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
     {
         let places = shared.registry.places();
         let moment = shared.machine.moment(&places);
@@ -238,13 +238,13 @@ pub(crate) fn confirm(
             let content = Content { root, record: &record, policy: &policy };
             for witness in content.witnesses(&moment) {
                 if witness != *id {
-                    asked.entry(witness).or_default().push(*root);
+                    to_confirm.entry(witness).or_default().push(*root);
                 }
             }
         }
     }
     let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
-    for (witness, roots) in asked {
+    for (witness, roots) in to_confirm {
         let mut there = Vec::new();
         if witness.is_local() {
             for root in &roots {

@@ -167,8 +167,8 @@ impl<'s> Sender<'s> {
         let late_from = backend.leaves_from().unwrap_or(u64::MAX);
         let look = |wanted: &[(Cid, Option<u64>)]| {
             // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
-            let mut asked = HashSet::new();
-            let wanted: Vec<_> = wanted.iter().filter(|(id, _)| asked.insert(*id)).collect();
+            let mut queried = HashSet::new();
+            let wanted: Vec<_> = wanted.iter().filter(|(id, _)| queried.insert(*id)).collect();
             let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
             let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
             let ask = |cids: &[Cid]| calls.wait(backend.presence(cids)).map_err(fail);

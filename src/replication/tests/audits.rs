@@ -163,10 +163,10 @@ fn under_a_node_that_is_there_what_was_lost_is_sent_again() {
     assert!(places[0].contains(&lost));
     // Subtrees already checked in this session are not queried again.
     world.until_drained();
-    let asked = places[0].calls(Operation::Presence);
+    let requests = places[0].calls(Operation::Presence);
     let again = world.commit(&[data, bytes(6, 320)].concat(), &policy(""));
     world.until_verified(&again, "a");
-    assert!(places[0].calls(Operation::Presence) - asked < 12);
+    assert!(places[0].calls(Operation::Presence) - requests < 12);
 }
 
 #[test]

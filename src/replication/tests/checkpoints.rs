@@ -16,12 +16,12 @@ use crate::replication::{
 use crate::runtime::{Clock, ManualClock, Shutdown};
 use crate::types::{Cid, Ino, Name, Timestamp, VolumeId, WriterId, cid};
 
-pub(super) struct Life {
+pub(super) struct TestSession {
     pub checkpointer: Arc<Checkpointer>,
     shutdown: Shutdown,
 }
 
-impl Life {
+impl TestSession {
     pub fn end(self, world: &World) {
         self.shutdown.trigger();
         drop(self.checkpointer);
@@ -34,11 +34,11 @@ pub(super) fn folder(world: &World) -> PathBuf {
     world.dir.path().join("checkpoints")
 }
 
-pub(super) fn start(world: &World, volume: VolumeId) -> Life {
+pub(super) fn start(world: &World, volume: VolumeId) -> TestSession {
     try_start(world, volume).unwrap()
 }
 
-fn try_start(world: &World, volume: VolumeId) -> Result<Life, ReplicationError> {
+fn try_start(world: &World, volume: VolumeId) -> Result<TestSession, ReplicationError> {
     let shutdown = Shutdown::default();
     let checkpointer = Checkpointer::start(
         Arc::clone(&world.namespace),
@@ -60,7 +60,7 @@ fn try_start(world: &World, volume: VolumeId) -> Result<Life, ReplicationError> 
             level_deadline: Duration::from_secs(20),
         },
     );
-    Ok(Life { checkpointer: checkpointer?, shutdown })
+    Ok(TestSession { checkpointer: checkpointer?, shutdown })
 }
 
 /// Recovers the tree from `place` alone, as a new machine would.
@@ -94,13 +94,13 @@ fn newest_name(world: &World, place: &Arc<MemoryBackend>) -> String {
 fn a_base_that_is_written_beside_a_writer_has_all_that_was_there_before() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     let written = AtomicUsize::new(0);
     let before = std::thread::scope(|scope| {
         let last = scope.spawn(|| {
             loop {
                 let before = written.load(Ordering::Acquire);
-                life.checkpointer.checkpoint(true).unwrap();
+                session.checkpointer.checkpoint(true).unwrap();
                 if written.load(Ordering::Acquire) == 99 {
                     return before;
                 }
@@ -114,7 +114,7 @@ fn a_base_that_is_written_beside_a_writer_has_all_that_was_there_before() {
     });
     let found = recovered(&world, &places[0]);
     assert!(found.len() >= before, "{before} files were there: {found:?}");
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -122,39 +122,39 @@ fn a_damaged_manifest_is_followed_by_a_base_with_a_new_number() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
-    let life = start(&world, volume);
+    let session = start(&world, volume);
     world.commit(b"1", &policy(""));
-    assert_eq!(life.checkpointer.checkpoint(false).unwrap().sequence, 1);
+    assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 1);
     world.commit(b"2", &policy(""));
-    assert_eq!(life.checkpointer.checkpoint(false).unwrap().sequence, 2);
-    life.end(&world);
+    assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 2);
+    session.end(&world);
     let path = folder(&world).join("manifest-000000000002.json");
     fs::write(&path, b"{ \"format\": 1, \"vol").unwrap();
-    let life = start(&world, volume);
+    let session = start(&world, volume);
     world.commit(b"3", &policy(""));
-    assert_eq!(life.checkpointer.checkpoint(false).unwrap().sequence, 3);
+    assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 3);
     // Only the damaged manifest referenced the second file.
     assert_eq!(recovered(&world, &places[0]), ["1", "2", "3"]);
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
 fn a_damaged_delta_is_never_passed_off_as_whole() {
     let (mut world, _) = World::with(&["a"]);
     world.stop();
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     world.commit(b"1", &policy(""));
-    life.checkpointer.checkpoint(false).unwrap();
+    session.checkpointer.checkpoint(false).unwrap();
     world.commit(b"2", &policy(""));
-    life.checkpointer.checkpoint(false).unwrap();
+    session.checkpointer.checkpoint(false).unwrap();
     let path = folder(&world).join("delta-000000000002.parquet");
     let length = fs::metadata(&path).unwrap().len();
     fs::write(&path, bytes(1, usize::try_from(length).unwrap())).unwrap();
     let late = world.add_memory("b");
-    life.checkpointer.serve_backends();
+    session.checkpointer.serve_backends();
     eventually("the new place has a checkpoint", || !newest_name(&world, &late).is_empty());
     assert_eq!(recovered(&world, &late), ["1", "2"]);
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -162,21 +162,21 @@ fn a_volume_that_lost_its_checkpoints_goes_on_after_those_of_its_backends() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
-    let life = start(&world, volume);
+    let session = start(&world, volume);
     for n in 1..4 {
         world.commit(&bytes(n, 10), &policy(""));
-        life.checkpointer.checkpoint(false).unwrap();
+        session.checkpointer.checkpoint(false).unwrap();
     }
     let before = newest_name(&world, &places[0]);
     assert!(before.ends_with("00003"), "{before}");
-    life.end(&world);
+    session.end(&world);
     fs::remove_dir_all(folder(&world)).unwrap();
-    let life = start(&world, volume);
+    let session = start(&world, volume);
     world.commit(b"4", &policy(""));
-    assert_eq!(life.checkpointer.checkpoint(false).unwrap().sequence, 4);
+    assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 4);
     assert!(newest_name(&world, &places[0]) > before);
     assert_eq!(recovered(&world, &places[0]), ["1", "2", "3", "4"]);
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -184,12 +184,12 @@ fn a_tree_that_went_back_in_time_buries_no_newer_checkpoint() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
-    let life = start(&world, volume);
+    let session = start(&world, volume);
     world.commit(b"1", &policy(""));
-    life.checkpointer.checkpoint(false).unwrap();
+    session.checkpointer.checkpoint(false).unwrap();
     world.commit(b"2", &policy(""));
-    life.checkpointer.checkpoint(false).unwrap();
-    life.end(&world);
+    session.checkpointer.checkpoint(false).unwrap();
+    session.end(&world);
     // Lose the metadata and replace it with an empty tree.
     let engine = Arc::new(MemoryEngine::default()) as Arc<dyn Engine>;
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
@@ -197,13 +197,13 @@ fn a_tree_that_went_back_in_time_buries_no_newer_checkpoint() {
     assert!(matches!(error, ReplicationError::Behind { known: 0, found: 2, .. }), "{error}");
     // The remote checkpoints are also protected when the local ones are gone.
     fs::remove_dir_all(folder(&world)).unwrap();
-    let life = start(&world, volume);
-    life.checkpointer.checkpoint(true).unwrap();
-    eventually("it says so", || life.checkpointer.status().refused.len() == 1);
-    let reason = life.checkpointer.status().refused.remove(0);
+    let session = start(&world, volume);
+    session.checkpointer.checkpoint(true).unwrap();
+    eventually("it says so", || session.checkpointer.status().refused.len() == 1);
+    let reason = session.checkpointer.status().refused.remove(0);
     assert!(reason.contains("cairn recover"), "{reason}");
     assert_eq!(recovered(&world, &places[0]), ["1", "2"]);
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -212,17 +212,17 @@ fn a_backend_that_lost_the_checkpoint_gets_all_of_it_again() {
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     for n in 1..3 {
         world.commit(&bytes(n, 10), &policy(""));
-        life.checkpointer.checkpoint(false).unwrap();
+        session.checkpointer.checkpoint(false).unwrap();
     }
     let (place, id) = (&places[0], "a".parse().unwrap());
     let whole = || !newest_name(&world, place).is_empty() && recovered(&world, place) == ["1", "2"];
     assert!(whole());
     // The disk is replaced, and the checkpointer is notified.
     place.lose_all();
-    life.checkpointer.doubt(&id);
+    session.checkpointer.doubt(&id);
     eventually("it is there again", whole);
     // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
     let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
@@ -234,7 +234,7 @@ fn a_backend_that_lost_the_checkpoint_gets_all_of_it_again() {
     clock.advance(Duration::from_hours(2));
     eventually("its files are there again", || place.len() >= all);
     assert!(whole());
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -243,9 +243,9 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     world.commit(b"1", &policy(""));
-    life.checkpointer.checkpoint(false).unwrap();
+    session.checkpointer.checkpoint(false).unwrap();
     let (place, id) = (&places[0], "a".parse().unwrap());
     let is_good = |block: &Cid| {
         let read = world.bridge.wait(Duration::from_secs(5), place.get(block, None)).unwrap();
@@ -256,7 +256,7 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
     harm();
     assert!(!stored.iter().any(is_good));
     // An explicit verification repairs the damage immediately.
-    assert_eq!(life.checkpointer.prove(&id).unwrap(), stored.len() as u64);
+    assert_eq!(session.checkpointer.prove(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));
     harm();
     // The check interval starts only once the checkpoint has been uploaded.
@@ -265,7 +265,7 @@ fn a_checkpoint_that_rots_at_a_backend_is_mended_within_a_day() {
         stored.iter().all(is_good)
     });
     assert_eq!(recovered(&world, place), ["1"]);
-    life.end(&world);
+    session.end(&world);
 }
 
 #[test]
@@ -273,14 +273,14 @@ fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
     // The last checkpoint is either a delta or a base that has no history.
     for base in [false, true] {
         let (mut world, places) = World::with(&["a"]);
-        let life = start(&world, VolumeId::random());
+        let session = start(&world, VolumeId::random());
         let wishes = policy("min=1,target=2,max=2");
         let [changed, replaced, same] =
             [b"old 1", b"old 2", b"old 3"].map(|data| world.commit(data, &wishes));
         for root in [&changed, &replaced, &same] {
             world.until_verified(root, "a");
         }
-        life.checkpointer.checkpoint(false).unwrap();
+        session.checkpointer.checkpoint(false).unwrap();
         // Pausing stops content uploads but not checkpoint uploads.
         world.registry.fleet().write().set_paused(Some(&"a".parse().unwrap()), true);
         let name = |n: u32| Name::new(format!("file-{n}")).unwrap();
@@ -292,7 +292,7 @@ fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
         let gone = world.namespace.rename(from, to, RenameMode::Replace, now).unwrap().unwrap();
         world.namespace.reap(gone.ino).unwrap();
         let unseen = world.commit(b"new 5", &wishes);
-        life.checkpointer.checkpoint(base).unwrap();
+        session.checkpointer.checkpoint(base).unwrap();
         let (tree, recovered) = recovered_tree(&world, &places[0]);
         let root = |n| tree.inode(ino(&tree, n)).unwrap().content.unwrap();
         assert_eq!([root(1), root(2), root(3), root(5)], [changed, replaced, same, unseen]);
@@ -302,14 +302,14 @@ fn a_file_whose_last_content_only_the_lost_disk_had_has_the_one_before() {
         assert_eq!((earlier.count, earlier.paths), (2, vec!["/file-1".into(), "/file-2".into()]));
         assert_eq!((missing.count, missing.paths), (1, vec!["/file-5".into()]));
         assert_eq!(tree.check(false, &mut |problem| eprintln!("{problem}")).unwrap(), 0);
-        life.shutdown.trigger();
+        session.shutdown.trigger();
     }
 }
 
 #[test]
 fn what_was_emptied_gets_its_bytes_back_unless_it_was_acknowledged_as_empty() {
     let (mut world, places) = World::with(&["a"]);
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     let wishes = policy("min=1,target=2,max=2");
     let old = [b"old 1", b"old 2"].map(|data| world.commit(data, &wishes));
     old.iter().for_each(|root| world.until_verified(root, "a"));
@@ -335,26 +335,26 @@ fn what_was_emptied_gets_its_bytes_back_unless_it_was_acknowledged_as_empty() {
         }
         world.write(ino, b"new", &wishes);
     }
-    life.checkpointer.checkpoint(false).unwrap();
+    session.checkpointer.checkpoint(false).unwrap();
     let (tree, recovered) = recovered_tree(&world, &places[0]);
     let found = [1, 2].map(|n| tree.inode(ino(&tree, n)).unwrap());
     assert_eq!(found.map(|inode| (inode.content, inode.size)), [(Some(old[0]), 5), (None, 0)]);
     assert_eq!((recovered.unsent.earlier.count, recovered.unsent.missing.count), (2, 0));
     assert_eq!(tree.check(false, &mut |problem| eprintln!("{problem}")).unwrap(), 0);
-    life.shutdown.trigger();
+    session.shutdown.trigger();
 }
 
 #[test]
 fn a_block_that_came_wrong_and_is_good_is_neither_deleted_nor_passed_over() {
     let (mut world, places) = World::with(&["a"]);
     world.stop();
-    let life = start(&world, VolumeId::random());
+    let session = start(&world, VolumeId::random());
     world.commit(b"one", &policy(""));
-    life.checkpointer.checkpoint(true).unwrap();
+    session.checkpointer.checkpoint(true).unwrap();
     places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
-    assert_eq!(life.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
+    assert_eq!(session.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
     assert_eq!(places[0].calls(Operation::Delete), 0);
     places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
     assert_eq!(recovered_tree(&world, &places[0]).1.skipped, [""; 0]);
-    life.end(&world);
+    session.end(&world);
 }

@@ -94,10 +94,11 @@ fn a_tree_that_cannot_be_written_loses_no_event() {
 fn an_alarm_is_raised_once_and_cleared_once_across_lives_of_the_volume() {
     let tree = tree();
     let clock = clock();
-    let life = || Events::new(Arc::clone(&tree), Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
+    let open_events =
+        || Events::new(Arc::clone(&tree), Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
     let minute = Duration::from_mins(1);
     {
-        let events = life();
+        let events = open_events();
         for _ in 0..120 {
             events.observe(AlarmKind::BackendDown, "b", Some("no answer"), minute);
             clock.advance(Duration::from_secs(1));
@@ -105,7 +106,7 @@ fn an_alarm_is_raised_once_and_cleared_once_across_lives_of_the_volume() {
         assert_eq!(events.take_fires().len(), 1);
         assert_eq!(events.alarms().len(), 1);
     }
-    let events = life();
+    let events = open_events();
     assert_eq!(events.alarms()[0].subject, "b");
     events.observe(AlarmKind::BackendDown, "b", Some("no answer"), minute);
     assert!(events.take_fires().is_empty());
@@ -121,7 +122,7 @@ fn an_alarm_is_raised_once_and_cleared_once_across_lives_of_the_volume() {
     assert_eq!(told, wanted);
     assert!(all[0].1.detail.starts_with("backend_down: no answer"));
     drop(events);
-    assert!(life().alarms().is_empty());
+    assert!(open_events().alarms().is_empty());
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
-use super::checkpoints::{self, Life};
+use super::checkpoints::{self, TestSession};
 use super::harness::{World, blocks, bytes, eventually, policy, spec};
 use crate::backends::wrap::{Around, Attempt, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind, ListPage, MemoryBackend, Operation};
@@ -26,7 +26,7 @@ const NOW: Timestamp = Timestamp { seconds: 1_800_000_000, nanoseconds: 0 };
 struct Volume {
     world: World,
     clock: Arc<ManualClock>,
-    life: Option<Life>,
+    session: Option<TestSession>,
     id: VolumeId,
     files: BTreeMap<u32, Cid>,
     last: u32,
@@ -44,12 +44,12 @@ impl Volume {
     }
 
     fn of(world: World, clock: Arc<ManualClock>, id: VolumeId) -> Self {
-        Self { world, clock, life: None, id, files: BTreeMap::new(), last: 0 }
+        Self { world, clock, session: None, id, files: BTreeMap::new(), last: 0 }
     }
 
     fn start(&mut self) {
         self.world.start();
-        self.life = Some(checkpoints::start(&self.world, self.id));
+        self.session = Some(checkpoints::start(&self.world, self.id));
     }
 
     fn write(&mut self, data: &[u8], rules: &str) -> u32 {
@@ -69,7 +69,7 @@ impl Volume {
     fn collector(&self) -> BackendCollector {
         BackendCollector::new(
             self.world.replicator(),
-            Arc::clone(&self.life.as_ref().unwrap().checkpointer),
+            Arc::clone(&self.session.as_ref().unwrap().checkpointer),
             self.world.dir.path().join("collect"),
             self.id,
         )
@@ -83,7 +83,7 @@ impl Volume {
     fn settle(&self) {
         self.world.until_drained();
         eventually("all is proven", || self.world.namespace.stats().unverified == 0);
-        self.life.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
+        self.session.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
     }
 }
 
@@ -205,7 +205,7 @@ fn a_place_that_was_away_learns_of_deletions_when_it_is_back() {
     assert!(volume.pass("a", Duration::ZERO).is_err());
     places[0].heal();
     eventually("it is back", || volume.world.registry.get(&"a".parse().unwrap()).is_some());
-    volume.life.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
+    volume.session.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
     volume.pass("a", Duration::ZERO).unwrap();
     volume.pass("a", Duration::ZERO).unwrap();
     assert!(dead.iter().all(|id| !places[0].contains(id)));
@@ -238,10 +238,10 @@ fn what_is_wanted_again_before_it_goes_stays_whole() {
 fn an_error_of_a_listing_or_a_node_that_cannot_be_read_ends_a_pass_before_anything_goes() {
     let (mut volume, places) = Volume::new(&["a"]);
     let rules = "min=1,target=2,max=2";
-    let lives = volume.write(&bytes(1, 4000), rules);
+    let live_file = volume.write(&bytes(1, 4000), rules);
     let gone = volume.write(&bytes(2, 4000), rules);
     volume.settle();
-    let root = volume.files[&lives];
+    let root = volume.files[&live_file];
     let dead = blocks(&volume.world, &volume.files[&gone]);
     volume.remove(gone);
     volume.pass("a", Duration::ZERO).unwrap();
@@ -270,11 +270,11 @@ fn wherever_a_pass_is_cut_off_no_node_is_left_without_what_it_links_to() {
         let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
         volume.start();
         let rules = "min=1,target=2,max=2";
-        let lives = volume.write(&bytes(seed, 3000), rules);
+        let live_file = volume.write(&bytes(seed, 3000), rules);
         let gone = volume.write(&bytes(seed + 1000, 30_000), rules);
         volume.world.until_drained();
-        let (lives, dead) = (
-            blocks(&volume.world, &volume.files[&lives]),
+        let (live_file, dead) = (
+            blocks(&volume.world, &volume.files[&live_file]),
             blocks(&volume.world, &volume.files[&gone]),
         );
         volume.remove(gone);
@@ -285,7 +285,7 @@ fn wherever_a_pass_is_cut_off_no_node_is_left_without_what_it_links_to() {
                 Err(_) => cut += 1,
             }
             is_closed(&place, &volume.world).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-            assert!(has_all(&place, &lives), "seed {seed}");
+            assert!(has_all(&place, &live_file), "seed {seed}");
             dead.iter().all(|id| !place.contains(id))
         });
         cuts_in_all += cut;
@@ -394,8 +394,8 @@ fn nothing_is_collected_where_another_volume_or_another_life_of_it_writes() {
     let refused = volume.pass("a", Duration::ZERO).unwrap_err();
     assert!(refused.to_string().contains("also stores data there"), "{refused}");
     bridge.block_on(places[0].delete_name(&other)).unwrap();
-    let life = format!("volumes/{}/life-{:020}-ffff", volume.id, 99);
-    bridge.block_on(places[0].put_name(&life, &id)).unwrap();
+    let session = format!("volumes/{}/life-{:020}-ffff", volume.id, 99);
+    bridge.block_on(places[0].put_name(&session, &id)).unwrap();
     let refused = volume.pass("a", Duration::ZERO).unwrap_err();
     assert!(matches!(refused, ReplicationError::Fenced { .. }), "{refused}");
     assert!(has_all(&places[0], &dead));
@@ -465,22 +465,22 @@ fn nothing_is_collected_where_others_put_blocks_too() {
 fn a_copy_that_is_given_up_takes_no_block_from_a_content_that_may_be_written_again() {
     let (mut volume, mut places) = Volume::new(&["a", "b"]);
     let (shared, rules) = (bytes(1, 2000), "min=1,target=3,max=3");
-    let [lives, gone] =
+    let [live_file, gone] =
         [2, 3].map(|n| volume.write(&[shared.clone(), bytes(n, 1000)].concat(), rules));
     volume.settle();
-    let (lives, gone) = (volume.files[&lives], volume.remove(gone));
+    let (live_file, gone) = (volume.files[&live_file], volume.remove(gone));
     places.push(volume.world.add_memory("c"));
     volume.world.registry.fleet().write().set_draining(&"a".parse().unwrap(), true);
     volume.world.replicator().replan().unwrap();
     eventually("it was given up", || {
         volume.clock.advance(Duration::from_millis(50));
-        volume.world.state_at(&lives, "a") == Some(CopyState::Released)
+        volume.world.state_at(&live_file, "a") == Some(CopyState::Released)
     });
     eventually("it is collected", || {
         volume.world.replicator().replan().unwrap();
         volume.pass("a", DAY).unwrap().released_copies == 1
     });
-    assert!(!places[0].contains(&lives));
+    assert!(!places[0].contains(&live_file));
     assert_eq!(volume.world.state_at(&gone, "a"), Some(CopyState::Verified));
     assert!(has_all(&places[0], &blocks(&volume.world, &gone)), "by its row it has a copy there");
 }
@@ -526,7 +526,7 @@ fn old_checkpoints_are_collected_and_recovery_goes_on() {
     for n in 0..30 {
         volume.write(&bytes(n, 100), "min=1,target=2,max=2");
         let base = n % 10 == 0;
-        volume.life.as_ref().unwrap().checkpointer.checkpoint(base).unwrap();
+        volume.session.as_ref().unwrap().checkpointer.checkpoint(base).unwrap();
     }
     volume.settle();
     let before = there(&places[0]).len();

@@ -152,11 +152,11 @@ fn a_copy_is_read_back_when_that_is_asked_for_and_repaired() {
     let before = ["local", "a", "b"].map(|name| proven(&world, name));
     assert!(places[0].corrupt(&root));
     let (machine, record) = (world.replicator().machine(), world.record(&root));
-    let asked = || {
+    let request_count = || {
         machine.ask_for_proofs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true)
     };
-    eventually("it is free", asked);
-    assert!(!asked(), "somebody waits for it");
+    eventually("it is free", request_count);
+    assert!(!request_count(), "somebody waits for it");
     eventually("all were read", || {
         let now = ["local", "a", "b"].map(|name| proven(&world, name));
         now.iter().zip(&before).all(|(now, before)| now > before)

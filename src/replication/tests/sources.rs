@@ -112,13 +112,13 @@ fn with_the_strategy_cost_reads_go_to_the_cheapest_place() {
         url: "file:///nonexistent/a?packs=0&price_gb_out=0.09".to_owned(),
     };
     world.registry.add(dear, BackendRecord::default(), Ok(Arc::clone(&a) as Arc<dyn Backend>));
-    let asked = |by_cost| {
+    let requests = |by_cost| {
         let places = world.registry.sources(1 << 20, &Whereabouts::default(), by_cost);
         places.into_iter().map(|place| place.id.to_string()).collect::<Vec<_>>()
     };
     read_all(&world, &root, &all);
-    assert_eq!(asked(false), ["a", "b"]);
-    assert_eq!(asked(true), ["b", "a"]);
+    assert_eq!(requests(false), ["a", "b"]);
+    assert_eq!(requests(true), ["b", "a"]);
 }
 
 #[test]
@@ -147,8 +147,8 @@ fn a_place_that_gave_wrong_bytes_or_lacked_a_block_is_asked_last_for_a_while() {
         let before = gets(&a);
         read_all(&world, &root, &all);
         // Each corrupt response causes one more read before the block is replaced.
-        let asked = gets(&a) - before;
-        assert!(asked <= 4, "lost {lost}: asked {asked} times");
+        let requests = gets(&a) - before;
+        assert!(requests <= 4, "lost {lost}: asked {requests} times");
     }
 }
 
@@ -162,8 +162,8 @@ fn a_place_that_hangs_is_asked_once_or_twice_and_not_for_each_block() {
     a.set_delay(Some(Duration::from_hours(1)));
     let before = gets(&a);
     read_all(&world, &root, &all);
-    let asked = gets(&a) - before;
-    assert!(asked <= 3, "asked {asked} times");
+    let requests = gets(&a) - before;
+    assert!(requests <= 3, "asked {requests} times");
 }
 
 #[test]

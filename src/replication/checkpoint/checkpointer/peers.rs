@@ -106,7 +106,7 @@ impl Checkpointer {
     /// claim is as recently checked as that of a volume in use.
     pub(crate) fn await_reconciled(&self, deadline: Duration) {
         let start = Instant::now();
-        let asked = self.request_claim_checks();
+        let requested = self.request_claim_checks();
         if !self.metadata_state().unchecked.is_empty() {
             // Wakes the publishers, which learn of a backend's return only by polling.
             let _state = self.state.lock();
@@ -114,7 +114,7 @@ impl Checkpointer {
         }
         while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
             let seen = *self.events.borrow();
-            let checking = asked.iter().filter(|id| self.peer(id).claim_wanted).cloned();
+            let checking = requested.iter().filter(|id| self.peer(id).claim_wanted).cloned();
             let pending: Vec<_> = checking.chain(self.metadata_state().unchecked).collect();
             if pending.iter().all(|id| self.peer(id).failed) {
                 return;

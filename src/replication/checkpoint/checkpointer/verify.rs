@@ -27,8 +27,9 @@ impl Checkpointer {
         for _ in 0..ROUNDS {
             self.wait_until_complete(id)?;
             let Some((manifest, cid)) = self.newest() else { return Ok(mended) };
-            let away = || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
-            let backend = self.registry.get(id).ok_or_else(away)?;
+            let unreachable =
+                || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
+            let backend = self.registry.get(id).ok_or_else(unreachable)?;
             let source = Source { backend: &backend, bridge: &self.bridge };
             let bad = read_back(&source, &manifest, &cid)?;
             if bad == 0 {

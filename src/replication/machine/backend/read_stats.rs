@@ -29,7 +29,7 @@ const PENALTY_HALF_LIFE: Duration = Duration::from_mins(10);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Speed {
     /// Fixed latency in microseconds; `None` until a small block has been read.
-    answer_us: Option<u64>,
+    response_us: Option<u64>,
     /// Transfer time per MiB, in microseconds.
     mib_us: u64,
     /// Mean deviation from the estimate, in microseconds.
@@ -58,9 +58,9 @@ impl Speed {
             Some(expected) => towards(self.off_us, took.abs_diff(expected)),
         };
         if bytes <= SMALL {
-            self.answer_us = Some(self.answer_us.map_or(took, |before| towards(before, took)));
+            self.response_us = Some(self.response_us.map_or(took, |before| towards(before, took)));
         } else {
-            let moving = took.saturating_sub(self.answer_us.unwrap_or(0));
+            let moving = took.saturating_sub(self.response_us.unwrap_or(0));
             let mib = u128::from(moving) * u128::from(MIB) / u128::from(bytes);
             let mib = u64::try_from(mib).unwrap_or(u64::MAX / 8);
             self.mib_us = if self.mib_us == 0 { mib } else { towards(self.mib_us, mib) }.max(1);
@@ -89,7 +89,7 @@ impl Speed {
         }
         let moving = u128::from(self.mib_us) * u128::from(bytes) / u128::from(MIB);
         let moving = u64::try_from(moving).unwrap_or(u64::MAX / 8);
-        Some(self.answer_us.unwrap_or(0).saturating_add(moving))
+        Some(self.response_us.unwrap_or(0).saturating_add(moving))
     }
 
     /// Returns the expected time to read `bytes` bytes, or `None` if never measured.

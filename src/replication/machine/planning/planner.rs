@@ -366,14 +366,14 @@ impl<'c> Content<'c> {
             place.readable && !Self::is_fresh_verification(copy, place, moment)
         });
         kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
-        let mut asked = Vec::new();
+        let mut checks = Vec::new();
         for (number, place, _) in kept {
             let domain = moment.places.domain(number, self.policy.distinct);
             if covered.len() < must && covered.insert(domain) {
-                asked.push(place.id.clone());
+                checks.push(place.id.clone());
             }
         }
-        asked
+        checks
     }
 
     /// Returns the readable locations whose replicas are kept but lack a fresh verification.
@@ -741,9 +741,9 @@ fn plan_releases(
     let mut jobs = Vec::new();
     for (number, copy) in sorted.kept.iter().filter(|(number, _)| !surplus.contains(number)) {
         let place = &places.all[*number];
-        let proof = Content::is_fresh_verification(copy, place, moment);
+        let fresh_verification = Content::is_fresh_verification(copy, place, moment);
         if covered.len() < required_verified
-            && !proof
+            && !fresh_verification
             && place.readable
             && covered.insert(places.domain(*number, content.policy.distinct))
         {

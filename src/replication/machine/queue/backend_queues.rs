@@ -110,7 +110,7 @@ impl Pace {
 pub struct Lanes {
     incoming: VecDeque<Cid>,
     known: HashSet<Cid>,
-    of_place: HashMap<BackendId, BackendQueue>,
+    by_backend: HashMap<BackendId, BackendQueue>,
     /// Contents with queued or running tasks.
     busy: HashMap<Cid, Busy>,
     /// Contents resubmitted while busy, to be replanned afterwards.
@@ -182,7 +182,7 @@ impl Lanes {
 
     /// Records that a scan skipped rows, so that another starts when a queue drains.
     pub fn left_out(&mut self) {
-        self.of_place.values_mut().for_each(|lane| lane.overflowed = true);
+        self.by_backend.values_mut().for_each(|lane| lane.overflowed = true);
     }
 
     /// Returns whether the content is submitted, queued or running.
@@ -207,14 +207,14 @@ impl Lanes {
     /// floor so that riskier rows can displace queued ones.
     #[must_use]
     pub fn room(&self) -> usize {
-        let fullest = self.of_place.values().map(BackendQueue::len).min().unwrap_or(0);
+        let fullest = self.by_backend.values().map(BackendQueue::len).min().unwrap_or(0);
         MAX_QUEUE_LEN - fullest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
     }
 
     /// Returns the number of tasks in all queues.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.of_place.values().map(BackendQueue::len).sum()
+        self.by_backend.values().map(BackendQueue::len).sum()
     }
 
     /// Returns whether all queues are empty.
@@ -234,7 +234,7 @@ impl Lanes {
         let mut left = Vec::new();
         for (id, task) in tasks {
             let key = (risk, task.root);
-            let lane = self.of_place.entry(id.clone()).or_default();
+            let lane = self.by_backend.entry(id.clone()).or_default();
             if lane.paused {
                 // Paused since planning. Resuming the backend replans the content.
                 continue;
@@ -266,7 +266,7 @@ impl Lanes {
             return;
         }
         busy.key = new;
-        for lane in self.of_place.values_mut() {
+        for lane in self.by_backend.values_mut() {
             for tasks in [&mut lane.small, &mut lane.large] {
                 if let Some(task) = tasks.remove(&old) {
                     tasks.insert(new, task);
@@ -277,7 +277,7 @@ impl Lanes {
 
     /// Applies a backend's current bandwidth limit and batching delay.
     pub fn limit(&mut self, id: &BackendId, settings: &PlaceSettings, now: Timestamp) {
-        let lane = self.of_place.entry(id.clone()).or_default();
+        let lane = self.by_backend.entry(id.clone()).or_default();
         lane.batcher.most = settings.gather.unwrap_or_default();
         // Keep the token bucket's level if the limit is unchanged.
         if lane.bandwidth != settings.bandwidth {
@@ -288,7 +288,7 @@ impl Lanes {
 
     /// Pauses or resumes a backend's queue.
     pub fn pause(&mut self, id: &BackendId, paused: bool) {
-        self.of_place.entry(id.clone()).or_default().paused = paused;
+        self.by_backend.entry(id.clone()).or_default().paused = paused;
     }
 
     /// Records whether a content needs more work after a result. If so, it is replanned when its
@@ -307,7 +307,7 @@ impl Lanes {
 
     /// Empties a backend's queue and replans its contents, possibly for other backends.
     pub fn empty(&mut self, id: &BackendId) {
-        let Some(lane) = self.of_place.get_mut(id) else { return };
+        let Some(lane) = self.by_backend.get_mut(id) else { return };
         let (small, large) = (std::mem::take(&mut lane.small), std::mem::take(&mut lane.large));
         lane.waiting = 0;
         let tasks = small.into_values().chain(large.into_values());
@@ -320,7 +320,7 @@ impl Lanes {
     pub fn withdraw(&mut self, root: &Cid) {
         let mut gone = Vec::new();
         if let Some(Busy { key, .. }) = self.busy.get(root) {
-            for lane in self.of_place.values_mut() {
+            for lane in self.by_backend.values_mut() {
                 gone.extend(lane.remove(key).map(|task| task.root));
             }
         }
@@ -332,16 +332,16 @@ impl Lanes {
     /// Returns the queued and running tasks of each of `roots`.
     #[must_use]
     pub fn work(&self, roots: &[Cid]) -> HashMap<Cid, Vec<Work>> {
-        let mut asked: HashMap<Cid, Vec<Work>> = HashMap::new();
+        let mut work_by_root: HashMap<Cid, Vec<Work>> = HashMap::new();
         for root in roots.iter().filter(|root| self.busy.contains_key(*root)) {
-            asked.insert(*root, Vec::new());
+            work_by_root.insert(*root, Vec::new());
         }
-        if asked.is_empty() {
-            return asked;
+        if work_by_root.is_empty() {
+            return work_by_root;
         }
-        for (id, lane) in &self.of_place {
+        for (id, lane) in &self.by_backend {
             let mut found = |task: &Task, in_hand, before: u64| {
-                if let Some(work) = asked.get_mut(&task.root) {
+                if let Some(work) = work_by_root.get_mut(&task.root) {
                     let eta = lane.eta(before.saturating_add(task.bytes));
                     work.push(Work { place: id.clone(), job: task.job, in_hand, eta });
                 }
@@ -361,7 +361,7 @@ impl Lanes {
                 before = before.saturating_add(task.bytes);
             }
         }
-        asked
+        work_by_root
     }
 
     /// Returns the backends with tasks ready to run. Starts the batching timer of any queue that is
@@ -374,13 +374,13 @@ impl Lanes {
             let due = !lane.large.is_empty() || !lane.small.is_empty() && held.is_none();
             (due && !lane.paused).then(|| id.clone())
         };
-        self.of_place.iter_mut().filter_map(has_some).collect()
+        self.by_backend.iter_mut().filter_map(has_some).collect()
     }
 
     /// Takes a backend's next tasks: a batch of small ones or a single large one. Worker 0 takes
     /// only small tasks, so that large ones never block them.
     pub fn take(&mut self, id: &BackendId, worker: usize, now: Timestamp) -> Taken {
-        let Some(lane) = self.of_place.get_mut(id) else { return Taken::Empty };
+        let Some(lane) = self.by_backend.get_mut(id) else { return Taken::Empty };
         if lane.paused {
             return Taken::Empty;
         }
@@ -421,7 +421,7 @@ impl Lanes {
     /// Records that a worker finished a batch, successfully or not. Returns true if any of its
     /// contents must be replanned.
     pub fn done(&mut self, id: &BackendId, roots: &[Cid]) -> bool {
-        if let Some(lane) = self.of_place.get_mut(id) {
+        if let Some(lane) = self.by_backend.get_mut(id) {
             lane.batches = lane.batches.saturating_sub(1);
             for root in roots {
                 lane.in_hand.remove(root);
@@ -450,7 +450,7 @@ impl Lanes {
 
     /// Updates a backend's throughput estimate with a transfer of `bytes` bytes.
     pub fn moved(&mut self, id: &BackendId, bytes: u64, took: Duration) {
-        let lane = self.of_place.entry(id.clone()).or_default();
+        let lane = self.by_backend.entry(id.clone()).or_default();
         #[expect(clippy::cast_precision_loss, reason = "a rate is rounded for people")]
         let rate = bytes as f64 / took.as_secs_f64().max(0.001);
         lane.rate = if lane.rate == 0.0 { rate } else { lane.rate * 0.9 + rate * 0.1 };
@@ -459,7 +459,7 @@ impl Lanes {
     /// Returns a backend's queued tasks, queued bytes and bytes per second (0 if unknown).
     #[must_use]
     pub fn lane(&self, id: &BackendId) -> (usize, u64, f64) {
-        self.of_place.get(id).map_or((0, 0, 0.0), |lane| (lane.len(), lane.waiting, lane.rate))
+        self.by_backend.get(id).map_or((0, 0, 0.0), |lane| (lane.len(), lane.waiting, lane.rate))
     }
 
     /// Returns the backlog and throughput of each backend queue.
@@ -470,7 +470,7 @@ impl Lanes {
             let before = lane.waiting.saturating_add(in_hand);
             Pace { before, bytes_per_second: lane.bytes_per_second() }
         };
-        self.of_place.iter().map(|(id, lane)| (id.clone(), pace(lane))).collect()
+        self.by_backend.iter().map(|(id, lane)| (id.clone(), pace(lane))).collect()
     }
 
     /// Returns whether no planning, task or scan is pending or running.
@@ -484,9 +484,10 @@ impl Lanes {
 
     /// Drops the queues of removed backends and replans their contents.
     pub fn forget_all_but(&mut self, known: impl Fn(&BackendId) -> bool) {
-        let gone: Vec<BackendId> = self.of_place.keys().filter(|id| !known(id)).cloned().collect();
+        let gone: Vec<BackendId> =
+            self.by_backend.keys().filter(|id| !known(id)).cloned().collect();
         for id in gone {
-            let Some(lane) = self.of_place.remove(&id) else { continue };
+            let Some(lane) = self.by_backend.remove(&id) else { continue };
             let tasks = lane.small.into_values().chain(lane.large.into_values());
             let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
             self.finished(&roots);
