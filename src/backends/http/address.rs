@@ -102,7 +102,7 @@ impl Address {
                 }
                 _ => Err(format!("durable={value}: write 1 or 0")),
             },
-            "ca" if !self.tls => Err(format!("ca= goes with {}://", self.scheme.tls)),
+            "ca" if !self.tls => Err(format!("ca= requires {}://", self.scheme.tls)),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         })
@@ -200,7 +200,9 @@ impl Address {
 pub(crate) fn folder(text: &str) -> Result<String, String> {
     let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     if text.len() > FOLDER_MAX || !text.bytes().all(plain) {
-        return Err(format!("has at most {FOLDER_MAX} of a-z, 0-9, `-`, `_`, `.`"));
+        return Err(format!(
+            "must have at most {FOLDER_MAX} characters of a-z, 0-9, `-`, `_`, `.`"
+        ));
     }
     Ok(text.to_owned())
 }

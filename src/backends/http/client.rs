@@ -50,9 +50,9 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool) -> Result<Client, Str
         }
         builder = builder.tls_certs_only(bundle);
     }
-    builder
-        .build()
-        .map_err(|error| format!("no client for HTTP: {}", TransportFailure::of(error).1))
+    builder.build().map_err(|error| {
+        format!("cannot create the HTTP client: {}", TransportFailure::of(error).1)
+    })
 }
 
 /// The reason a request produced no complete response.
@@ -119,18 +119,24 @@ impl TransportFailure {
     /// Returns a troubleshooting hint for the user.
     pub fn hint(self) -> &'static str {
         match self {
-            Self::Refused => "nobody listens there: does it run, are host and port right?",
-            Self::Name => "its host has no address: is it written right, does DNS work?",
+            Self::Refused => {
+                "nothing is listening: check that the server is running and that the host and \
+                 port are correct"
+            }
+            Self::Name => "cannot resolve the host name: check the spelling and DNS",
             Self::Tls => {
-                "no secure connection: for a certificate of your own name its authority with ca="
+                "TLS handshake failed: for a private certificate, set ca= to its certificate \
+                 authority"
             }
             Self::Plain => {
-                "what listens there speaks no TLS: write the URL without https, if the way there \
-                 is safe, or the port that has it"
+                "the server does not speak TLS: use its TLS port, or remove https from the URL \
+                 if the network is trusted"
             }
-            Self::Late => "it does not answer in time: is the network up, is a proxy needed?",
-            Self::Broken => "the connection broke off: it is tried again",
-            Self::Unsent => "the request cannot be made: look at the settings in the URL",
+            Self::Late => {
+                "the request timed out: check the network and whether a proxy is required"
+            }
+            Self::Broken => "the connection was lost; retrying",
+            Self::Unsent => "cannot build the request: check the settings in the URL",
         }
     }
 }
@@ -195,18 +201,18 @@ pub(crate) fn is_loopback(host: Option<Host<&str>>) -> bool {
 /// Parses the value of `ca=`, which must be an absolute path.
 pub(crate) fn ca(value: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(value);
-    if path.is_absolute() { Ok(path) } else { Err(format!("ca={value}: write /the/whole/path")) }
+    if path.is_absolute() { Ok(path) } else { Err(format!("ca={value}: use an absolute path")) }
 }
 
 /// Parses the value of `auth=`. `auth_help` describes the expected credentials in error messages.
 pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource, String> {
     match SecretSource::parse(value) {
         Some(SecretSource::File(path)) if !path.is_absolute() => {
-            Err(format!("auth=file:{}: write /the/whole/path", path.display()))
+            Err(format!("auth=file:{}: use an absolute path", path.display()))
         }
         Some(source) => Ok(source),
         None => Err(format!(
-            "auth= says where to read it, and not what it is: {}",
+            "auth= takes the source of a secret, not the secret itself: {}",
             secret_in_url_error(auth_help)
         )),
     }
@@ -234,7 +240,7 @@ pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue, String> {
 /// Fails if `text` contains characters that are invalid in a header.
 pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
     let mut value = HeaderValue::from_str(text)
-        .map_err(|_| "it has characters that no header may have".to_owned())?;
+        .map_err(|_| "it contains characters that are not allowed in an HTTP header".to_owned())?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -242,9 +248,9 @@ pub(crate) fn secret_header(text: &str) -> Result<HeaderValue, String> {
 /// Returns the error message for a secret embedded in a URL, with the safe alternatives.
 pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
     format!(
-        "a URL is no place for keys, as process lists, logs and the volume's metadata show it: \
-         write auth=file:/path (of mode 0600), auth=env:NAME or auth=command:PROGRAM, which give \
-         {auth_help}; change what was given away"
+        "secrets are not allowed in a URL, because process lists, logs and the volume's metadata \
+         expose it: use auth=file:/path (of mode 0600), auth=env:NAME or auth=command:PROGRAM to \
+         supply {auth_help}; rotate the exposed secret"
     )
 }
 
@@ -266,11 +272,14 @@ where
     Asking: Future<Output = Result<T, BackendError>>,
 {
     let late = || {
-        let message = format!("{place}: no answer in time: is it up, is the network?");
+        let message = format!("{place}: timed out: check the server and the network");
         BackendError::new(ErrorKind::Unavailable, message)
     };
     let no_thread = |error: io::Error| {
-        BackendError::new(ErrorKind::Other, format!("no thread to open a backend: {error}"))
+        BackendError::new(
+            ErrorKind::Other,
+            format!("cannot start a thread to open the backend: {error}"),
+        )
     };
     let work = move || Ok(Bridge::start(1)?.wait(deadline, ask()));
     // Allow an extra second so that the bridge's own timeout fires first.

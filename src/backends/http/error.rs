@@ -46,13 +46,13 @@ pub(crate) fn of_status(
         401 | 403 => (ErrorKind::Denied, words.denied),
         404 | 405 => (ErrorKind::Invalid, words.other),
         300..=399 => (ErrorKind::Invalid, words.elsewhere),
-        408 | 504 => (ErrorKind::Timeout, "no answer in the time that a proxy waits"),
+        408 | 504 => (ErrorKind::Timeout, "the server or a proxy timed out"),
         413 => (ErrorKind::Invalid, words.long),
-        429 => (ErrorKind::Throttled, "it asks for fewer requests: set requests= or parallel="),
+        429 => (ErrorKind::Throttled, "rate limited: set requests= or parallel="),
         502 => (ErrorKind::Unavailable, words.away),
-        503 => (ErrorKind::Throttled, "it is too busy"),
-        507 => (ErrorKind::Full, "no room is left there"),
-        400..=499 => (ErrorKind::Invalid, "it does not take the request"),
+        503 => (ErrorKind::Throttled, "the server is overloaded"),
+        507 => (ErrorKind::Full, "the server is out of space"),
+        400..=499 => (ErrorKind::Invalid, "the server rejected the request"),
         _ => (ErrorKind::Other, "it failed"),
     };
     let mut error = BackendError::new(kind, format!("{at} answered {status}: {what}"));
@@ -79,7 +79,7 @@ pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) 
 
 /// Maps an error text from a server whose texts carry no usable classification.
 pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("{at} says: {}", said(text)))
+    BackendError::new(ErrorKind::Other, format!("{at} reported: {}", said(text)))
 }
 
 /// Maps the status of an IPFS gateway.

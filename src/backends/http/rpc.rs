@@ -65,7 +65,7 @@ fn read(
     let Some(source) = source else { return Ok(None) };
     let secret = source.read().and_then(|secret| header(&secret, is_key));
     secret.map(Some).map_err(|why| {
-        BackendError::new(ErrorKind::Denied, format!("{at}: the secret of auth=: {why}"))
+        BackendError::new(ErrorKind::Denied, format!("{at}: cannot load the auth= secret: {why}"))
     })
 }
 
@@ -95,7 +95,7 @@ impl Rpc {
     fn with(address: &Address, secret: Option<HeaderValue>) -> Result<Self, BackendError> {
         let at = address.shown();
         let base = Url::parse(&address.base())
-            .map_err(|error| invalid(format!("{at} is no address: {error}")))?;
+            .map_err(|error| invalid(format!("{at} is not a valid address: {error}")))?;
         let client = client::client(address.ca.as_deref(), address.is_loopback())
             .map_err(|why| invalid(format!("{at}: {why}")))?;
         let (source, secret) = (address.auth.clone(), RwLock::new(secret));
@@ -172,10 +172,9 @@ impl Rpc {
         headers: &[(HeaderName, &str)],
         body: Option<(&'static str, Body)>,
     ) -> Result<Answer, BackendError> {
-        let mut url = self
-            .base
-            .join(path)
-            .map_err(|error| invalid(format!("{}: no path {path}: {error}", self.at)))?;
+        let mut url = self.base.join(path).map_err(|error| {
+            invalid(format!("{}: invalid request path {path}: {error}", self.at))
+        })?;
         if !arguments.is_empty() {
             url.query_pairs_mut().extend_pairs(arguments);
         }
@@ -223,7 +222,8 @@ fn parse<T: DeserializeOwned>(
     text: &[u8],
 ) -> Result<T, BackendError> {
     serde_json::from_slice(text).map_err(|error| {
-        let message = format!("{at} answered what {} does not answer ({error})", words.server);
+        let message =
+            format!("{at} sent a response that is not valid for {} ({error})", words.server);
         BackendError::new(ErrorKind::Other, message)
     })
 }
@@ -276,7 +276,7 @@ impl Answer {
         let mut all = BytesMut::new();
         while let Some(piece) = self.piece().await? {
             if all.len() + piece.len() > most {
-                let message = format!("{} answered more than {most} bytes", self.at);
+                let message = format!("{} sent a response of more than {most} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
             all.extend_from_slice(&piece);
@@ -310,7 +310,7 @@ impl Answer {
             }
             seen = self.buffer.len();
             if seen > LINE_MAX {
-                let message = format!("{} answered a line without an end", self.at);
+                let message = format!("{} sent an unterminated response line", self.at);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
             match self.piece().await? {

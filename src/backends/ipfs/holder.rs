@@ -140,7 +140,7 @@ impl Holders {
     /// `Invalid` if the CID uses a hash function or codec that Cairn's blocks never use.
     pub fn of(&self, id: &Cid, len: u64) -> Result<Cid, BackendError> {
         let refuse = || {
-            let message = format!("{id} has a hash function or codec that no block has");
+            let message = format!("{id} has an unsupported hash function or codec");
             BackendError::new(ErrorKind::Invalid, message)
         };
         let codec = codec_of(id).ok_or_else(refuse)?;
@@ -235,7 +235,7 @@ impl Holders {
     /// `Invalid` if `target` is too long to be inlined.
     pub fn of_name(&self, name: &str, number: u64, target: &Cid) -> Result<Cid, BackendError> {
         let refuse = || {
-            let message = format!("{target} is too long for a name to point to");
+            let message = format!("{target} is too long to be the target of a name");
             BackendError::new(ErrorKind::Invalid, message)
         };
         let tag = tag(&self.pin_name(name)).to_vec();

@@ -168,7 +168,7 @@ impl Listings {
             return self.read_page(place, place.pins().await?, None, limit).await;
         };
         let not_one = || {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             BackendError::new(ErrorKind::Invalid, message)
         };
         let last = text.parse::<Cid>().map_err(|_| not_one())?;
@@ -200,8 +200,8 @@ impl Listings {
                 let key = place.order(&holder);
                 if before >= key {
                     let message = format!(
-                        "a listing of {} was cut off, and its pins come in no order to go on by: \
-                         begin again",
+                        "the listing of {} was interrupted and cannot resume because its pins \
+                         are unordered; restart the listing",
                         place.at()
                     );
                     return Err(BackendError::new(ErrorKind::Other, message));

@@ -30,7 +30,8 @@ impl Around for ReadOnly {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         if operation.writes() && self.is_closed() {
-            let message = "it was set read-only; `cairn backend read-only ID --off` ends that";
+            let message = "the backend is set to read-only; run `cairn backend read-only ID --off` to \
+                 allow writes";
             return Err(BackendError::new(ErrorKind::ReadOnly, message));
         }
         attempt().await

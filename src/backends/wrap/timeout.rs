@@ -45,7 +45,7 @@ impl Around for Timeout {
         };
         let ended = tokio::time::timeout(deadline, attempt()).await;
         ended.unwrap_or_else(|_| {
-            let message = format!("no answer to {} within {deadline:?}", operation.as_str());
+            let message = format!("{} timed out after {deadline:?}", operation.as_str());
             Err(BackendError::new(ErrorKind::Timeout, message))
         })
     }

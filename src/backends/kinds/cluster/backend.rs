@@ -146,14 +146,14 @@ fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()
     let Some((_, kubo)) = found.members.iter().find(|(id, _)| id == peer) else {
         let known: Vec<&str> = found.members.iter().map(|(id, _)| id.as_str()).collect();
         let known = known.join(", ");
-        return invalid(format!("{at} has no peer {peer} that is up; these are: {known}"));
+        return invalid(format!("{at} has no online peer {peer}; the online peers are: {known}"));
     };
     if fetch || found.kubos.iter().flatten().any(|(id, _)| id == kubo) {
         return Ok(());
     }
     invalid(format!(
-        "{at}: blocks would lie at peer {peer}, whose Kubo is not read from: name it with \
-         kubo=ipfs://HOST:5001, or write fetch=1"
+        "{at}: blocks would be stored on peer {peer}, whose Kubo node is not configured for \
+         reads: add it with kubo=ipfs://HOST:5001, or set fetch=1"
     ))
 }
 
@@ -187,9 +187,10 @@ impl ClusterBackend {
             check_peer(peer, settings.fetch, &found, rpc.at())?;
         } else if create && !settings.fetch && copies.1 > 0 && found.peers > kubos.len() {
             let message = format!(
-                "{}: it has {} peers, and blocks would lie at {} of them, but {} Kubo is read from: \
-                 name all of theirs with kubo=ipfs://HOST:5001,..., or write fetch=1 to have blocks \
-                 come over the cluster's network, or replication_max=-1 to have them everywhere",
+                "{}: the cluster has {} peers and would store blocks on {} of them, but reads \
+                 use only {} Kubo node(s): list all of them with kubo=ipfs://HOST:5001,..., set \
+                 fetch=1 to fetch blocks over the cluster's network, or set replication_max=-1 \
+                 to store them on every peer",
                 rpc.at(),
                 found.peers,
                 copies.1,
@@ -213,7 +214,7 @@ impl ClusterBackend {
         }
         if let Some(error) = failed.filter(|_| nodes.iter().all(|node| node.id().is_none())) {
             let message = format!(
-                "{}; blocks are read from there: name the Kubos of the peers with \
+                "{}; blocks are read from that node: list the peers' Kubo nodes with \
                  kubo=ipfs://HOST:5001, or start the peer's IPFS proxy (port 9095)",
                 error.message
             );
@@ -252,17 +253,16 @@ impl ClusterBackend {
     /// are not.
     fn is_durable(loses: bool, least: i64, at: &str, create: bool) -> Result<bool, BackendError> {
         let why = if loses {
-            "the flatfs of a Kubo has `sync: false`, Kubo's default, so a power cut may take what \
-             it acknowledged: set it to true in Datastore.Spec and datastore_spec"
+            "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
+             lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
         } else if least < 2 {
-            "the cluster's own set of pins is not flushed, so what a single peer acknowledged may \
-             be lost with it: write replication_min=2 or more (with replication_max=-1 for copies \
-             at all peers)"
+            "the cluster does not flush its pinset, so a pin acknowledged by a single peer may \
+             be lost with that peer: set replication_min=2 or more (with replication_max=-1 for \
+             copies on all peers)"
         } else {
             return Ok(true);
         };
-        let message =
-            format!("{at}: {why}; or write durable=1 if its copies are to count all the same");
+        let message = format!("{at}: {why}; or set durable=1 to count its copies anyway");
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }

@@ -15,12 +15,13 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "an IPFS Cluster",
     message: of_message,
     answer: of_answer,
-    refused: "nobody listens there: start `ipfs-cluster-service daemon`, or name its \
-              restapi.http_listen_multiaddress",
-    denied: "it refuses us: give a user of its restapi.basic_auth_credentials, or a token of its /token, with auth=file:/path",
-    other: "that is no REST API of IPFS Cluster: name the port of restapi.http_listen_multiaddress (9094)",
-    elsewhere: "it sends us elsewhere: name the place itself (ipfs-cluster+https:// for TLS)",
-    long: "a proxy takes no bodies of 3 MiB: raise its limit (client_max_body_size)",
+    refused: "nothing is listening: start `ipfs-cluster-service daemon`, or use the address in its \
+         restapi.http_listen_multiaddress",
+    denied: "access denied: supply a user from its restapi.basic_auth_credentials, or a token from \
+         its /token, with auth=file:/path",
+    other: "not an IPFS Cluster REST API: use the port of restapi.http_listen_multiaddress (9094)",
+    elsewhere: "unexpected redirect: use the final address (ipfs-cluster+https:// for TLS)",
+    long: "a proxy rejects request bodies of 3 MiB: raise its limit (client_max_body_size)",
     away: "a proxy cannot reach it: start `ipfs-cluster-service daemon`",
 };
 
@@ -42,35 +43,38 @@ pub(super) fn of_message(at: &str, text: &str) -> BackendError {
     } else if has("not enough peers") || has("not enough allocations") {
         (
             ErrorKind::Unavailable,
-            ": too few of its peers are up, or have room: look at `ipfs-cluster-ctl health \
+            ": too few peers are online or have free space: check `ipfs-cluster-ctl health \
              alerts`, or lower replication_min=",
         )
     } else if has("no space left on device") || has("disk quota exceeded") {
-        (ErrorKind::Full, ": make room on that disk, or run `ipfs-cluster-ctl ipfs gc`")
+        (ErrorKind::Full, ": free space on that disk, or run `ipfs-cluster-ctl ipfs gc`")
     } else if has("follower") {
-        (ErrorKind::ReadOnly, ": name a peer that may write")
+        (ErrorKind::ReadOnly, ": use a peer that has write access")
     } else if has("unpinning is disallowed") {
         (ErrorKind::Denied, ": set ipfs_connector.ipfshttp.unpin_disable to false there")
     } else if has("replication factor") {
-        (ErrorKind::Invalid, ": look at replication_min= and replication_max=")
+        (ErrorKind::Invalid, ": check replication_min= and replication_max=")
     } else if has("all destinations") || has("failed to put blocks") {
-        (ErrorKind::Unavailable, ": no Kubo of its peers took the block: do they run?")
+        (
+            ErrorKind::Unavailable,
+            ": no peer's Kubo node accepted the block: check that they are running",
+        )
     } else if has("connection refused") || has("no such host") || has("dial backoff") {
-        (ErrorKind::Unavailable, ": a peer, or its Kubo, does not run")
+        (ErrorKind::Unavailable, ": a peer or its Kubo node is not running")
     } else if has("deadline exceeded") || has("i/o timeout") || has("timed out") {
         (ErrorKind::Timeout, "")
     } else if has("read-only file system") {
         (ErrorKind::ReadOnly, ": a disk there is mounted read-only")
     } else if has("permission denied") {
-        (ErrorKind::Denied, ": look at the owner of its files")
+        (ErrorKind::Denied, ": check the owner of its files")
     } else if has("too many open files") {
-        (ErrorKind::Throttled, ": raise its limit of open files")
+        (ErrorKind::Throttled, ": raise its open file limit")
     } else if has("context canceled") || has("shutting down") || has("shutdown") {
         (ErrorKind::Unavailable, ": it seems to be shutting down")
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} says: {}{advice}", said(text)))
+    BackendError::new(kind, format!("{at} reported: {}{advice}", said(text)))
 }
 
 /// Converts an unsuccessful response to an error.
@@ -145,9 +149,9 @@ mod tests {
             (429, ErrorKind::Throttled, "requests="),
             (500, ErrorKind::Other, "something"),
             (502, ErrorKind::Unavailable, "daemon"),
-            (503, ErrorKind::Throttled, "busy"),
+            (503, ErrorKind::Throttled, "overloaded"),
             (504, ErrorKind::Timeout, "proxy"),
-            (507, ErrorKind::Full, "room"),
+            (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let error = of_answer("h", status, Some(7000), br#"{"code":1,"message":"something"}"#);

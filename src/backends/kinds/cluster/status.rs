@@ -146,7 +146,7 @@ impl PinStatus {
         if hoped >= needed {
             return None;
         }
-        let have = format!("{} of {needed} peers that are needed", self.count(State::Pinned));
+        let have = format!("{} of {needed} required peers", self.count(State::Pinned));
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
             let told = of_message(at, &peer.error);
@@ -156,8 +156,8 @@ impl PinStatus {
             return Some(BackendError::new(kind, message));
         }
         let message = format!(
-            "{at}: {have} have it, and of {} that the cluster knows these do not answer: {}; \
-             start what is down, or lower replication_min=",
+            "{at}: {have} have it; of the {} known peers, these are not responding: {}; start \
+             them, or lower replication_min=",
             self.peers.len(),
             self.names(State::Silent)
         );
@@ -201,7 +201,7 @@ impl ClusterBackend {
     }
 
     fn no_status_error(&self, pins: usize) -> BackendError {
-        let message = format!("{} did not say how {pins} pins are", self.rpc.at());
+        let message = format!("{} did not report the status of {pins} pins", self.rpc.at());
         BackendError::new(ErrorKind::Other, message)
     }
 
@@ -230,7 +230,8 @@ impl ClusterBackend {
             }
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
-                    "{}: after {} s {} of {} peers that are needed have a pin, of {}",
+                    "{}: pinning timed out after {} s: {} of {} required peers have the \
+                     first of {} pending pins",
                     self.rpc.at(),
                     SETTLE_TIMEOUT.as_secs(),
                     first.count(State::Pinned),
@@ -257,7 +258,8 @@ impl ClusterBackend {
                 return Ok(());
             }
             if since.elapsed() >= SETTLE_TIMEOUT {
-                let message = format!("{}: {} pins did not end in time", self.rpc.at(), left.len());
+                let message =
+                    format!("{}: {} pins did not complete in time", self.rpc.at(), left.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
@@ -268,7 +270,8 @@ impl ClusterBackend {
     /// Returns the error for a pin that was allocated to a peer other than the one in `peer=`.
     fn misallocated_error(&self) -> BackendError {
         let message = format!(
-            "{}: the cluster gives nothing to peer {} now: is it up, with its Kubo, and has it room?",
+            "{}: the cluster is not allocating to peer {}: check that the peer and its Kubo node \
+             are running and have free space",
             self.rpc.at(),
             self.peer.as_deref().unwrap_or_default()
         );

@@ -144,7 +144,7 @@ impl ClusterBackend {
         if ids.iter().any(|added| added.cid.parse::<Cid>().is_ok_and(|id| id == holder)) {
             return Ok(holder);
         }
-        let message = format!("{} did not say that it took block {}", self.rpc.at(), block.cid);
+        let message = format!("{} did not acknowledge block {}", self.rpc.at(), block.cid);
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -199,7 +199,7 @@ impl ClusterBackend {
         if names.is_empty() {
             if seen.count(State::Silent) > 0 {
                 let message = format!(
-                    "{at}: block {id} may lie at peers that do not answer: {}",
+                    "{at}: block {id} may be on peers that are not responding: {}",
                     seen.names(State::Silent)
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
@@ -212,13 +212,14 @@ impl ClusterBackend {
         {
             return node.rpc.fetch(id, FETCH_TIMEOUT).await.map_err(|error| {
                 let kind = if is_absent(&error) { ErrorKind::Unavailable } else { error.kind };
-                let message = format!("{}; block {id} lies at {names}", error.message);
+                let message = format!("{}; block {id} is stored on {names}", error.message);
                 BackendError::new(kind, message)
             });
         }
         let message = format!(
-            "{at}: block {id} lies at {names}, whose Kubo is not read from: name it with \
-             kubo=ipfs://HOST:5001,..., or write fetch=1 to have it come over the cluster's network"
+            "{at}: block {id} is stored on {names}, whose Kubo node is not configured for reads: \
+             add it with kubo=ipfs://HOST:5001,..., or set fetch=1 to fetch over the cluster's \
+             network"
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }

@@ -96,7 +96,7 @@ fn an_answer_of_a_cluster_that_ends_late_in_an_error_or_too_soon_is_none() {
     assert_eq!(fails("/allocations", ok("<html>\n"), names).kind, ErrorKind::Other);
     assert_eq!(fails("/pins", chunked(&pin(&["pinned"]), LATE), check_block).kind, ErrorKind::Full);
     let silent = fails("/pins", answer("204 No Content", ""), check_block);
-    assert!(silent.message.contains("did not say"), "{silent}");
+    assert!(silent.message.contains("did not report"), "{silent}");
     let whole = Canned::new(move |path| {
         if path.starts_with("/allocations") { chunked(&line, END) } else { well(path) }
     });

@@ -88,8 +88,8 @@ impl ClusterBackend {
             return Ok(());
         }
         let message = format!(
-            "{} has {} bytes left for all copies of a block: raise Datastore.StorageMax of its \
-             Kubos, or run `ipfs-cluster-ctl ipfs gc`",
+            "{} has {} bytes left for all copies of a block: raise Datastore.StorageMax on its \
+             Kubo nodes, or run `ipfs-cluster-ctl ipfs gc`",
             self.rpc.at(),
             usage.available_bytes.unwrap_or_default()
         );
@@ -121,8 +121,8 @@ impl ClusterBackend {
         let (least, _) = self.copies;
         if usize::try_from(least).is_ok_and(|least| up < least) {
             let message = format!(
-                "{}: {up} of {least} peers that are needed are up (missing: {}): start them, or \
-                 lower replication_min=",
+                "{}: {up} of {least} required peers are up (missing: {}): start them, or lower \
+                 replication_min=",
                 self.rpc.at(),
                 told.join(", ")
             );

@@ -50,7 +50,7 @@ impl DirBackend {
         let path = std::path::absolute(root)
             .map_err(|error| super::errno::explain(root, "find", super::errno::errno_of(&error)))?;
         let read_only = match (options.read_only, is_mounted_read_only(&path)) {
-            (true, _) => Some("it is set so (`read_only=1` in its URL)"),
+            (true, _) => Some("its URL has `read_only=1`"),
             (false, true) => Some(MOUNTED_READ_ONLY),
             (false, false) => None,
         };
@@ -162,7 +162,7 @@ impl Backend for DirBackend {
         let rows = given.rows().to_vec();
         let read = move |row| match leaves.upgrade() {
             Some(leaves) => leaves.read(row),
-            None => Err(BackendError::new(ErrorKind::Other, "the put was given up")),
+            None => Err(BackendError::new(ErrorKind::Other, "the upload was cancelled")),
         };
         self.run(move |blocks| blocks.put_leaves(&rows, &read)).await
     }
@@ -234,7 +234,7 @@ impl Backend for DirBackend {
         self.run(|blocks| {
             blocks.place.check()?;
             let Room { capacity: size, available: free } = Room::under(&blocks.place.blocks)
-                .map_err(|errno| blocks.place.fail("ask for the free space of", errno))?;
+                .map_err(|errno| blocks.place.fail("query the free space of", errno))?;
             let used = blocks.used(blocks.counter.known());
             let left = |limit: u64| used.map(|used| limit.saturating_sub(used).min(free));
             Ok(Usage {
@@ -253,7 +253,7 @@ impl Backend for DirBackend {
             blocks.place.check()?;
             if was_mounted_so && !is_mounted_read_only(&blocks.place.path) {
                 let message = format!(
-                    "{} can be written again: it has to be opened anew",
+                    "{} is writable again and must be reopened",
                     blocks.place.path.display()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));

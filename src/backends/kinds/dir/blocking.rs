@@ -18,7 +18,7 @@ pub(super) async fn run<S: Send + Sync + 'static, T: Send + 'static>(
     work: impl FnOnce(&S) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
     let cut = |error: &dyn std::fmt::Display| {
-        let message = format!("the work on a directory was cut off: {error}");
+        let message = format!("a directory operation was interrupted: {error}");
         BackendError::new(ErrorKind::Other, message)
     };
     let thread = Arc::clone(threads).acquire_owned().await.map_err(|e| cut(&e))?;

@@ -297,7 +297,7 @@ impl Blocks {
         let Some(capacity) = self.capacity else { return Ok(()) };
         let Some(used) = self.used(self.counter.wait()) else {
             let message = format!(
-                "the blocks in {} could not be counted, so its capacity cannot be kept: see the log",
+                "cannot enforce the capacity of {}: its blocks could not be counted; see the log",
                 self.place.path.display()
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
@@ -334,14 +334,14 @@ impl Blocks {
             BackendError::new(ErrorKind::Corrupt, message)
         };
         if !meta.is_file() || meta.len() > Block::MAX_LEN as u64 {
-            return Err(corrupt("is larger than any block, or not a file"));
+            return Err(corrupt("exceeds the maximum block size or is not a file"));
         }
         let range = check::range(cid, range, meta.len())?;
         let len = (range.end - range.start) as usize;
         match buffers::filled(len, |buf| file.read_exact_at(buf, range.start)) {
             Ok(bytes) => Ok(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-                Err(corrupt("became shorter while it was read"))
+                Err(corrupt("was truncated during the read"))
             }
             Err(error) => Err(fail(errno_of(&error))),
         }
@@ -405,7 +405,7 @@ impl Blocks {
         let fail = |errno| self.place.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         let after = from.map(|text| (shard_of(text), text));

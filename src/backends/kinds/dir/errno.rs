@@ -27,9 +27,9 @@ pub(super) fn explain(path: &Path, action: &str, errno: Errno) -> BackendError {
         | Errno::HOSTUNREACH => {
             (ErrorKind::Unavailable, "the directory is gone: is the disk mounted?")
         }
-        Errno::TIMEDOUT => (ErrorKind::Timeout, "the filesystem there does not answer in time"),
+        Errno::TIMEDOUT => (ErrorKind::Timeout, "the filesystem timed out"),
         Errno::ISDIR | Errno::NAMETOOLONG | Errno::LOOP | Errno::INVAL => {
-            (ErrorKind::Invalid, "something else has that name there")
+            (ErrorKind::Invalid, "the name is already in use")
         }
         Errno::MFILE | Errno::NFILE => {
             (ErrorKind::Other, "too many files are open: raise the limit (`ulimit -n`)")
@@ -37,8 +37,8 @@ pub(super) fn explain(path: &Path, action: &str, errno: Errno) -> BackendError {
         Errno::OPNOTSUPP | Errno::NOSYS => {
             (ErrorKind::Other, "its filesystem does not support this call")
         }
-        Errno::IO => (ErrorKind::Other, "the disk failed: look at the kernel's log (`dmesg`)"),
-        _ => (ErrorKind::Other, "look at the disk and the kernel's log (`dmesg`)"),
+        Errno::IO => (ErrorKind::Other, "the disk failed: check the kernel log (`dmesg`)"),
+        _ => (ErrorKind::Other, "check the disk and the kernel log (`dmesg`)"),
     };
     let message = format!("cannot {action} {}: {errno}; {hint}", path.display());
     BackendError::new(kind, message).caused_by(errno)

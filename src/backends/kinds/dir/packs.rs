@@ -159,7 +159,7 @@ impl Folder {
                 Ok(Some(stat.st_size.unsigned_abs()))
             }
             Ok(_) | Err(Errno::NOENT) => self.check().map(|()| None),
-            Err(errno) => Err(self.fail("look at a pack in", errno)),
+            Err(errno) => Err(self.fail("stat a pack in", errno)),
         }
     }
 

@@ -100,8 +100,8 @@ impl Root {
             None if create && writable => initialise(path, &root)?,
             None => {
                 let message = format!(
-                    "{} has no {MARKER}: if its disk is not mounted, mount it; \
-                     `cairn backend add` makes a new backend there",
+                    "{} has no {MARKER}: mount its disk if it is not mounted, or create a new \
+                     backend there with `cairn backend add`",
                     path.display()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
@@ -365,12 +365,13 @@ fn read_marker(path: &Path, root: &OwnedFd) -> Result<Option<Marker>, BackendErr
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
 fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker, BackendError> {
-    let fail = |errno| explain(path, "make a backend in", errno);
+    let fail = |errno| explain(path, "create a backend in", errno);
     let strange =
         entries(root).map_err(fail)?.into_iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));
     if let Some(name) = strange {
         let message = format!(
-            "{} is not a backend and not empty (it has `{}`): name an empty or a new directory",
+            "{} is not a backend and not empty (it contains `{}`): choose an empty or new \
+             directory",
             path.display(),
             name.escape_debug()
         );

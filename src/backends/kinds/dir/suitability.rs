@@ -29,9 +29,9 @@ pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {
 }
 
 fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), BackendError> {
-    let fail = |errno| explain(path, "make a backend in", errno);
+    let fail = |errno| explain(path, "create a backend in", errno);
     let refuse = |reason: &str, hint: &str| {
-        let message = format!("cannot make a backend in {}: {reason}; {hint}", path.display());
+        let message = format!("cannot create a backend in {}: {reason}; {hint}", path.display());
         Err(BackendError::new(ErrorKind::Unsupported, message))
     };
     let other = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";

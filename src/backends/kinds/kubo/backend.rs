@@ -154,10 +154,10 @@ impl KuboBackend {
         let durable = flushes || address.durable;
         if !durable {
             let message = format!(
-                "{}: its flatfs has `sync: false`, Kubo's default, so a power cut may take what it \
-                 acknowledged. With Kubo stopped: ipfs config --json Datastore.Spec \"$(ipfs config \
-                 Datastore.Spec | sed 's/\"sync\": false/\"sync\": true/')\". Or write durable=1 in \
-                 the URL if its copies are to count all the same",
+                "{}: its flatfs has `sync: false`, Kubo's default, so a power failure may lose \
+                 acknowledged writes. Stop Kubo and run: ipfs config --json Datastore.Spec \
+                 \"$(ipfs config Datastore.Spec | sed 's/\"sync\": false/\"sync\": true/')\". Or \
+                 set durable=1 in the URL to count its copies anyway",
                 rpc.at()
             );
             if create {

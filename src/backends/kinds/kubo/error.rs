@@ -16,11 +16,12 @@ pub(crate) static HINTS: ErrorHints = ErrorHints {
     server: "a Kubo",
     message: of_message,
     answer: of_answer,
-    refused: "nobody listens there: start `ipfs daemon`, or name its Addresses.API",
-    denied: "it refuses us: give the secret of an entry of its API.Authorizations with auth=file:/path, whose AllowedPaths have /api/v0 or version, block, dag, pin and repo/stat",
-    other: "that is no Kubo RPC: name the port of Addresses.API (5001), not that of the gateway",
-    elsewhere: "it sends us elsewhere: name the place itself (ipfs+https:// for TLS)",
-    long: "a proxy takes no bodies of 8 MiB: raise its limit (client_max_body_size)",
+    refused: "nothing is listening: start `ipfs daemon`, or use the address in its Addresses.API",
+    denied: "access denied: use auth=file:/path to supply the secret of an API.Authorizations entry \
+         whose AllowedPaths include /api/v0, or version, block, dag, pin and repo/stat",
+    other: "not a Kubo RPC API: use the port of Addresses.API (5001), not the gateway port",
+    elsewhere: "unexpected redirect: use the final address (ipfs+https:// for TLS)",
+    long: "a proxy rejects request bodies of 8 MiB: raise its limit (client_max_body_size)",
     away: "a proxy cannot reach Kubo: start `ipfs daemon`",
 };
 
@@ -50,23 +51,23 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
     let (kind, advice) = if is_no_block(text) || is_no_pin(text) {
         (ErrorKind::NotFound, "")
     } else if has("no space left on device") || has("disk quota exceeded") {
-        (ErrorKind::Full, ": make room on the disk of its repo, or run `ipfs repo gc` there")
+        (ErrorKind::Full, ": free space on the disk of its repo, or run `ipfs repo gc` there")
     } else if has("read-only file system") {
         (ErrorKind::ReadOnly, ": the disk of its repo is mounted read-only")
     } else if has("permission denied") {
-        (ErrorKind::Denied, ": Kubo may not write its own repo; look at the owner of its files")
+        (ErrorKind::Denied, ": Kubo cannot write to its repo; check the owner of its files")
     } else if has("block in storage has different hash") || has("mismatch in content integrity") {
-        (ErrorKind::Corrupt, ": what lies in its repo is damaged; `ipfs repo verify` lists it")
+        (ErrorKind::Corrupt, ": its repo is damaged; `ipfs repo verify` lists the affected blocks")
     } else if has("deadline exceeded") {
         (ErrorKind::Timeout, "")
     } else if has("too many open files") {
-        (ErrorKind::Throttled, ": raise the limit of open files of its daemon (IPFS_FD_MAX)")
+        (ErrorKind::Throttled, ": raise the daemon's open file limit (IPFS_FD_MAX)")
     } else if has("closed") || has("shutting down") || has("context canceled") {
         (ErrorKind::Unavailable, ": it seems to be shutting down")
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{at} says: {}{advice}", said(text)))
+    BackendError::new(kind, format!("{at} reported: {}{advice}", said(text)))
 }
 
 /// Converts a non-200 response to an error.
@@ -140,9 +141,9 @@ mod tests {
             (429, ErrorKind::Throttled, "requests="),
             (500, ErrorKind::Other, "failed"),
             (502, ErrorKind::Unavailable, "ipfs daemon"),
-            (503, ErrorKind::Throttled, "busy"),
+            (503, ErrorKind::Throttled, "overloaded"),
             (504, ErrorKind::Timeout, "proxy"),
-            (507, ErrorKind::Full, "room"),
+            (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let error = of_answer("ipfs://h", status, Some(7000), b"<html>");

@@ -42,7 +42,8 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
     };
     let invalid = |why: String| BackendError::new(ErrorKind::Invalid, why);
     let list: Option<Vec<Ipld>> = rows.iter().map(row).collect();
-    let list = list.ok_or_else(|| invalid("a CID is none that a block has".into()))?;
+    let list =
+        list.ok_or_else(|| invalid("a CID has an unsupported hash function or codec".into()))?;
     let map = Ipld::Map(BTreeMap::from([
         ("format".to_owned(), Ipld::Integer(FORMAT)),
         ("id".to_owned(), Ipld::Bytes(id.as_bytes().to_vec())),
@@ -57,7 +58,7 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
 /// # Errors
 /// `Corrupt` if `data` is not a valid inventory, `Unsupported` if its format is newer.
 pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
-    let wrong = || BackendError::new(ErrorKind::Corrupt, format!("{id} is no inventory"));
+    let wrong = || BackendError::new(ErrorKind::Corrupt, format!("{id} is not an inventory"));
     if cid::verify(id, data) != cid::Verdict::Match {
         return Err(wrong());
     }
@@ -70,8 +71,8 @@ pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
         }
         (Some(Ipld::Integer(format)), _) if *format > FORMAT => {
             let message = format!(
-                "the inventory {id} has format {format}, and this cairn knows up to {FORMAT}: use a \
-                 newer one"
+                "inventory {id} has format {format}, but this version supports up to {FORMAT}: \
+                 use a newer cairn"
             );
             Err(BackendError::new(ErrorKind::Unsupported, message))
         }

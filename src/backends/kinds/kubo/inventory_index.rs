@@ -45,7 +45,7 @@ impl Drop for Change<'_> {
 }
 
 fn local(error: &std::io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the index of what Kubo holds: {error}"))
+    BackendError::new(ErrorKind::Other, format!("Kubo inventory index: {error}"))
 }
 
 impl InventoryIndex {
@@ -103,7 +103,7 @@ impl InventoryIndex {
     /// cursor starts at the first block.
     pub fn page(&self, after: &str, limit: usize) -> Result<ListPage, BackendError> {
         let refuse = |_| {
-            let message = format!("`{}` is not where a page ends", after.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", after.escape_debug());
             BackendError::new(ErrorKind::Invalid, message)
         };
         let after: Option<Cid> =

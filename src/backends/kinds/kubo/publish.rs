@@ -62,7 +62,7 @@ struct Key {
 }
 
 fn broken(error: &io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the archive of the tree breaks off: {error}"))
+    BackendError::new(ErrorKind::Other, format!("the archive of the tree is truncated: {error}"))
 }
 
 /// Reads only the header of a `CARv1` archive and returns its root.
@@ -128,7 +128,7 @@ impl Body for PipeBody {
         }
         let said = ready!(Pin::new(&mut feed.is_whole).poll(context));
         let end = feed.end.take();
-        let cut = io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read to its end");
+        let cut = io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
         Poll::Ready(Some(said.map_err(|_| cut).map(|()| Frame::data(end.unwrap_or_default()))))
     }
 }
@@ -226,7 +226,7 @@ impl Publisher {
     pub async fn show_at(&self, path: &str, root: Option<&Cid>) -> Result<(), BackendError> {
         let invalid = |message: String| BackendError::new(ErrorKind::Invalid, message);
         if !path.starts_with('/') || path.ends_with('/') {
-            return Err(invalid(format!("{path} is no path in MFS: write /NAME")));
+            return Err(invalid(format!("{path} is not a valid MFS path: write /NAME")));
         }
         match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
@@ -236,8 +236,8 @@ impl Publisher {
                     .is_ok_and(|id: Cid| ours.iter().any(|(_, r)| r.hash() == id.hash()))
                 {
                     let message = format!(
-                        "{} has something else at {path}: name another path, or take it away by \
-                         `ipfs files rm -r {path}`",
+                        "{} already has different content at {path}: choose another path, or \
+                         remove it with `ipfs files rm -r {path}`",
                         self.rpc.at()
                     );
                     return Err(invalid(message));

@@ -33,7 +33,7 @@ struct Identity {
 }
 
 fn written(error: &io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("what it sends cannot be written: {error}"))
+    BackendError::new(ErrorKind::Other, format!("cannot write the downloaded data: {error}"))
 }
 
 impl Retriever {
@@ -71,7 +71,7 @@ impl Retriever {
         join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
         let nobody = |_| {
-            let text = format!("no peer that {} finds sends {root}", self.rpc.at());
+            let text = format!("{} found no peer that provides {root}", self.rpc.at());
             BackendError::new(ErrorKind::NotFound, text)
         };
         let arguments = [("arg", root.as_str()), ("progress", "false")];

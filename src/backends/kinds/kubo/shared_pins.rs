@@ -30,7 +30,8 @@ const ATTEMPTS_MAX: usize = 8;
 
 /// Parses an index key, which is the CID of the inventory's holder.
 fn holder(key: &str) -> Result<Cid, BackendError> {
-    key.parse().map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is no CID")))
+    key.parse()
+        .map_err(|_| BackendError::new(ErrorKind::Other, format!("`{key}` is not a valid CID")))
 }
 
 impl KuboBackend {
@@ -186,7 +187,7 @@ impl KuboBackend {
                 self.shrink(part, cids).await?;
             }
         }
-        let message = format!("{} is changed by others again and again", self.rpc.at());
+        let message = format!("{} keeps being modified by other writers", self.rpc.at());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 

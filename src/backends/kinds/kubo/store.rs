@@ -70,7 +70,7 @@ pub(crate) async fn all_pinned(
     if waited.is_empty() {
         return Ok(());
     }
-    let message = format!("{at} did not say that {} pins are made", waited.len());
+    let message = format!("{at} did not confirm {} pins", waited.len());
     Err(BackendError::new(ErrorKind::Other, message))
 }
 

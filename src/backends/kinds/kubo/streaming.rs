@@ -88,7 +88,8 @@ impl KuboBackend {
             }
         }
         self.unpin(holder).await?;
-        let message = format!("{} collects again and again", self.rpc.at());
+        let message =
+            format!("garbage collection on {} keeps removing the uploaded blocks", self.rpc.at());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -106,7 +107,7 @@ impl KuboBackend {
         if put.cid.text.parse::<Cid>().is_ok_and(|id| id == *holder) {
             return Ok(());
         }
-        let message = format!("{} pinned {} and not {holder}", self.rpc.at(), put.cid.text);
+        let message = format!("{} pinned {} instead of {holder}", self.rpc.at(), put.cid.text);
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
@@ -138,8 +139,7 @@ impl KuboBackend {
         if count == rows.len() as u64 {
             return Ok(());
         }
-        let message =
-            format!("{} says that it took {count} of {} blocks", self.rpc.at(), rows.len());
+        let message = format!("{} acknowledged {count} of {} blocks", self.rpc.at(), rows.len());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 }

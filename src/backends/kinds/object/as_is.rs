@@ -77,7 +77,7 @@ impl Files for Objects {
 
     async fn length(&self, path: &str) -> Result<Option<u64>, BackendError> {
         let found = absent_or(self.0.small.stat(path).await);
-        let found = found.map_err(|error| self.fail(&format!("ask for {path} in"), error))?;
+        let found = found.map_err(|error| self.fail(&format!("stat {path} in"), error))?;
         Ok(found.map(|found| found.content_length()))
     }
 

@@ -133,13 +133,13 @@ impl Bucket {
         };
         let Some(range) = range else {
             let fits = data.len() <= Block::MAX_LEN;
-            return if fits { Ok(data) } else { Err(corrupt("is larger than any block")) };
+            return if fits { Ok(data) } else { Err(corrupt("exceeds the maximum block size")) };
         };
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
         }
         check::range(cid, Some(range), self.length_of(cid, &key, &action).await?)?;
-        Err(corrupt("came short, or with more than was asked for"))
+        Err(corrupt("was returned with the wrong length"))
     }
 
     async fn length_of(&self, cid: &Cid, key: &str, action: &str) -> Result<u64, BackendError> {
@@ -161,7 +161,7 @@ impl Bucket {
 
     async fn presence_of(&self, cid: &Cid) -> Result<Presence, BackendError> {
         let key = key_of_cid(cid);
-        let fail = |error| self.fail(&format!("ask for block {cid} in"), error);
+        let fail = |error| self.fail(&format!("check for block {cid} in"), error);
         let says_nothing =
             |error: &BackendError| matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Other);
         let mut found = self.length(&key).await.map_err(fail);
@@ -242,7 +242,7 @@ impl Bucket {
         let fail = |error| self.fail("list the blocks of", error);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         let mut page = ListPage::default();

@@ -28,8 +28,8 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
     }
     if !create {
         let message = format!(
-            "{location} has no {MARKER}: is it the right {}? \
-             `cairn backend add` makes a new backend there",
+            "{location} has no {MARKER}: check the {}, or create a new backend there with `cairn \
+             backend add`",
             store.about.container
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));
@@ -47,10 +47,10 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid, 
     match written {
         // On a conflict, another process created the marker first. Both then use its ID.
         Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
-            Err(explain(location, "make a backend in", error))
+            Err(explain(location, "create a backend in", error))
         }
         _ => marker(operator, location).await?.ok_or_else(|| {
-            let message = format!("{location} does not show the {MARKER} that was written there");
+            let message = format!("{location} does not return the {MARKER} that was just written");
             BackendError::new(ErrorKind::Unavailable, message)
         }),
     }
@@ -72,7 +72,8 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
             return Ok(());
         }
         let message = format!(
-            "{location} is not a backend and not empty (it has `{}`): name a prefix of its own",
+            "{location} is not a backend and not empty (it contains `{}`): choose an unused \
+             prefix",
             printable(path)
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -97,7 +98,7 @@ impl Bucket {
         let location = &self.store.about.location;
         let message = match marker(&self.store.small, location).await? {
             Some(id) if id == self.id => return Ok(()),
-            Some(_) => format!("{location} is not the place that was opened: was it made anew?"),
+            Some(_) => format!("{location} is not the backend that was opened: was it recreated?"),
             None => format!("{location} has lost its {MARKER}: was it emptied?"),
         };
         Err(BackendError::new(ErrorKind::Unavailable, message))
@@ -140,7 +141,7 @@ impl Counted for Bucket {
 
     async fn length_of(&self, cid: &Cid) -> Result<Option<u64>, BackendError> {
         let found = self.length(&super::keys::key_of_cid(cid)).await;
-        found.map_err(|error| self.fail("ask for blocks in", error))
+        found.map_err(|error| self.fail("check for blocks in", error))
     }
 }
 
@@ -163,7 +164,7 @@ impl Bucket {
     pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>), BackendError> {
         let Some(dav) = &self.store.dav else { return Ok((None, None)) };
         let told = dav.room(self.store.small.context()).await;
-        let (used, free) = told.map_err(|error| self.fail("ask for the room in", error))?;
+        let (used, free) = told.map_err(|error| self.fail("query the free space of", error))?;
         Ok((used.zip(free).map(|(used, free)| used.saturating_add(free)), free))
     }
 

@@ -106,11 +106,12 @@ impl Failure {
         match &self.what {
             Cause::Status(status, code) => of_status(*status, code).1,
             Cause::NoAnswer(TransportFailure::Refused) => {
-                "nobody listens there: is the store running, is the endpoint right?"
+                "nothing is listening: check that the store is running and that the endpoint is \
+                 correct"
             }
             Cause::NoAnswer(cut) => cut.hint(),
-            Cause::Short => "the answer broke off: it is asked again, and the copy is looked at",
-            Cause::TooLong => "that is no answer of a store: is the endpoint right?",
+            Cause::Short => "the response was truncated; retrying and verifying the copy",
+            Cause::TooLong => "not an object store response: check the endpoint",
         }
     }
 }
@@ -147,28 +148,27 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
     };
     match (status, code) {
         (_, "ContainerNotFound" | "ContainerBeingDeleted") => {
-            (Unavailable, "there is no such container: make it, or correct the name or account=")
+            (Unavailable, "no such container: create it, or correct the name or account=")
         }
         (_, "AuthenticationFailed" | "AuthorizationFailure" | "InvalidAuthenticationInfo") => (
             Denied,
-            "the key is not the account's, the token has expired, or nobody is let in from here: \
-             look at the key and at the account's network rules",
+            "the key does not match the account, the token has expired, or this network is \
+             blocked: check the key and the account's network rules",
         ),
-        (_, "AccountIsDisabled" | "ResourceNotFound") => {
-            (Unavailable, "the account is not there or switched off: correct account= or endpoint=")
-        }
+        (_, "AccountIsDisabled" | "ResourceNotFound") => (
+            Unavailable,
+            "the account does not exist or is disabled: correct account= or endpoint=",
+        ),
         (_, "BlobArchived" | "BlobBeingRehydrated") => {
-            (Unavailable, "the object lies in the archive tier: bring it back before it is read")
+            (Unavailable, "the object is in the archive tier: rehydrate it before reading")
         }
         (_, "Md5Mismatch" | "Crc64Mismatch") => {
-            (Corrupt, "the bytes changed on their way; they are sent again")
+            (Corrupt, "the data was corrupted in transit; retrying")
         }
-        (_, "ServerBusy") => {
-            (Throttled, "the store asks for fewer requests: set requests= or parallel=")
-        }
-        (_, "OperationTimedOut") => (Timeout, "the store was too slow; it is tried again"),
+        (_, "ServerBusy") => (Throttled, "rate limited: set requests= or parallel="),
+        (_, "OperationTimedOut") => (Timeout, "the store timed out; retrying"),
         (_, "NoSuchBucket") => {
-            (Unavailable, "there is no such bucket: make it, or correct the name or the endpoint")
+            (Unavailable, "no such bucket: create it, or correct the name or the endpoint")
         }
         (
             _,
@@ -176,12 +176,15 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             | "NotSignedUp"
             | "UnrecognizedClientException"
             | "XAdminUserNotFound",
-        ) => (Denied, "the store does not know this access key: look at the credentials"),
+        ) => (Denied, "unknown access key: check the credentials"),
         (_, "SignatureDoesNotMatch") => {
-            (Denied, "the secret key is wrong, or a proxy changes requests: look at both")
+            (Denied, "the secret key is wrong, or a proxy modifies requests: check both")
         }
         (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "ExpiredTokenException") => {
-            (Denied, "the session's token has expired: get a new one, then `cairn backend recover`")
+            (
+                Denied,
+                "the session token has expired: get a new one, then run `cairn backend recover`",
+            )
         }
         (_, "RequestTimeTooSkewed") => (Denied, "this machine's clock is wrong: set it (NTP)"),
         (
@@ -190,10 +193,8 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             | "PermanentRedirect"
             | "TemporaryRedirect"
             | "IllegalLocationConstraintException",
-        ) => (Invalid, "the bucket is elsewhere: write region= and endpoint= of where it is"),
-        (_, "InvalidStorageClass") => {
-            (Invalid, "the store has no such class: change storage_class=")
-        }
+        ) => (Invalid, "the bucket is in another region: set region= and endpoint= to match"),
+        (_, "InvalidStorageClass") => (Invalid, "unsupported storage class: change storage_class="),
         (
             _,
             "BadDigest"
@@ -201,40 +202,39 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
             | "XAmzContentSHA256Mismatch"
             | "InvalidDigest"
             | "IncompleteBody",
-        ) => (Corrupt, "the bytes changed on their way; they are sent again"),
+        ) => (Corrupt, "the data was corrupted in transit; retrying"),
         (_, "QuotaExceeded" | "XMinioStorageFull" | "InsufficientCapacity" | "TooManyBuckets")
         | (507, _) => (Full, "the store is full: free space there, or add a backend"),
         (_, "SlowDown" | "TooManyRequests" | "RequestLimitExceeded" | "Throttling")
-        | (429 | 503, _) => {
-            (Throttled, "the store asks for fewer requests: set requests= or parallel=")
-        }
-        (_, "NotImplemented") | (405 | 501, _) => {
-            (Unsupported, "the store cannot do this: try conditional=0 or checksum=none")
-        }
-        (_, "InvalidObjectState") => (
-            Unavailable,
-            "the object lies in an archive: restore it, and use another storage class",
+        | (429 | 503, _) => (Throttled, "rate limited: set requests= or parallel="),
+        (_, "NotImplemented") | (405 | 501, _) => (
+            Unsupported,
+            "the store does not support this request: try conditional=0 or checksum=none",
         ),
-        (401 | 403, _) => (
-            Denied,
-            "the store refuses this: look at the credentials, the bucket's policy and sse=",
-        ),
+        (_, "InvalidObjectState") => {
+            (Unavailable, "the object is archived: restore it, and use another storage class")
+        }
+        (401 | 403, _) => {
+            (Denied, "access denied: check the credentials, the bucket policy and sse=")
+        }
         // The missing resource is something other than the requested object.
         (404, _) if !is_about_the_object(code) => {
-            (Unavailable, "look at the endpoint, the bucket and the credentials")
+            (Unavailable, "check the endpoint, the bucket and the credentials")
         }
-        (404 | 410, _) => (NotFound, "it is not there"),
-        (408, _) | (_, "RequestTimeout") => (Timeout, "the request was too slow for the store"),
-        (409, _) => (Other, "somebody else changes the same object: it is tried again"),
-        (412, _) => (Other, "somebody else changed the object meanwhile: it is tried again"),
-        (416, _) => (Invalid, "the object is shorter than what was asked for"),
+        (404 | 410, _) => (NotFound, "not found"),
+        (408, _) | (_, "RequestTimeout") => {
+            (Timeout, "the store timed out waiting for the request")
+        }
+        (409, _) => (Other, "another writer is modifying the object; retrying"),
+        (412, _) => (Other, "another writer modified the object; retrying"),
+        (416, _) => (Invalid, "the object is shorter than the requested range"),
         (300..=399, _) => {
-            (Invalid, "the store sends us elsewhere: write endpoint= and region= of where it is")
+            (Invalid, "unexpected redirect: set endpoint= and region= to the bucket's location")
         }
         (400..=499, _) => {
-            (Invalid, "the store does not accept the request: look at the URL's settings")
+            (Invalid, "the store rejected the request: check the settings in the URL")
         }
-        _ => (Other, "the store has trouble; it is tried again"),
+        _ => (Other, "server error; retrying"),
     }
 }
 
@@ -313,8 +313,8 @@ const UNSIGNED: [(&str, &str); 2] = [
     ),
     (
         "gcs:",
-        "no credentials: write auth=file:PATH (of mode 0600), the key of a service account, or set \
-         GOOGLE_APPLICATION_CREDENTIALS",
+        "no credentials: use auth=file:PATH (of mode 0600) to supply a service account key, or \
+         set GOOGLE_APPLICATION_CREDENTIALS",
     ),
 ];
 
@@ -327,7 +327,7 @@ pub(crate) fn of_write(failed: BackendError) -> BackendError {
     if failed.kind != ErrorKind::NotFound {
         return failed;
     }
-    let message = format!("{}: the store has given the upload up", failed.message);
+    let message = format!("{}: the store aborted the upload", failed.message);
     BackendError { kind: ErrorKind::Unavailable, message, ..failed }
 }
 
@@ -335,25 +335,25 @@ pub(crate) fn of_write(failed: BackendError) -> BackendError {
 fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
     use opendal::ErrorKind as Kind;
     match error.kind() {
-        Kind::NotFound => (ErrorKind::NotFound, "it is not there"),
-        Kind::PermissionDenied => (ErrorKind::Denied, "look at the credentials"),
-        Kind::RateLimited => (ErrorKind::Throttled, "the store asks for fewer requests"),
+        Kind::NotFound => (ErrorKind::NotFound, "not found"),
+        Kind::PermissionDenied => (ErrorKind::Denied, "check the credentials"),
+        Kind::RateLimited => (ErrorKind::Throttled, "rate limited"),
         Kind::ConfigInvalid | Kind::IsADirectory | Kind::NotADirectory => {
-            (ErrorKind::Invalid, "look at the settings in the URL")
+            (ErrorKind::Invalid, "check the settings in the URL")
         }
-        Kind::Unsupported => (ErrorKind::Unsupported, "the store cannot do this"),
+        Kind::Unsupported => (ErrorKind::Unsupported, "the store does not support this request"),
         Kind::ConditionNotMatch | Kind::AlreadyExists => {
-            (ErrorKind::Other, "somebody else changed the object meanwhile: it is tried again")
+            (ErrorKind::Other, "another writer modified the object; retrying")
         }
         Kind::RangeNotSatisfied => {
-            (ErrorKind::Invalid, "the object is shorter than what was asked for")
+            (ErrorKind::Invalid, "the object is shorter than the requested range")
         }
         _ if error.message().contains("sign") => (
             ErrorKind::Denied,
             "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write profile= \
              or auth=file: (of mode 0600) in the URL",
         ),
-        _ => (ErrorKind::Corrupt, "the answer is not what was asked for; it is asked again"),
+        _ => (ErrorKind::Corrupt, "the response does not match the request; retrying"),
     }
 }
 
@@ -361,27 +361,27 @@ fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
 /// stores.
 pub(crate) fn webdav_status(status: u16) -> Option<(ErrorKind, &'static str)> {
     Some(match status {
-        300..=399 => (
-            ErrorKind::Invalid,
-            "the server sends us elsewhere: write the address that it names, webdavs:// for TLS",
-        ),
+        300..=399 => {
+            (ErrorKind::Invalid, "unexpected redirect: use the final address (webdavs:// for TLS)")
+        }
         401 => (
             ErrorKind::Denied,
-            "it does not know who asks: look at what auth= gives (some servers want a password made \
-             for an application)",
+            "authentication failed: check the auth= credentials (some servers require an app \
+             password)",
         ),
-        403 => (ErrorKind::Denied, "look at the folder's owner and rights there"),
+        403 => (ErrorKind::Denied, "check the folder's owner and permissions on the server"),
         // rclone returns 405 for any failed write.
         405 => (
             ErrorKind::Other,
-            "is WebDAV switched on for this folder, is its disk full, does it take writes?",
+            "check that WebDAV is enabled for this folder, that it is writable and that its disk \
+             is not full",
         ),
         413 => (
             ErrorKind::Invalid,
-            "it takes no request of this size: raise its limit to 16 MiB (nginx: \
-             client_max_body_size), or write a smaller pack_size=",
+            "the request is too large: raise the server's limit to 16 MiB (nginx: \
+             client_max_body_size), or lower pack_size=",
         ),
-        423 => (ErrorKind::Other, "somebody else has locked it: it is tried again"),
+        423 => (ErrorKind::Other, "locked by another client; retrying"),
         _ => return None,
     })
 }
@@ -400,7 +400,7 @@ mod tests {
         let failed = |kind| of_write(BackendError::new(kind, "HTTP 404"));
         assert!(!failed(ErrorKind::Denied).is_temporary());
         let given_up = failed(ErrorKind::NotFound);
-        assert!(given_up.is_temporary() && given_up.message.contains("given the upload up"));
+        assert!(given_up.is_temporary() && given_up.message.contains("aborted the upload"));
     }
 
     fn xml(code: &str) -> String {
@@ -420,10 +420,10 @@ mod tests {
             (307, "", Invalid, "endpoint="),
             (400, "", Invalid, "settings"),
             (400, "AuthorizationHeaderMalformed", Invalid, "region="),
-            (400, "BadDigest", Corrupt, "sent again"),
+            (400, "BadDigest", Corrupt, "corrupted in transit"),
             (400, "ExpiredToken", Denied, "expired"),
             (400, "InvalidStorageClass", Invalid, "storage_class="),
-            (400, "RequestTimeout", Timeout, "too slow"),
+            (400, "RequestTimeout", Timeout, "timed out"),
             (401, "", Denied, "credentials"),
             (403, "", Denied, "credentials"),
             (403, "AccessDenied", Denied, "policy"),
@@ -432,32 +432,32 @@ mod tests {
             (403, "QuotaExceeded", Full, "add a backend"),
             (403, "RequestTimeTooSkewed", Denied, "clock"),
             (403, "SignatureDoesNotMatch", Denied, "secret key"),
-            (404, "", NotFound, "not there"),
-            (404, "NoSuchKey", NotFound, "not there"),
-            (404, "NoSuchBucket", Unavailable, "make it"),
+            (404, "", NotFound, "not found"),
+            (404, "NoSuchKey", NotFound, "not found"),
+            (404, "NoSuchBucket", Unavailable, "create it"),
             (404, "XAdminUserNotFound", Denied, "access key"),
             (404, "NoSuchTenant", Unavailable, "credentials"),
-            (405, "MethodNotAllowed", Unsupported, "cannot do"),
-            (408, "", Timeout, "too slow"),
-            (409, "ConditionalRequestConflict", Other, "tried again"),
-            (412, "PreconditionFailed", Other, "meanwhile"),
+            (405, "MethodNotAllowed", Unsupported, "does not support"),
+            (408, "", Timeout, "timed out"),
+            (409, "ConditionalRequestConflict", Other, "retrying"),
+            (412, "PreconditionFailed", Other, "modified the object"),
             (416, "InvalidRange", Invalid, "shorter"),
             (429, "", Throttled, "requests="),
-            (500, "InternalError", Other, "trouble"),
+            (500, "InternalError", Other, "server error"),
             (501, "NotImplemented", Unsupported, "conditional=0"),
-            (502, "", Other, "trouble"),
+            (502, "", Other, "server error"),
             (503, "", Throttled, "requests="),
             (503, "SlowDown", Throttled, "requests="),
-            (504, "", Other, "trouble"),
+            (504, "", Other, "server error"),
             (507, "", Full, "add a backend"),
-            (403, "AuthenticationFailed", Denied, "account's"),
-            (404, "BlobNotFound", NotFound, "not there"),
+            (403, "AuthenticationFailed", Denied, "account's network rules"),
+            (404, "BlobNotFound", NotFound, "not found"),
             (404, "ContainerNotFound", Unavailable, "no such container"),
             (404, "ResourceNotFound", Unavailable, "account="),
             (409, "BlobArchived", Unavailable, "archive tier"),
-            (400, "Md5Mismatch", Corrupt, "sent again"),
+            (400, "Md5Mismatch", Corrupt, "corrupted in transit"),
             (503, "ServerBusy", Throttled, "requests="),
-            (500, "OperationTimedOut", Timeout, "tried again"),
+            (500, "OperationTimedOut", Timeout, "retrying"),
         ] {
             let error = told(status, &xml(code));
             assert_eq!(error.kind, kind, "{status} {code}: {error}");
@@ -477,10 +477,10 @@ mod tests {
             (Cause::NoAnswer(TransportFailure::Refused), Unavailable, "running"),
             (Cause::NoAnswer(TransportFailure::Name), Unavailable, "DNS"),
             (Cause::NoAnswer(TransportFailure::Tls), Unavailable, "ca="),
-            (Cause::NoAnswer(TransportFailure::Plain), Unavailable, "speaks no TLS"),
+            (Cause::NoAnswer(TransportFailure::Plain), Unavailable, "does not speak TLS"),
             (Cause::NoAnswer(TransportFailure::Late), Timeout, "network"),
-            (Cause::NoAnswer(TransportFailure::Broken), Other, "tried again"),
-            (Cause::Short, Corrupt, "asked again"),
+            (Cause::NoAnswer(TransportFailure::Broken), Other, "retrying"),
+            (Cause::Short, Corrupt, "truncated; retrying"),
             (Cause::TooLong, Corrupt, "endpoint"),
             (Cause::NoAnswer(TransportFailure::Unsent), Invalid, "settings"),
         ] {

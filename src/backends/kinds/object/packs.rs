@@ -148,7 +148,7 @@ impl PackStore for Packs {
                 Err(error) => return Err(self.fail("read", "head", error)),
             }
         }
-        let message = format!("{HEAD} in {} changes all the time", self.location());
+        let message = format!("{HEAD} in {} keeps changing", self.location());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 

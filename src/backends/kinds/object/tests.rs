@@ -46,11 +46,11 @@ fn a_wrong_s3_url_says_what_to_write() {
     for (url, hint) in [
         ("s3:///prefix", "write s3://BUCKET/PREFIX"),
         ("s3://ab", "3 to 63 letters"),
-        ("s3://b%20d/x", "not a bucket's name"),
+        ("s3://b%20d/x", "not a valid bucket name"),
         ("s3://b--usw2-az1--x-s3/x", "directory bucket"),
         ("s3://bucket:9000/x", "endpoint=http://HOST:PORT"),
         ("s3://bucket/a//b", "single slashes"),
-        ("s3://bucket/a b", "not a prefix"),
+        ("s3://bucket/a b", "not a valid prefix"),
         ("s3://bucket?endpoint=localhost:9000", "write endpoint=https://HOST"),
         ("s3://bucket?endpoint=ftp://host", "not http or https"),
         ("s3://bucket?endpoint=https://host/path", "more than a host"),
@@ -58,9 +58,9 @@ fn a_wrong_s3_url_says_what_to_write() {
         ("s3://bucket?style=other", "path or virtual"),
         ("s3://a.bucket", "style=path"),
         ("s3://a.bucket?style=virtual&endpoint=http://h", "style=path"),
-        ("s3://bucket?ca=relative.pem", "/the/whole/path"),
+        ("s3://bucket?ca=relative.pem", "use an absolute path"),
         ("s3://bucket?ca=/ca.pem&endpoint=http://host", "https"),
-        ("s3://bucket?auth=file:keys", "/the/whole/path"),
+        ("s3://bucket?auth=file:keys", "use an absolute path"),
         ("s3://bucket?profile=", "name of a profile"),
         ("s3://bucket?storage_class=GLACIER", "cannot be read"),
         ("s3://bucket?storage_class=standard", "write one of STANDARD"),
@@ -101,19 +101,19 @@ fn urls_of_other_clouds_say_where_and_how() {
         assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
     }
     for (url, hint) in [
-        ("azblob://box/x", "write account=NAME"),
-        ("azblob://Box?account=mine", "not a container's name"),
-        ("azblob://bo_x?account=mine", "not a container's name"),
-        ("azblob://box:80?account=mine", "not a container's name"),
-        ("azblob://box?account=Me!", "write its name"),
+        ("azblob://box/x", "add account=NAME"),
+        ("azblob://Box?account=mine", "not a valid container name"),
+        ("azblob://bo_x?account=mine", "not a valid container name"),
+        ("azblob://box:80?account=mine", "not a valid container name"),
+        ("azblob://box?account=Me!", "an account name consists of"),
         ("azblob://box?account=mine&endpoint=ftp://h", "not http or https"),
         ("azblob://box?account=mine&endpoint=http://h&ca=/x", "https"),
         ("azblob://box?account=mine&region=x", "account, endpoint, auth"),
-        ("azblob://box/a b?account=mine", "not a prefix"),
-        ("gcs://Bucket", "not a bucket's name"),
-        ("gcs://b", "not a bucket's name"),
+        ("azblob://box/a b?account=mine", "not a valid prefix"),
+        ("gcs://Bucket", "not a valid bucket name"),
+        ("gcs://b", "not a valid bucket name"),
         ("gcs://bucket?storage_class=COOL", "STANDARD, NEARLINE"),
-        ("gcs://bucket?anonymous=1&auth=file:/k", "leave one of them out"),
+        ("gcs://bucket?anonymous=1&auth=file:/k", "remove one of them"),
         ("gcs://bucket?anonymous=maybe", "write 1 or 0"),
     ] {
         let message = BackendSpec::parse(url, &[]).unwrap_err().to_string();
@@ -142,7 +142,7 @@ fn a_url_with_a_secret_is_refused_with_advice_and_not_shown() {
     ] {
         let error = BackendSpec::parse(url, &[]).unwrap_err();
         let message = format!("{error} {error:?}");
-        assert!(message.contains("write auth=file:/path (of mode 0600)"), "{url}: {message}");
+        assert!(message.contains("use auth=file:/path (of mode 0600)"), "{url}: {message}");
         assert!(!message.contains("hidden"), "{message}");
     }
 }
@@ -193,6 +193,6 @@ fn keys_that_are_missing_or_open_to_others_are_told_before_anything_is_sent() {
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=hidden\n").unwrap();
     let error = refused();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
-    assert!(error.message.contains("is the store running"), "{error}");
+    assert!(error.message.contains("check that the store is running"), "{error}");
     assert!(!format!("{error:?}").contains("hidden"), "{error:?}");
 }

@@ -96,7 +96,7 @@ impl Transport {
 /// Reads the whole body. Fails if it exceeds `most` bytes.
 async fn read(mut answer: reqwest::Response, most: usize) -> Result<Bytes, Failure> {
     let too_long =
-        || Failure::new(Cause::TooLong, &format!("the answer is longer than {most} bytes"));
+        || Failure::new(Cause::TooLong, &format!("the response is longer than {most} bytes"));
     let said = answer.content_length();
     if said.is_some_and(|said| said > most as u64) {
         return Err(too_long());

@@ -8,7 +8,7 @@ use crate::backends::http::client;
 use crate::runtime::SecretSource;
 
 /// Describes the secret that `auth=` supplies, for error messages.
-pub(crate) const AUTH_HELP: &str = "the token that the node knows";
+pub(crate) const AUTH_HELP: &str = "the node's access token";
 /// Default port of a storage node.
 pub const PORT: u16 = 7180;
 
@@ -47,7 +47,7 @@ impl Address {
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "ca" if !self.tls => Err("ca= goes with cairn+https://".into()),
+            "ca" if !self.tls => Err("ca= requires cairn+https://".into()),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         })

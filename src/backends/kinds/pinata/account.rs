@@ -88,7 +88,7 @@ pub(crate) fn open(
 impl PinataAccount {
     fn entry_of(&self, file: &File) -> Result<Entry, BackendError> {
         file.entry().ok_or_else(|| {
-            let message = format!("{}: {} is no file of ours", self.shown, file.id);
+            let message = format!("{}: {} is not a file of this backend", self.shown, file.id);
             BackendError::new(ErrorKind::Corrupt, message)
         })
     }

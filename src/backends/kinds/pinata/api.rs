@@ -102,7 +102,7 @@ impl File {
 fn path_of(id: &str) -> Result<String, BackendError> {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     if id.is_empty() || !id.bytes().all(plain) {
-        let message = format!("`{}` is no id of a file", id.escape_debug());
+        let message = format!("`{}` is not a valid file id", id.escape_debug());
         return Err(BackendError::new(ErrorKind::Other, message));
     }
     Ok(format!("files/public/{id}"))
@@ -193,7 +193,7 @@ impl PinataAccount {
         let now = answer.json::<Data<File>>().await?.data;
         let wanted = keyvalues.get(DEAD).and_then(Value::as_str);
         if now.as_ref().is_some_and(|file| file.value(DEAD) != wanted) {
-            let message = format!("{} did not take what is dead in {id}", self.shown);
+            let message = format!("{} did not store the dead list of {id}", self.shown);
             return Err(BackendError::new(ErrorKind::Other, message));
         }
         Ok(())

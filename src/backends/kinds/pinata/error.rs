@@ -17,22 +17,23 @@ pub(super) static API_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's API",
     message: of_message,
     answer: of_answer,
-    refused: "nobody listens there: is api= right?",
-    denied: "it refuses us: give a key of the account that may read and write files \
-             (org:files:read, org:files:write) with auth=file:/path",
-    other: "that is no Files API: name the address that has `files` below it with api=",
-    elsewhere: "it sends us elsewhere: name the place itself with api=",
-    long: "it takes no request of ours: is a proxy between?",
+    refused: "nothing is listening: check api=",
+    denied: "access denied: supply an API key that can read and write files (org:files:read, \
+         org:files:write) with auth=file:/path",
+    other: "not a Files API: set api= to the base URL of the `files` endpoint",
+    elsewhere: "unexpected redirect: set api= to the final address",
+    long: "the request was rejected as too large: check for a proxy",
     away: "a proxy cannot reach it",
 };
 
 /// Error hints for the upload API.
 pub(super) static UPLOAD_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's uploads",
-    refused: "nobody listens there: is uploads= right?",
-    other: "that takes no uploads: name the address that has `files` below it with uploads=",
-    elsewhere: "it sends us elsewhere: name the place itself with uploads=",
-    long: "it takes no archive of this size: is it Pinata's upload API, is a proxy between?",
+    refused: "nothing is listening: check uploads=",
+    other: "not an upload API: set uploads= to the base URL of the `files` endpoint",
+    elsewhere: "unexpected redirect: set uploads= to the final address",
+    long: "the archive is too large: check that this is Pinata's upload API and that no proxy \
+         limits it",
     ..API_HINTS
 };
 
@@ -41,12 +42,12 @@ pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
     answer: of_gateway,
-    refused: "nobody listens there: is gateway= right?",
-    denied: "the gateway refuses us: is it the account's own? one with a gateway key asks for \
-             gateway_auth=file:/path",
-    other: "that is no gateway: name one that has /ipfs/ below it with gateway=",
-    elsewhere: "the gateway sends us elsewhere: name the place itself with gateway=",
-    long: "a proxy takes no request of ours",
+    refused: "nothing is listening: check gateway=",
+    denied: "the gateway denied access: check that it belongs to the account; if it has a gateway \
+         key, set gateway_auth=file:/path",
+    other: "not a gateway: set gateway= to one that serves /ipfs/",
+    elsewhere: "unexpected redirect from the gateway: set gateway= to the final address",
+    long: "a proxy rejected the request as too large",
     away: "a proxy cannot reach the gateway",
 };
 
@@ -85,19 +86,17 @@ fn of_answer(
         429 => return error,
         400..=499 if is_plan => {
             error.kind = ErrorKind::Denied;
-            "; archives (CAR) need a plan that is paid for"
+            "; archives (CAR) require a paid plan"
         }
         402 => {
             error.kind = ErrorKind::Full;
-            "; the account has no more room"
+            "; the account is out of space"
         }
         400..=499 if is_spent => {
             error.kind = ErrorKind::Full;
-            "; the account has no more room"
+            "; the account is out of space"
         }
-        401 | 403 => {
-            "; give a key of the account that may read and write files with auth=file:/path"
-        }
+        401 | 403 => "; supply an API key that can read and write files with auth=file:/path",
         _ => "",
     };
     error.message = format!("{at} answered {status}: {}{advice}", said(&text));
@@ -119,16 +118,16 @@ mod tests {
             (400, r#"{"error":{"code":400,"message":"bad car"}}"#, ErrorKind::Invalid, "bad car"),
             (401, "", ErrorKind::Denied, "auth=file:"),
             (401, r#"{"error":"Not Authorized"}"#, ErrorKind::Denied, "auth=file:"),
-            (402, r#"{"error":{"message":"pay"}}"#, ErrorKind::Full, "room"),
+            (402, r#"{"error":{"message":"pay"}}"#, ErrorKind::Full, "out of space"),
             (403, r#"{"error":{"reason":"PAID_FEATURE_ONLY"}}"#, ErrorKind::Denied, "plan"),
-            (403, r#"{"error":{"message":"storage exceeded"}}"#, ErrorKind::Full, "room"),
+            (403, r#"{"error":{"message":"storage exceeded"}}"#, ErrorKind::Full, "out of space"),
             (404, "<html>", ErrorKind::Invalid, "api="),
             (404, r#"{"error":{"message":"no file"}}"#, ErrorKind::NotFound, "no file"),
             (413, "", ErrorKind::Invalid, "proxy"),
             (429, r#"{"error":{"message":"limit"}}"#, ErrorKind::Throttled, "requests="),
             (500, r#"{"error":{"message":"oops"}}"#, ErrorKind::Other, "oops"),
             (502, "", ErrorKind::Unavailable, "proxy"),
-            (503, "", ErrorKind::Throttled, "busy"),
+            (503, "", ErrorKind::Throttled, "overloaded"),
             (504, "", ErrorKind::Timeout, "proxy"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();

@@ -152,7 +152,7 @@ impl PinataAccount {
         let body = Some((CONTENT_TYPE, body));
         let answer = self.uploads.exchange(Method::POST, ("files", &[]), &[], body).await?;
         let file = answer.json::<Data<File>>().await?.data;
-        file.map(|file| file.id).ok_or_else(|| self.wrong("an upload was answered with nothing"))
+        file.map(|file| file.id).ok_or_else(|| self.wrong("empty response to an upload"))
     }
 
     /// Uploads the archive in chunks, resuming at the URL `earlier` if possible. TUS reports no
@@ -179,7 +179,9 @@ impl PinataAccount {
                     failed = 0;
                 }
                 Ok(next) => {
-                    let message = format!("an upload of {len} bytes went from {offset} to {next}");
+                    let message = format!(
+                        "the offset of an upload of {len} bytes moved from {offset} to {next}"
+                    );
                     return Err(self.wrong(&message));
                 }
                 Err(error) => {
@@ -213,9 +215,8 @@ impl PinataAccount {
         let to = base.join(&at).ok().filter(|_| !at.is_empty());
         let origin = Url::origin(base);
         let to = to.filter(|to| to.origin() == origin);
-        to.map(String::from).ok_or_else(|| {
-            self.wrong("an upload in pieces was begun, and does not say where they go")
-        })
+        to.map(String::from)
+            .ok_or_else(|| self.wrong("the response to a resumable upload has no location"))
     }
 
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
@@ -256,7 +257,7 @@ impl PinataAccount {
     fn other(&self, root: &Cid, told: &str) -> BackendError {
         let shown: String = told.chars().take(100).collect();
         let message = format!(
-            "{} made `{}` of the archive of {root}: nothing of it is taken for stored",
+            "{} returned `{}` for the archive of {root}; its blocks are not counted as stored",
             self.shown,
             shown.escape_debug()
         );
@@ -281,8 +282,10 @@ impl PinataAccount {
         loop {
             let Some(file) = self.file(id).await? else {
                 self.ended(root);
-                let message =
-                    format!("the archive of {root} did not become a file: is it paid for?");
+                let message = format!(
+                    "the archive of {root} was not imported: check that the account has a \
+                         paid plan"
+                );
                 return Err(self.wrong(&message));
             };
             match file.root() {
@@ -308,8 +311,8 @@ impl PinataAccount {
     ) -> Result<(), BackendError> {
         if Instant::now() + *wait > until {
             let message = format!(
-                "{} has the archive of {root}, and has not taken it in after {SETTLE_TIMEOUT:?}: it is \
-                 looked for again",
+                "{} received the archive of {root} but has not imported it after \
+                 {SETTLE_TIMEOUT:?}; it will be checked again",
                 self.shown
             );
             return Err(BackendError::new(ErrorKind::Timeout, message));

@@ -164,7 +164,7 @@ impl PinningBackend {
         let request: Request = self.rpc.post_json("pins", &wanted).await?.json().await?;
         if request.cid().as_ref() != Some(holder) {
             let message = format!(
-                "{} was asked to pin {holder} and says that it pins {}",
+                "{}: requested a pin of {holder}, but the service reports {}",
                 self.rpc.at(),
                 request.pin.cid.escape_debug()
             );
@@ -192,7 +192,7 @@ impl PinningBackend {
         let text = answer.whole(ANSWER_MAX).await?;
         serde_json::from_slice(&text).map_err(|error| {
             let message = format!(
-                "{} answered what a pinning service does not answer ({error})",
+                "{} sent a response that is not valid for a pinning service ({error})",
                 self.rpc.at()
             );
             BackendError::new(ErrorKind::Other, message)
@@ -214,7 +214,8 @@ impl PinningBackend {
             let results = results.unwrap_or_default();
             if count > results.len() as u64 {
                 let message = format!(
-                    "{} tells of {} of {count} requests for {} pins: nothing is known of the rest",
+                    "{} returned only {} of {count} requests for {} pins; the status of the rest \
+                     is unknown",
                     self.rpc.at(),
                     results.len(),
                     some.len()
@@ -268,7 +269,8 @@ impl PinningBackend {
                 (low, width) = (high, width.saturating_mul(2));
             } else if width <= WINDOW_MIN {
                 let message = format!(
-                    "{} has more than {LIST_LIMIT} pins of {}: they cannot be told apart by time",
+                    "{} has more than {LIST_LIMIT} pins created at {}, so they cannot be paged \
+                     by time",
                     self.rpc.at(),
                     date(low)
                 );
@@ -303,7 +305,7 @@ impl PinningBackend {
         for request in results {
             let Some(created) = request.created() else {
                 let message = format!(
-                    "{} tells no time of a pin (`{}`): it cannot be listed",
+                    "{} returned an invalid pin timestamp (`{}`), so its pins cannot be listed",
                     self.rpc.at(),
                     request.created.escape_debug()
                 );

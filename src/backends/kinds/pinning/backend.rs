@@ -46,7 +46,8 @@ impl Staging {
     pub(super) fn says(error: BackendError, at: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.
         let kind = if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
-        let message = format!("{} (our Kubo, from which {at} fetches: kubo=)", error.message);
+        let message =
+            format!("{} (the staging Kubo node from which {at} fetches; see kubo=)", error.message);
         BackendError::new(kind, message)
     }
 }
@@ -168,7 +169,8 @@ impl NameStore for PinningBackend {
         is_listed: bool,
     ) -> Result<(), BackendError> {
         if pin_name.len() > NAME_MAX {
-            let message = format!("`{pin_name}` is longer than a pin's name may be ({NAME_MAX})");
+            let message =
+                format!("`{pin_name}` exceeds the maximum length of a pin name ({NAME_MAX})");
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         if !is_listed {

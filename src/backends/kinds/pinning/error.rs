@@ -16,11 +16,11 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "a pinning service",
     message: of_message,
     answer: of_answer,
-    refused: "nobody listens there: are host and port right?",
-    denied: "it refuses us: give the token of your account there with auth=file:/path",
-    other: "that is no Pinning Service API: name the root of it, which has `pins` below it",
-    elsewhere: "it sends us elsewhere: name the place itself (pinning+https:// for TLS)",
-    long: "a proxy takes no body of ours: raise its limit",
+    refused: "nothing is listening: check the host and port",
+    denied: "access denied: supply your account's token with auth=file:/path",
+    other: "not a Pinning Service API: use the base URL of the `pins` endpoint",
+    elsewhere: "unexpected redirect: use the final address (pinning+https:// for TLS)",
+    long: "a proxy rejected the request body as too large: raise its limit",
     away: "a proxy cannot reach it",
 };
 
@@ -29,11 +29,12 @@ pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
     server: "a gateway",
     message: of_message,
     answer: of_gateway,
-    refused: "nobody listens there: is gateway= right?",
-    denied: "the gateway refuses us: name one that gives blocks to everybody with gateway=",
-    other: "that is no gateway: name one that has /ipfs/ below it with gateway=",
-    elsewhere: "the gateway sends us elsewhere: name the place itself with gateway=",
-    long: "a proxy takes no body of ours: raise its limit",
+    refused: "nothing is listening: check gateway=",
+    denied: "the gateway denied access: set gateway= to one that serves blocks without \
+         authentication",
+    other: "not a gateway: set gateway= to one that serves /ipfs/",
+    elsewhere: "unexpected redirect from the gateway: set gateway= to the final address",
+    long: "a proxy rejected the request body as too large: raise its limit",
     away: "a proxy cannot reach the gateway",
 };
 
@@ -76,9 +77,9 @@ fn of_answer(
     };
     let told = if details.is_empty() { reason } else { format!("{reason}: {details}") };
     let advice = if is_spent && error.kind == ErrorKind::Full {
-        "; your account there has no more room"
+        "; the account is out of space"
     } else if error.kind == ErrorKind::Denied {
-        "; give the token of your account there with auth=file:/path"
+        "; supply your account's token with auth=file:/path"
     } else {
         ""
     };
@@ -101,14 +102,14 @@ mod tests {
             (400, ErrorKind::Invalid, "request"),
             (401, ErrorKind::Denied, "auth=file:"),
             (403, ErrorKind::Denied, "auth=file:"),
-            (404, ErrorKind::Invalid, "`pins` below"),
+            (404, ErrorKind::Invalid, "`pins` endpoint"),
             (408, ErrorKind::Timeout, "proxy"),
             (429, ErrorKind::Throttled, "requests="),
             (500, ErrorKind::Other, "failed"),
             (502, ErrorKind::Unavailable, "proxy"),
-            (503, ErrorKind::Throttled, "busy"),
+            (503, ErrorKind::Throttled, "overloaded"),
             (504, ErrorKind::Timeout, "proxy"),
-            (507, ErrorKind::Full, "room"),
+            (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
             let error = of_answer("h", status, Some(7000), b"<html>");

@@ -233,8 +233,8 @@ impl PinningBackend {
                 }
                 if !again.insert(*holder) {
                     let message = format!(
-                        "{} could not pin a block: {}; it fetches from our Kubo: can it be \
-                         reached from there?",
+                        "{} could not pin a block: {}; check that it can reach the staging Kubo \
+                         node",
                         self.at(),
                         crate::backends::http::client::said(&request.details())
                     );
@@ -245,9 +245,9 @@ impl PinningBackend {
             }
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
-                    "{}: after {} s it has not pinned {} of {} yet; what is asked for stays so, \
-                     and is looked for again (it fetches from our Kubo: can it be reached from \
-                     there?)",
+                    "{}: after {} s, {} of {} pins are still pending; the requests remain queued \
+                     and will be checked again (check that the service can reach the staging \
+                     Kubo node)",
                     self.at(),
                     SETTLE_TIMEOUT.as_secs(),
                     left.len(),
@@ -283,8 +283,8 @@ impl PinningBackend {
             return Err(self.not_found(id));
         }
         let message = format!(
-            "{} says that it has block {id} pinned, and the gateway does not have it ({}): is \
-             gateway= one of this service?",
+            "{} reports block {id} as pinned, but the gateway does not have it ({}): check that \
+             gateway= belongs to this service",
             self.at(),
             gone.message
         );
@@ -358,7 +358,8 @@ impl PinningBackend {
             was = true;
             all(requests.into_iter().map(|request| self.end(request)).collect()).await?;
             if since.elapsed() >= SETTLE_TIMEOUT {
-                let message = format!("{}: {} pins did not end in time", self.at(), seen.len());
+                let message =
+                    format!("{}: {} pins did not complete in time", self.at(), seen.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause).await;
@@ -410,7 +411,7 @@ fn cursor(text: &str) -> Result<(i64, Vec<u8>), BackendError> {
         Some((at.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))
     };
     read().ok_or_else(|| {
-        let message = format!("`{}` is not where a page ends", text.escape_debug());
+        let message = format!("`{}` is not a valid page cursor", text.escape_debug());
         BackendError::new(ErrorKind::Invalid, message)
     })
 }

@@ -118,7 +118,7 @@ fn a_pin_that_fails_again_says_why_and_another_cid_is_refused() {
     let other = request("r 1", "pinned", &block().cid, "2026-01-02T03:04:05Z");
     let wrong = wait(opened(&says(&[""], &other)).put(&block())).unwrap_err();
     assert_eq!(wrong.kind, ErrorKind::Other);
-    assert!(wrong.message.contains("says that it pins"), "{wrong}");
+    assert!(wrong.message.contains("but the service reports"), "{wrong}");
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl Counted for RemoteDir {
 
     async fn length_of(&self, cid: &Cid) -> Result<Option<u64>, BackendError> {
         let found = self.length_at(cid).await;
-        found.map_err(|failure| self.fail("ask for blocks in", failure))
+        found.map_err(|failure| self.fail("check for blocks in", failure))
     }
 }
 
@@ -178,7 +178,7 @@ impl Backend for SftpBackend {
             if link.can.statvfs { link.disk(root).await.map(Some) } else { Ok(None) }
         };
         let disk = self.place.links.on(ask).await;
-        let disk = disk.map_err(|f| self.place.fail("ask for the free space of", f))?;
+        let disk = disk.map_err(|f| self.place.fail("query the free space of", f))?;
         let Some(capacity) = self.options.capacity else {
             let (size, free) = (disk.map(|d| d.capacity), disk.map(|d| d.available));
             return Ok(Usage { used_bytes: None, capacity_bytes: size, available_bytes: free });

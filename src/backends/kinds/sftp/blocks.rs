@@ -143,7 +143,7 @@ impl RemoteDir {
                 tracing::debug!(%failure, %cid, "cannot determine whether the block is stored");
                 Ok(Presence::Unknown)
             }
-            other => other.map_err(|f| self.fail(&format!("ask for block {cid} in"), f)),
+            other => other.map_err(|f| self.fail(&format!("check for block {cid} in"), f)),
         }
     }
 
@@ -198,7 +198,7 @@ impl RemoteDir {
         let fail = |failure| self.fail("list the blocks of", failure);
         let limit = limit.clamp(1, PAGE_MAX);
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         let after = from.map(|text| (shard_of(text), text));

@@ -96,7 +96,7 @@ impl Connection {
             ours.set_nonblocking(true)?;
             Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
         };
-        let none = |error: std::io::Error| Failure::Broken(format!("no ssh: {error}"));
+        let none = |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
         let (ours, theirs) = pair().map_err(none)?;
         let mut command = settings.command();
         // Use a separate process group so that Ctrl-C on a foreground mount does not kill `ssh`

@@ -12,16 +12,16 @@ pub(super) enum Failure {
     #[error("{0}: {1}")]
     Status(StatusCode, String),
     /// The request timed out.
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Late,
     /// The connection failed or was lost. Holds the message from `ssh` or from the SFTP library.
     #[error("{0}")]
     Broken(String),
     /// The file ended before the end of the requested range.
-    #[error("the file ends before what was asked for")]
+    #[error("the file is shorter than the requested range")]
     Short,
     /// The file exceeds the size limit or is not a regular file.
-    #[error("it is larger than any block, or not a file")]
+    #[error("it exceeds the maximum block size or is not a file")]
     TooLong,
     /// A directory has more entries than the listing limit.
     #[error("a folder there has more than a million entries")]
@@ -36,49 +36,53 @@ const SSH_ERRORS: [(&str, ErrorKind, &str); 12] = [
     (
         "REMOTE HOST IDENTIFICATION HAS CHANGED",
         ErrorKind::Denied,
-        "its key is another one than before: if that is right, `ssh-keygen -R HOST` and connect \
+        "the host key has changed: if that is expected, run `ssh-keygen -R HOST` and connect \
          once with `ssh`",
     ),
     (
         "Host key verification failed",
         ErrorKind::Denied,
-        "its key is not known here: connect once with `ssh` as the user of this daemon and look \
-         at it, or write known_hosts=/file",
+        "unknown host key: connect once with `ssh` as the daemon's user and verify it, or set \
+         known_hosts=/file",
     ),
     (
         "Permission denied",
         ErrorKind::Denied,
-        "no key of ours is let in: write identity=/path/of/key (a key without a passphrase, or one \
-         that the agent has) and look at authorized_keys there",
+        "no key was accepted: set identity=/path/of/key (a key without a passphrase, or one \
+         loaded in the agent) and check authorized_keys on the server",
     ),
     (
         "Too many authentication failures",
         ErrorKind::Denied,
         "the agent offers too many keys: write identity=/path/of/key",
     ),
-    ("Bad owner or permissions", ErrorKind::Denied, "only its owner may write SSH's settings"),
+    (
+        "Bad owner or permissions",
+        ErrorKind::Denied,
+        "SSH configuration files must be writable only by their owner",
+    ),
     (
         "subsystem request failed",
         ErrorKind::Unsupported,
-        "the server has no SFTP: switch on `Subsystem sftp` in its sshd_config",
+        "the server has no SFTP: enable `Subsystem sftp` in its sshd_config",
     ),
     (
         "Could not resolve hostname",
         ErrorKind::Unavailable,
-        "its host has no address: is it written right, does DNS work?",
+        "cannot resolve the host name: check the spelling and DNS",
     ),
     (
         "Connection refused",
         ErrorKind::Unavailable,
-        "nobody listens there: does sshd run, are host and port right?",
+        "nothing is listening: check that sshd is running and that the host and port are correct",
     ),
-    ("No route to host", ErrorKind::Unavailable, "is the machine up, is the network?"),
-    ("Network is unreachable", ErrorKind::Unavailable, "is the network up?"),
-    ("timed out", ErrorKind::Unavailable, "is the machine up, is the network?"),
+    ("No route to host", ErrorKind::Unavailable, "check the server and the network"),
+    ("Network is unreachable", ErrorKind::Unavailable, "check the network"),
+    ("timed out", ErrorKind::Unavailable, "check the server and the network"),
     (
         "Bad configuration option",
         ErrorKind::Invalid,
-        "ssh does not take its settings: look at ~/.ssh/config",
+        "ssh rejected its configuration: check ~/.ssh/config",
     ),
 ];
 
@@ -87,30 +91,30 @@ impl Failure {
         use StatusCode::{NoSuchFile, OpUnsupported, PermissionDenied};
         match self {
             Self::Status(PermissionDenied, _) => {
-                (ErrorKind::Denied, "look at owner and mode of the folder there")
+                (ErrorKind::Denied, "check the owner and mode of the folder on the server")
             }
             Self::Status(NoSuchFile, _) => {
                 (ErrorKind::Unavailable, "the folder is gone: is its disk mounted there?")
             }
             Self::Status(OpUnsupported, _) => {
-                (ErrorKind::Unsupported, "the server cannot do this: OpenSSH's can")
+                (ErrorKind::Unsupported, "the server does not support this operation; OpenSSH does")
             }
             Self::Status(..) => (
                 ErrorKind::Other,
-                "the server says no more: look at its disk and at its log; it is tried again",
+                "the server gave no details: check its disk and its log; retrying",
             ),
-            Self::Late => (ErrorKind::Timeout, "is the network up, does its disk answer?"),
+            Self::Late => (ErrorKind::Timeout, "check the network and the server's disk"),
             Self::Broken(text) => {
                 let known = SSH_ERRORS.iter().find(|(word, ..)| text.contains(word));
                 known.map_or(
-                    (ErrorKind::Other, "the connection broke off: it is tried again"),
+                    (ErrorKind::Other, "the connection was lost; retrying"),
                     |(_, kind, hint)| (*kind, *hint),
                 )
             }
             Self::Short | Self::TooLong => {
-                (ErrorKind::Corrupt, "the copy is looked at and brought anew")
+                (ErrorKind::Corrupt, "the copy will be verified and repaired")
             }
-            Self::TooMany => (ErrorKind::Invalid, "is it a folder of its own?"),
+            Self::TooMany => (ErrorKind::Invalid, "use a dedicated folder"),
             Self::NoSsh => (ErrorKind::Invalid, "install OpenSSH's client (openssh-client)"),
         }
     }
@@ -152,9 +156,9 @@ mod tests {
             (status(StatusCode::OpUnsupported), Unsupported, "OpenSSH"),
             (status(StatusCode::Failure), Other, "log"),
             (Failure::Late, Timeout, "network"),
-            (Failure::Short, Corrupt, "anew"),
-            (Failure::TooLong, Corrupt, "anew"),
-            (Failure::TooMany, Invalid, "of its own"),
+            (Failure::Short, Corrupt, "repaired"),
+            (Failure::TooLong, Corrupt, "repaired"),
+            (Failure::TooMany, Invalid, "dedicated folder"),
             (Failure::NoSsh, Invalid, "openssh-client"),
             (broken("u@h: Permission denied (publickey)."), Denied, "identity="),
             (broken("Host key verification failed."), Denied, "known_hosts="),
@@ -167,7 +171,7 @@ mod tests {
             (broken("connect to host h port 1: Connection refused"), Unavailable, "sshd"),
             (broken("connect to host h port 1: Connection timed out"), Unavailable, "network"),
             (broken("subsystem request failed on channel 0"), Unsupported, "Subsystem sftp"),
-            (broken("the connection ended"), Other, "tried again"),
+            (broken("the connection ended"), Other, "retrying"),
         ] {
             let error = explain("sftp://h/x", "reach", failure.clone());
             assert_eq!(error.kind, kind, "{failure:?}");

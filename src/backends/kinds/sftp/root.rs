@@ -57,9 +57,9 @@ pub(super) async fn open_or_create(
 ) -> Result<Uuid, BackendError> {
     if writable && !(link.can.fsync && link.can.posix_rename) {
         let message = format!(
-            "{at}: its server cannot flush a file, or not replace one (fsync@openssh.com, \
-             posix-rename@openssh.com), so a power cut may take what it acknowledged; OpenSSH's \
-             server can. With read_only=1 what is there is read"
+            "{at}: the server lacks fsync or atomic rename (fsync@openssh.com, \
+             posix-rename@openssh.com), so a power failure may lose acknowledged writes. Use \
+             OpenSSH's server, or set read_only=1 to read the existing data"
         );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
@@ -69,8 +69,8 @@ pub(super) async fn open_or_create(
         None if create && writable => initialise(link, at, root).await?,
         None => {
             let message = format!(
-                "{at} has no {MARKER}: if its disk is not mounted there, mount it; \
-                 `cairn backend add` makes a new backend there"
+                "{at} has no {MARKER}: mount its disk on the server if it is not mounted, or \
+                 create a new backend there with `cairn backend add`"
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }
@@ -79,7 +79,7 @@ pub(super) async fn open_or_create(
         // A tool that copied the backend may have skipped empty directories.
         for folder in &OWN_ENTRIES[..3] {
             let path = format!("{root}/{folder}");
-            link.make_dir(&path).await.map_err(fail("make the folders of"))?;
+            link.make_dir(&path).await.map_err(fail("create the folders of"))?;
         }
         link.sync_dir(root).await.map_err(fail("sync"))?;
         remove_stale(link, root).await.map_err(fail("clear `tmp` of"))?;
@@ -123,12 +123,13 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
 async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid, BackendError> {
-    let fail = |failure| explain(at, "make a backend in", failure);
+    let fail = |failure| explain(at, "create a backend in", failure);
     make_path(link, root).await.map_err(fail)?;
     let there = link.entries(root).await.map_err(fail)?.unwrap_or_default();
     if let Some((name, _)) = there.iter().find(|(name, _)| !OWN_ENTRIES.contains(&name.as_str())) {
         let message = format!(
-            "{at} is not a backend and not empty (it has `{}`): name an empty or a new folder",
+            "{at} is not a backend and not empty (it contains `{}`): choose an empty or new \
+             folder",
             printable(name)
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -146,7 +147,7 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     }
     link.sync_dir(root).await.map_err(fail)?;
     marker(link, at, root).await?.ok_or_else(|| {
-        let message = format!("{at} does not show the {MARKER} that was written there");
+        let message = format!("{at} does not return the {MARKER} that was just written");
         BackendError::new(ErrorKind::Unavailable, message)
     })
 }
@@ -197,7 +198,7 @@ impl RemoteDir {
         let id = found.map(|(bytes, _)| Marker::decode(&bytes, &self.at)).transpose()?;
         let message = match id {
             Some(marker) if marker.id == self.id => return Ok(()),
-            Some(_) => format!("{} is not the place that was opened: was it made anew?", self.at),
+            Some(_) => format!("{} is not the backend that was opened: was it recreated?", self.at),
             None => format!("{} has lost its {MARKER}: is its disk mounted there?", self.at),
         };
         Err(BackendError::new(ErrorKind::Unavailable, message))

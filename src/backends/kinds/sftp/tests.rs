@@ -33,17 +33,17 @@ fn an_sftp_url_says_user_host_port_folder_and_settings() {
 fn a_wrong_sftp_url_says_what_to_write() {
     for (url, hint) in [
         ("sftp:///x", "write sftp://USER@HOST/folder"),
-        ("sftp://nas", "a folder of its own"),
-        ("sftp://nas/", "a folder of its own"),
-        ("sftp://nas/~/", "a folder of its own"),
-        ("sftp://nas/~", "a folder of its own"),
-        ("sftp://nas/a//b", "a folder of its own"),
-        ("sftp://nas/a%0ab", "a folder of its own"),
+        ("sftp://nas", "a dedicated folder"),
+        ("sftp://nas/", "a dedicated folder"),
+        ("sftp://nas/~/", "a dedicated folder"),
+        ("sftp://nas/~", "a dedicated folder"),
+        ("sftp://nas/a//b", "a dedicated folder"),
+        ("sftp://nas/a%0ab", "a dedicated folder"),
         ("sftp://-oProxyCommand=x/y", "write sftp://USER@HOST/folder"),
-        ("sftp://-l@nas/y", "not a user's name"),
+        ("sftp://-l@nas/y", "not a valid user name"),
         ("sftp://me:hidden@nas/y", "identity="),
-        ("sftp://nas/x?identity=key", "/the/whole/path"),
-        ("sftp://nas/x?identity=/a%22b", "/the/whole/path"),
+        ("sftp://nas/x?identity=key", "use an absolute path"),
+        ("sftp://nas/x?identity=/a%22b", "use an absolute path"),
         ("sftp://nas/x?password=hidden", "identity="),
         ("sftp://nas/x?colour=red", "identity, config, known_hosts"),
     ] {
@@ -65,5 +65,5 @@ fn who_is_not_there_says_so() {
         panic!("nobody is there")
     };
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
-    assert!(error.message.contains("does sshd run"), "{error}");
+    assert!(error.message.contains("sshd is running"), "{error}");
 }

@@ -84,7 +84,7 @@ fn unexpected(what: &str) -> Error {
 }
 
 fn unsupported() -> Error {
-    Error::new(ErrorKind::Unsupported, "nobody asks for this")
+    Error::new(ErrorKind::Unsupported, "unsupported operation")
 }
 
 impl Dav {
@@ -137,7 +137,9 @@ impl Dav {
         let request = request.header(CONTENT_TYPE, "application/xml");
         let answer = self.send(ctx, request, Buffer::from(body)).await?.into_body().to_bytes();
         let found = std::str::from_utf8(&answer).ok().and_then(resources);
-        found.filter(|found| !found.is_empty()).ok_or_else(|| unexpected("no answer to PROPFIND"))
+        found
+            .filter(|found| !found.is_empty())
+            .ok_or_else(|| unexpected("invalid PROPFIND response"))
     }
 
     /// Creates a directory in the backend, along with any missing parents.
@@ -234,7 +236,7 @@ impl Dav {
         let request = request.header("Overwrite", if is_new { "F" } else { "T" });
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
             // Multi-Status reports per-resource failures and is not expected for a single file.
-            207 => Err(unexpected("it was not moved")),
+            207 => Err(unexpected("the MOVE request failed")),
             _ => Ok(()),
         }
     }
@@ -246,7 +248,8 @@ impl Dav {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
-        let found = inside(&at, found).ok_or_else(|| unexpected("it lists another folder"))?;
+        let found = inside(&at, found)
+            .ok_or_else(|| unexpected("the response lists a different folder"))?;
         let (new, found): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|(name, _)| name.starts_with(NEW));
         self.remove_stale(ctx, &at, new).await;

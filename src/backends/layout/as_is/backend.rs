@@ -73,7 +73,7 @@ enum Candidate {
 }
 
 pub(super) fn local(error: &std::io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the index of what others put there: {error}"))
+    BackendError::new(ErrorKind::Other, format!("as_is index: {error}"))
 }
 
 impl AsIsBackend {
@@ -96,10 +96,8 @@ impl AsIsBackend {
     }
 
     fn refuse<T>(&self) -> Result<T, BackendError> {
-        let message = format!(
-            "{} is read as it is: nothing is written there (`as_is=1` in its URL)",
-            self.place.files.location()
-        );
+        let message =
+            format!("{} is read-only: its URL has `as_is=1`", self.place.files.location());
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 
@@ -215,7 +213,7 @@ impl Backend for AsIsBackend {
         }
         let message = match self.absent().await? {
             Presence::Unknown => {
-                let text = format!("{} is being looked through", files.location());
+                let text = format!("{} is being scanned", files.location());
                 return Err(BackendError::new(ErrorKind::Unavailable, text));
             }
             _ => format!("no file in {} has block {cid}", files.location()),
@@ -243,7 +241,7 @@ impl Backend for AsIsBackend {
             return Ok(ListPage { blocks: Vec::new(), next: Some(SCANNING_CURSOR.to_owned()) });
         }
         let refuse = |text: &str| {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             BackendError::new(ErrorKind::Invalid, message)
         };
         let after: Option<Cid> =

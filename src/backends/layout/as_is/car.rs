@@ -62,7 +62,7 @@ async fn bounds(
             let part = files.read(path, from..wanted.min(len).min(from + READ_MAX)).await?;
             match part {
                 Some(part) if !part.is_empty() => head.extend_from_slice(&part),
-                _ => return Ok(Err("it is gone".into())),
+                _ => return Ok(Err("the file no longer exists".into())),
             }
         }
         return Ok(match CarReader::new(&head[..]) {
@@ -99,20 +99,20 @@ pub(super) async fn sections(
         let head = window.at(at).await?;
         let damage = |what: &str| Ok(Some(format!("at byte {at}: {what}")));
         let Ok((section, rest)) = unsigned_varint::decode::u64(&head) else {
-            return damage("a length that does not decode");
+            return damage("invalid length");
         };
         let mut data = rest;
         let Ok(id) = Cid::read_bytes(&mut data) else {
-            return damage("a CID that does not decode");
+            return damage("invalid CID");
         };
         let (before, named) = ((head.len() - rest.len()) as u64, (rest.len() - data.len()) as u64);
         let Some(len) = section.checked_sub(named).filter(|len| *len <= Block::MAX_LEN as u64)
         else {
-            return damage("a section that is longer than any block, or shorter than its CID");
+            return damage("a section exceeds the maximum block size or is shorter than its CID");
         };
         let next = at + before + section;
         if next > end {
-            return damage("it is cut off");
+            return damage("it is truncated");
         }
         each(id, at + before + named, len as u32)?;
         at = next;

@@ -195,7 +195,7 @@ async fn scan(place: &Location) -> Result<(), BackendError> {
         } else if Path::new(file).extension().is_some_and(|end| end == "car") && !is_pack(file) {
             if archives.len() == ARCHIVES_MAX {
                 let message = format!(
-                    "{} has more than {ARCHIVES_MAX} archives: name a folder of it",
+                    "{} has more than {ARCHIVES_MAX} archives: use one of its subfolders",
                     place.files.location()
                 );
                 return Err(BackendError::new(ErrorKind::Invalid, message));

@@ -158,7 +158,7 @@ async fn what_others_change_is_found_anew_and_an_empty_place_says_nothing() {
     ] {
         assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
     }
-    for (url, hint) in [("car:///x?as_is=1", "as_is=1 reads"), ("file:///x?as_is=2", "1 or 0")] {
+    for (url, hint) in [("car:///x?as_is=1", "as_is=1 requires"), ("file:///x?as_is=2", "1 or 0")] {
         let error = BackendSpec::parse(url, &[]).unwrap_err();
         assert!(error.reason.contains(hint), "{error}");
     }

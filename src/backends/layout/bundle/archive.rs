@@ -43,7 +43,7 @@ fn raw(id: &Cid) -> Cid {
 }
 
 fn broken(why: impl std::fmt::Display) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("blocks make no bundle: {why}"))
+    BackendError::new(ErrorKind::Other, format!("cannot build a bundle: {why}"))
 }
 
 /// Returns the ID that marks bundles as belonging to `folder`.
@@ -121,7 +121,7 @@ impl Dead {
     pub fn parse(text: &str) -> Result<Self, String> {
         let bits = Base::Base64Url.decode(text).map_err(|error| error.to_string())?;
         if bits.len() > BLOCKS_MAX / 8 {
-            return Err(format!("it names more than {BLOCKS_MAX} blocks"));
+            return Err(format!("it lists more than {BLOCKS_MAX} blocks"));
         }
         let set = |at: &u32| bits[*at as usize / 8] & (1 << (at % 8)) != 0;
         Ok(Self((0..bits.len() as u32 * 8).filter(set).collect()))

@@ -106,7 +106,7 @@ pub(crate) struct BundleBackend<A> {
 }
 
 fn local(error: &std::io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the index of bundles: {error}"))
+    BackendError::new(ErrorKind::Other, format!("bundle index: {error}"))
 }
 
 fn corrupt(message: String) -> BackendError {
@@ -134,7 +134,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     fn contended(&self) -> BackendError {
-        let message = format!("{} is changed by others again and again", self.account.at());
+        let message = format!("{} keeps being modified by other writers", self.account.at());
         BackendError::new(ErrorKind::Other, message)
     }
 
@@ -228,12 +228,12 @@ impl<A: Account> BundleBackend<A> {
         let Some(bytes) = self.account.read(&entry.root, LABEL).await? else { return Ok(None) };
         let root = entry.root;
         if cid::verify(&entry.label, &bytes) != cid::Verdict::Match {
-            return Err(corrupt(format!("the label of {root} is not what it was")));
+            return Err(corrupt(format!("the label of {root} does not match its hash")));
         }
         let (place, _, rows) = label::parse(&bytes, 2)
-            .map_err(|why| corrupt(format!("the label of {root} does not read: {why}")))?;
+            .map_err(|why| corrupt(format!("cannot parse the label of {root}: {why}")))?;
         if place != self.place || rows.len() > archive::BLOCKS_MAX {
-            return Err(corrupt(format!("the label of {root} is of another folder")));
+            return Err(corrupt(format!("the label of {root} belongs to another folder")));
         }
         Ok(Some(rows.into_iter().map(|(id, len, _)| (id, len.into())).collect()))
     }
@@ -327,10 +327,8 @@ impl<A: Account> BundleBackend<A> {
         let more: u64 = due.iter().map(|block| block.data.len() as u64).sum();
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
         if self.index.bytes().saturating_add(more) > capacity {
-            let message = format!(
-                "{} would have more than the {capacity} bytes of its capacity=",
-                self.account.at()
-            );
+            let message =
+                format!("{} would exceed its capacity= of {capacity} bytes", self.account.at());
             return Err(BackendError::new(ErrorKind::Full, message));
         }
         for part in parts(due) {
@@ -360,14 +358,17 @@ impl<A: Account> BundleBackend<A> {
                     continue;
                 }
                 let message = format!(
-                    "{} says that it has block {id}, and the gateway does not give it: is \
-                     gateway= one of this account?",
+                    "{} lists block {id}, but the gateway does not serve it: check that gateway= \
+                     belongs to this account",
                     self.account.at()
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             };
             if bytes.len() as u64 != len || cid::verify(id, &bytes) == cid::Verdict::Mismatch {
-                return Err(corrupt(format!("block {id} from {} is not it", self.account.at())));
+                return Err(corrupt(format!(
+                    "block {id} from {} does not match its hash",
+                    self.account.at()
+                )));
             }
             return Ok(bytes);
         }
@@ -433,7 +434,10 @@ impl<A: Account> BundleBackend<A> {
             if block.is_intact() {
                 Ok(block)
             } else {
-                Err(corrupt(format!("block {id} from {} is not it", self.account.at())))
+                Err(corrupt(format!(
+                    "block {id} from {} does not match its hash",
+                    self.account.at()
+                )))
             }
         });
         let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
@@ -468,7 +472,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         self.refuse_writes()?;
         blocks.iter().try_for_each(check::block)?;
         if let Some(odd) = blocks.iter().find(|block| !Index::takes(&block.cid)) {
-            let message = format!("{} has a hash function or codec that no block has", odd.cid);
+            let message = format!("{} has an unsupported hash function or codec", odd.cid);
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
         self.ready().await?;
@@ -516,7 +520,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
                 None
             }
             Some(text) => Some(text.parse().map_err(|_| {
-                let message = format!("`{}` is not where a page ends", text.escape_debug());
+                let message = format!("`{}` is not a valid page cursor", text.escape_debug());
                 BackendError::new(ErrorKind::Invalid, message)
             })?),
         };

@@ -102,8 +102,8 @@ impl PackBackend {
     /// the state of every block is unknown.
     pub(super) fn damaged(&self, what: &str, why: &str) -> BackendError {
         let message = format!(
-            "{what} in {} is damaged: {why}; it is read again, and if it stays so, bring it back \
-             from a copy of the place (docs: backends, `packs/head`)",
+            "{what} in {} is damaged: {why}; it will be read again; if the error persists, \
+             restore it from a backup of the backend (docs: backends, `packs/head`)",
             self.pack_store.location()
         );
         BackendError::new(ErrorKind::Unavailable, message)
@@ -111,7 +111,7 @@ impl PackBackend {
 
     pub(super) fn contended(&self) -> BackendError {
         let message = format!(
-            "others change what is dead in {} all the time: it is tried again",
+            "other writers keep modifying the dead lists in {}; retrying",
             self.pack_store.location()
         );
         BackendError::new(ErrorKind::Other, message)
@@ -219,7 +219,7 @@ impl PackBackend {
     async fn load_pack(&self, name: &str, len: u64) -> Result<(), BackendError> {
         let form = PackFormat::of(name);
         let mut wanted = form.label_read_len().min(len);
-        let mut why = "it is cut off".to_owned();
+        let mut why = "it is truncated".to_owned();
         for _ in 0..3 {
             let part = self.pack_store.read(name, Some(form.part(wanted, len))).await?;
             let Some(part) = part else { return Ok(()) };
@@ -449,7 +449,7 @@ pub(super) fn encode(head: &Head) -> Result<Bytes, BackendError> {
 
 /// Maps an I/O error from the local index.
 fn local(error: &std::io::Error) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("the index of packs: {error}"))
+    BackendError::new(ErrorKind::Other, format!("pack index: {error}"))
 }
 
 #[async_trait]
@@ -579,7 +579,7 @@ impl Backend for PackBackend {
         self.ready().await?;
         let limit = limit.clamp(1, 10_000);
         let not_one = |text: &str| {
-            let message = format!("`{}` is not where a page ends", text.escape_debug());
+            let message = format!("`{}` is not a valid page cursor", text.escape_debug());
             BackendError::new(ErrorKind::Invalid, message)
         };
         let mut chars = from.unwrap_or_default().chars();

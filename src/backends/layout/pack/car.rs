@@ -70,8 +70,8 @@ pub(super) fn seal(
 
 /// Decodes a leading varint and returns its value and encoded length.
 fn varint(bytes: &[u8]) -> Result<(u64, usize), FormatError> {
-    let (value, rest) = unsigned_varint::decode::u64(bytes)
-        .map_err(|error| format!("a length that does not decode: {error}"))?;
+    let (value, rest) =
+        unsigned_varint::decode::u64(bytes).map_err(|error| format!("invalid length: {error}"))?;
     Ok((value, bytes.len() - rest.len()))
 }
 
@@ -83,7 +83,7 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     let data_offset = V2_DATA_OFFSET as usize;
     // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
     if head.len() < data_offset + 10 {
-        return Err("it is shorter than any pack".into());
+        return Err("it is too short to be a pack".into());
     }
     let mut expected = Vec::new();
     let field = |at: usize| head[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
@@ -93,12 +93,12 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     }
     put_v2_header(&mut expected, data_size).map_err(|error| error.to_string())?;
     if head[..data_offset] != expected[..] {
-        return Err("it does not begin as a pack".into());
+        return Err("it has no pack header".into());
     }
     let (map_len, prefix) = varint(&head[data_offset..])?;
     let header_len = map_len.saturating_add(prefix as u64);
     if header_len > 1024 {
-        return Err("its header is longer than that of one root".into());
+        return Err("its header is too long for a single root".into());
     }
     let section = data_offset as u64 + header_len;
     let Some(rest) = head.get(section as usize..).filter(|rest| rest.len() >= 64) else {
@@ -106,11 +106,11 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     };
     let (len, prefix) = varint(rest)?;
     let id = Cid::read_bytes(&rest[prefix..])
-        .map_err(|error| format!("its label's CID does not decode: {error}"))?;
+        .map_err(|error| format!("its label has an invalid CID: {error}"))?;
     let label_len = len
         .checked_sub(id.encoded_len() as u64)
         .filter(|len| *len <= Block::MAX_LEN as u64)
-        .ok_or("its label is longer than a block")?;
+        .ok_or("its label exceeds the maximum block size")?;
     let wanted = encode_header(&[id]).map_err(|error| error.to_string())?;
     let header = &head[data_offset..section as usize];
     if header != wanted {
@@ -128,7 +128,7 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read, FormatError> {
     let blocks: Vec<(Cid, u32)> = blocks.into_iter().map(|(id, len, _)| (id, len)).collect();
     let (rows, whole) = rows_of(&blocks, header_len, &id, label_len);
     if whole != V2_DATA_OFFSET + data_size {
-        return Err("it is longer or shorter than its label says".into());
+        return Err("its length does not match its label".into());
     }
     Ok(Read::Whole(Label { backend, created, rows, end: whole }))
 }

@@ -144,7 +144,8 @@ impl PackBackend {
             form.seal(id, at, &blocks).map(|sealed| (pack_name(form, at, &sealed.bytes), sealed))
         };
         let made = tokio::task::spawn_blocking(make).await.map_err(|error| error.to_string());
-        made.and_then(|made| made)
-            .map_err(|why| BackendError::new(ErrorKind::Other, format!("no pack: {why}")))
+        made.and_then(|made| made).map_err(|why| {
+            BackendError::new(ErrorKind::Other, format!("cannot build a pack: {why}"))
+        })
     }
 }

@@ -137,7 +137,11 @@ impl PackFormat {
     ) -> Result<Bytes, FormatError> {
         let wanted = part.start as usize..part.end as usize;
         if self == Self::Car {
-            return if read.len() == wanted.len() { Ok(read) } else { Err("it is cut off".into()) };
+            return if read.len() == wanted.len() {
+                Ok(read)
+            } else {
+                Err("it is truncated".into())
+            };
         }
         let block = Page::read(&read)?.value(len as usize)?;
         if block.len() != len as usize {

@@ -58,7 +58,7 @@ impl Head {
     /// Fails if the head is damaged or has an unknown format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-        let (text, digest) = text.split_once('\n').ok_or("it is cut off")?;
+        let (text, digest) = text.split_once('\n').ok_or("it is truncated")?;
         if digest.trim_end() != digest_of(text) {
             return Err("it does not match its hash".into());
         }
@@ -68,7 +68,7 @@ impl Head {
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         if format != u64::from(FORMAT) {
             return Err(format!(
-                "it has format {format}, and this cairn knows {FORMAT}: use a newer cairn"
+                "it has format {format}, but this version supports {FORMAT}: use a newer cairn"
             ));
         }
         serde_json::from_value(value).map_err(|error| error.to_string())
@@ -121,19 +121,19 @@ pub(super) fn decode_dead(
     }
     let mut lines = text.lines();
     if lines.next() != Some(TITLE) {
-        return Err("it is no list of dead blocks that this cairn knows".into());
+        return Err("it is not a dead list in a supported format".into());
     }
     let mut read = Positions::new();
     let mut ended = false;
     for line in lines {
         if ended {
-            return Err("there is more after its end".into());
+            return Err("it has trailing data".into());
         }
         if line == END {
             ended = true;
             continue;
         }
-        let wrong = || format!("`{}` is no line of it", line.escape_debug());
+        let wrong = || format!("invalid line `{}`", line.escape_debug());
         let (pack, ranges) = line.split_once(' ').ok_or_else(wrong)?;
         let positions = read.entry(pack.to_owned()).or_default();
         for range in ranges.split(',') {
@@ -146,7 +146,7 @@ pub(super) fn decode_dead(
         }
     }
     if !ended {
-        return Err("it is cut off".into());
+        return Err("it is truncated".into());
     }
     for (pack, positions) in read {
         dead.entry(pack).or_default().extend(positions);
@@ -182,14 +182,14 @@ mod tests {
         assert!(other.contains("hash"), "{other}");
         assert_eq!(read, positions(&[("a.car", &[3, 17, 18, 19, 20, 22]), ("b.car", &[0, 7])]));
         for (bad, hint) in [
-            ("", "no list"),
-            ("cairn dead 2\nend\n", "no list"),
-            ("cairn dead 1\na.car 3\n", "cut off"),
-            ("cairn dead 1\na.car 3\nend\nb.car 1\n", "after its end"),
-            ("cairn dead 1\na.car\nend\n", "no line"),
-            ("cairn dead 1\na.car 4-3\nend\n", "no line"),
-            ("cairn dead 1\na.car 0-4000000000\nend\n", "no line"),
-            ("cairn dead 1\na.car 100\nend\n", "no line"),
+            ("", "not a dead list"),
+            ("cairn dead 2\nend\n", "not a dead list"),
+            ("cairn dead 1\na.car 3\n", "truncated"),
+            ("cairn dead 1\na.car 3\nend\nb.car 1\n", "trailing data"),
+            ("cairn dead 1\na.car\nend\n", "invalid line"),
+            ("cairn dead 1\na.car 4-3\nend\n", "invalid line"),
+            ("cairn dead 1\na.car 0-4000000000\nend\n", "invalid line"),
+            ("cairn dead 1\na.car 100\nend\n", "invalid line"),
         ] {
             let mut read = Positions::new();
             let said = decode_dead(&dead_name(bad), bad.as_bytes(), 100, &mut read).unwrap_err();

@@ -191,7 +191,7 @@ impl Index {
             return Ok(());
         }
         let number = state.next;
-        let too_far = || io::Error::other("a block lies beyond 4 GiB in its pack");
+        let too_far = || io::Error::other("a block's offset in its pack exceeds 4 GiB");
         let mut rows = Vec::with_capacity(label.rows.len());
         for (position, row) in label.rows.iter().enumerate() {
             let (Some(key), Ok(position)) = (Key::of(&row.cid), u16::try_from(position)) else {
@@ -406,7 +406,7 @@ fn load(dir: &Path, backend: Uuid) -> io::Result<State> {
     };
     let manifest: Manifest = serde_json::from_slice(&text).map_err(|e| bad(e.to_string()))?;
     if manifest.format != FORMAT || manifest.backend != backend {
-        return Err(bad("it is of another place, or another version".into()));
+        return Err(bad("it belongs to another backend or version".into()));
     }
     let mut state = State::default();
     for name in &manifest.runs {

@@ -105,7 +105,7 @@ pub(crate) fn parse(
     data: &[u8],
     columns: usize,
 ) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>), FormatError> {
-    let wrong = || "its label is not one".to_owned();
+    let wrong = || "its label is invalid".to_owned();
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
         return Err(wrong());
     };
@@ -113,7 +113,7 @@ pub(crate) fn parse(
         Some(Ipld::Integer(FORMAT)) => {}
         Some(Ipld::Integer(format)) if *format > FORMAT => {
             return Err(format!(
-                "it has format {format}, and this cairn knows up to {FORMAT}: {NEWER}"
+                "it has format {format}, but this version supports up to {FORMAT}: {NEWER}"
             ));
         }
         _ => return Err(wrong()),

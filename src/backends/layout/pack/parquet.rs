@@ -90,7 +90,7 @@ pub(super) fn seal(
     let mut group = writer.next_row_group().map_err(said)?;
     for texts in [Some(&cids), Some(&codecs), None] {
         let column = group.next_column().map_err(said)?;
-        let mut column = column.ok_or("a schema without its columns")?;
+        let mut column = column.ok_or("the schema lacks the expected columns")?;
         let typed = column.typed::<ByteArrayType>();
         if let Some(texts) = texts {
             typed.write_batch(texts, None, None).map_err(said)?;
@@ -134,7 +134,7 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError>
     for n in 0..blocks + 2 {
         let page = Page::read(bytes.get(at..).unwrap_or_default())?;
         if page.values != (if n < 2 { blocks } else { 1 }) {
-            return Err("its pages are not cut by blocks".into());
+            return Err("its pages are not aligned with blocks".into());
         }
         if n >= 2 {
             pages.push(at as u64);
@@ -152,12 +152,12 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64), FormatError>
 /// # Errors
 /// Returns a description of the damage.
 pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
-    let start = len.checked_sub(tail.len() as u64).ok_or("it is longer than it was")?;
-    let (rest, footer) = tail.split_last_chunk::<FOOTER>().ok_or("it is shorter than any pack")?;
+    let start = len.checked_sub(tail.len() as u64).ok_or("it is longer than expected")?;
+    let (rest, footer) = tail.split_last_chunk::<FOOTER>().ok_or("it is too short to be a pack")?;
     let (metadata_len, magic) = footer.split_at(FOOTER - MAGIC.len());
     let metadata_len = metadata_len.try_into().map_or(0, u32::from_le_bytes) as usize;
     if magic != MAGIC || metadata_len > METADATA_MAX {
-        return Err("it does not end as a pack".into());
+        return Err("it has no pack footer".into());
     }
     let Some(metadata) = rest.len().checked_sub(metadata_len).map(|at| &rest[at..]) else {
         return Ok(Read::More((metadata_len + FOOTER) as u64));
@@ -166,15 +166,15 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
         .map_err(|error| format!("its metadata does not decode: {error}"))?;
     let pairs = metadata.file_metadata().key_value_metadata().into_iter().flatten();
     let said = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
-    let said = said.ok_or("it does not say where its label is")?;
-    let wrong = || "where its label is does not parse".to_owned();
+    let said = said.ok_or("it has no label location")?;
+    let wrong = || "its label location is invalid".to_owned();
     let mut words = said.split(' ');
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
     let (end, label_len) = (number()?, number()?);
     let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
     let behind = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(wrong)?;
     if label_len > TEXTS_MAX as u64 {
-        return Err("its label is longer than any".into());
+        return Err("its label is too long".into());
     }
     if end < start {
         return Ok(Read::More(len - end));
@@ -187,7 +187,7 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read, FormatError> {
     let mut rows = Vec::with_capacity(blocks.len());
     for (cid, len, offset) in blocks {
         if offset >= end {
-            return Err("its label names what lies behind it".into());
+            return Err("its label lists a block beyond the end of the data".into());
         }
         rows.push(Row { cid, offset, len });
     }

@@ -49,7 +49,7 @@ struct Fields<'b> {
 
 impl Fields<'_> {
     fn byte(&mut self) -> Result<u8, FormatError> {
-        let byte = self.bytes.get(self.at).ok_or("a page's header is cut off")?;
+        let byte = self.bytes.get(self.at).ok_or("a page header is truncated")?;
         self.at += 1;
         Ok(*byte)
     }
@@ -64,7 +64,7 @@ impl Fields<'_> {
                 return Ok((value >> 1).cast_signed() ^ -(value & 1).cast_signed());
             }
         }
-        Err("a number in a page's header is too long".into())
+        Err("an integer in a page header is too long".into())
     }
 
     /// Returns the ID and type of the field after `last`, or `None` at the end of the struct.
@@ -95,7 +95,7 @@ impl Fields<'_> {
             }
             // Valid page headers have at most eight fields.
             if found.len() > 16 || !(0..=64).contains(&field) {
-                return Err("a page's header has other fields".into());
+                return Err("a page header has unexpected fields".into());
             }
             last = field;
         }
@@ -104,7 +104,7 @@ impl Fields<'_> {
 }
 
 fn unknown(_: &mut Fields<'_>, field: i16, kind: u8) -> Result<(), FormatError> {
-    Err(format!("a page's header has field {field} of type {kind}"))
+    Err(format!("a page header has unexpected field {field} of type {kind}"))
 }
 
 impl<'b> Page<'b> {
@@ -133,22 +133,22 @@ impl<'b> Page<'b> {
             of(&data, VALUES),
             of(&data, ENCODING),
         ) else {
-            return Err("it is no page of a pack".into());
+            return Err("not a pack page".into());
         };
         let body = fields.at.checked_add(stored).and_then(|end| bytes.get(fields.at..end));
-        let body = body.ok_or("a page is cut off")?;
+        let body = body.ok_or("a page is truncated")?;
         Ok(Self { values, plain_len, body, len: fields.at + stored })
     }
 
     /// Decompresses the length-prefixed values, failing if they exceed `most` bytes.
     fn plain(&self, most: usize) -> Result<Vec<u8>, FormatError> {
         if self.plain_len > most {
-            return Err(format!("a page has {} bytes, and {most} at most", self.plain_len));
+            return Err(format!("a page has {} bytes; the limit is {most}", self.plain_len));
         }
         let plain = zstd::bulk::decompress(self.body, self.plain_len);
         let plain = plain.map_err(|error| format!("a page does not decompress: {error}"))?;
         if plain.len() != self.plain_len {
-            return Err("a page has another length than its header says".into());
+            return Err("a page's length does not match its header".into());
         }
         Ok(plain)
     }
@@ -165,7 +165,7 @@ impl<'b> Page<'b> {
             {
                 Ok(plain.slice(PREFIX..))
             }
-            _ => Err("a page has not one value".into()),
+            _ => Err("a page does not have exactly one value".into()),
         }
     }
 
@@ -178,12 +178,12 @@ impl<'b> Page<'b> {
         let (mut rest, mut texts) = (&plain[..], Vec::new());
         while let Some((len, more)) = rest.split_first_chunk::<PREFIX>() {
             let len = u32::from_le_bytes(*len) as usize;
-            let (text, more) = more.split_at_checked(len).ok_or("a text is cut off")?;
+            let (text, more) = more.split_at_checked(len).ok_or("a string is truncated")?;
             texts.push(std::str::from_utf8(text).map_err(|error| error.to_string())?.to_owned());
             rest = more;
         }
         if !rest.is_empty() || texts.len() != self.values {
-            return Err("a page has other values than its header says".into());
+            return Err("a page's values do not match its header".into());
         }
         Ok(texts)
     }
